@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import InvalidInput, WorkflowFailed
-from raftoral.lang.diagnostics import nearest
+from raftoral.lang.diagnostics import closest_match
 from raftoral.lang.ir import Unit, decode_value
 from raftoral.lang.primitives import ITEMS_MAX, STRING_MAX
 from raftoral.values import (
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 DEPTH_MAX: Final = 48
 
 _MONEY = re.compile(r"(-?[0-9]{1,40}(?:\.[0-9]{1,40})?) ?([A-Z]{3})\Z")
-_MOMENT = re.compile(
+_TIMESTAMP = re.compile(
     r"([0-9]{4})-([0-9]{2})-([0-9]{2})[Tt ]([0-9]{2}):([0-9]{2})(?::([0-9]{2})(?:\.([0-9]{1,9}))?)?"
     r"([Zz]|[+-][0-9]{2}:?[0-9]{2})\Z",
     re.ASCII,
@@ -61,10 +61,10 @@ def decode_input(unit: Unit, given: object) -> dict[str, Value]:
     """
     try:
         return _decoder(unit, strict=True).fields(
-            _named(unit.inputs, given, "input"), unit.inputs, "input"
+            _by_name(unit.inputs, given, "input"), unit.inputs, "input"
         )
-    except Misfit as misfit:
-        raise InvalidInput(str(misfit)) from None
+    except Misfit as mismatch:
+        raise InvalidInput(str(mismatch)) from None
 
 
 def decode_mail(unit: Unit, noun: str, name: str, given: object) -> dict[str, Value]:
@@ -72,16 +72,16 @@ def decode_mail(unit: Unit, noun: str, name: str, given: object) -> dict[str, Va
 
     Raises `InvalidInput` if the workflow does not declare ``name``, or if the payload does not match.
     """
-    known = {one[0]: one[1] for one in (unit.signals if noun == "signal" else unit.updates)}
-    if name not in known:
-        raise unknown_mail(noun, name, unit.name, known)
-    fields = known[name]
+    declared = {row[0]: row[1] for row in (unit.signals if noun == "signal" else unit.updates)}
+    if name not in declared:
+        raise unknown_mail(noun, name, unit.name, declared)
+    fields = declared[name]
     try:
         where = f"{noun} {name}"
-        return _decoder(unit, strict=True).fields(_named(fields, given, where), fields, where)
-    except Misfit as misfit:
-        takes = ", ".join(f"{field}: {show(kind)}" for field, kind, _ in fields)
-        raise InvalidInput(f"{misfit}; workflow {unit.name} takes {name}({takes})") from None
+        return _decoder(unit, strict=True).fields(_by_name(fields, given, where), fields, where)
+    except Misfit as mismatch:
+        signature = ", ".join(f"{field}: {show(kind)}" for field, kind, _ in fields)
+        raise InvalidInput(f"{mismatch}; workflow {unit.name} takes {name}({signature})") from None
 
 
 class Payload:
@@ -93,8 +93,8 @@ class Payload:
 
 def unknown_mail(noun: str, name: str, workflow: str, known: Iterable[str]) -> InvalidInput:
     """Return the error for a signal or an update that the workflow does not declare."""
-    near = nearest(name, known)
-    hint = f"did you mean {near}?" if near else f"it takes {', '.join(known) or 'none'}"
+    suggestion = closest_match(name, known)
+    hint = f"did you mean {suggestion}?" if suggestion else f"it takes {', '.join(known) or 'none'}"
     return InvalidInput(f"workflow {workflow} takes no {noun} {name}; {hint}")
 
 
@@ -104,8 +104,8 @@ def decode_result(unit: Unit, activity: str, given: object) -> Value:
         if name == activity:
             try:
                 return _decoder(unit, strict=False).value(given, kind, "result")
-            except Misfit as misfit:
-                raise WorkflowFailed("BadResult", f"{activity}: {misfit}") from None
+            except Misfit as mismatch:
+                raise WorkflowFailed("BadResult", f"{activity}: {mismatch}") from None
     raise WorkflowFailed("BadResult", f"workflow {unit.name} does not use activity {activity}")
 
 
@@ -113,7 +113,7 @@ def _decoder(unit: Unit, *, strict: bool) -> Decoder:
     return Decoder(dict(unit.records), dict(unit.enums), strict=strict)
 
 
-def _named(fields: Node, given: object, where: str) -> Mapping[str, object]:
+def _by_name(fields: Node, given: object, where: str) -> Mapping[str, object]:
     """Normalize arguments passed as a map, a list or None to a map by name."""
     if given is None:
         return {}
@@ -126,7 +126,7 @@ def _named(fields: Node, given: object, where: str) -> Mapping[str, object]:
                 f"{where}: {len(given)} values are given, and there are {len(names)} to give"
             )
         return dict(zip(names, given, strict=False))
-    raise Misfit(f"{where}: expected a map of names or a list of values, not {_shown(given)}")
+    raise Misfit(f"{where}: expected a map of names or a list of values, not {_describe(given)}")
 
 
 class Decoder:
@@ -152,8 +152,8 @@ class Decoder:
         if self.strict:
             for name in given:
                 if name not in found:
-                    near = nearest(str(name), found)
-                    hint = f"; did you mean {near}?" if near else ""
+                    suggestion = closest_match(str(name), found)
+                    hint = f"; did you mean {suggestion}?" if suggestion else ""
                     raise Misfit(f"{where}.{str(name)[:60]} is not declared{hint}")
         return found
 
@@ -167,7 +167,7 @@ class Decoder:
             case ["list", inner]:
                 if not isinstance(given, (list, tuple)):
                     raise _expected(where, kind, given)
-                _few(given, where)
+                _check_size(given, where)
                 return [self.value(item, inner, f"{where}[{n}]") for n, item in enumerate(given)]
             case ["map", inner]:
                 items = self.mapping(given, kind, where)
@@ -209,8 +209,8 @@ class Decoder:
             raise _expected(where, kind, given)
         for key in given:
             if type(key) is not str:
-                raise Misfit(f"{where} has a key that is no text: {_shown(key)}")
-        _few(given, where)
+                raise Misfit(f"{where} has a key that is no text: {_describe(key)}")
+        _check_size(given, where)
         return given
 
     def json(self, given: object, where: str) -> Value:
@@ -218,7 +218,7 @@ class Decoder:
         if where.count(".") + where.count("[") > DEPTH_MAX:
             raise Misfit(f"{where[:80]}... is nested too deeply")
         if isinstance(given, (list, tuple)):
-            _few(given, where)
+            _check_size(given, where)
             return [self.json(item, f"{where}[{n}]") for n, item in enumerate(given)]
         if isinstance(given, Mapping):
             items = self.mapping(given, ["json"], where)
@@ -233,17 +233,17 @@ class Decoder:
         raise _expected(where, ["json"], given)
 
 
-def _few(given: Any, where: str) -> None:
+def _check_size(given: Any, where: str) -> None:
     if len(given) > ITEMS_MAX:
         raise Misfit(f"{where} has {len(given):,} items; at most {ITEMS_MAX:,} can be stored")
 
 
 # ------------------------------------------------------------------ scalar types
-def _expected(where: str, kind: Node, given: object, more: str = "") -> Misfit:
-    return Misfit(f"{where}: expected {show(kind)}{more}, not {_shown(given)}")
+def _expected(where: str, kind: Node, given: object, detail: str = "") -> Misfit:
+    return Misfit(f"{where}: expected {show(kind)}{detail}, not {_describe(given)}")
 
 
-def _shown(given: object) -> str:
+def _describe(given: object) -> str:
     kind = type(given).__name__
     if isinstance(given, int) and given.bit_length() > 200:
         return "a number of many digits"
@@ -342,25 +342,25 @@ def _duration(given: object, kind: Node, where: str) -> Value:
 
 
 def _timestamp(given: object, kind: Node, where: str) -> Value:
-    moment: datetime | None = None
+    timestamp: datetime | None = None
     if isinstance(given, datetime):
-        moment = given
-    elif isinstance(given, str) and (found := _MOMENT.match(given)):
+        timestamp = given
+    elif isinstance(given, str) and (found := _TIMESTAMP.match(given)):
         # Avoid `fromisoformat`: the formats that it accepts differ between Python versions.
         year, month, day, hour, minute, second, fraction, zone = found.groups()
         parts = [int(part or 0) for part in (year, month, day, hour, minute, second)]
         micros = int((fraction or "").ljust(6, "0")[:6])
         try:
-            moment = datetime(*parts, micros, tzinfo=_zone(zone))  # type: ignore[arg-type, misc]
+            timestamp = datetime(*parts, micros, tzinfo=_zone(zone))  # type: ignore[arg-type, misc]
         except ValueError:
-            moment = None
-    if moment is None or moment.tzinfo is None:
+            timestamp = None
+    if timestamp is None or timestamp.tzinfo is None:
         raise _expected(where, kind, given, ' with a zone, such as "2026-05-01T12:00:00Z"')
     try:
-        moment = moment.astimezone(UTC)
+        timestamp = timestamp.astimezone(UTC)
     except (OverflowError, ValueError):
         raise _expected(where, kind, given, " of the years 1 to 9999") from None
-    return moment.replace(microsecond=moment.microsecond // 1000 * 1000)
+    return timestamp.replace(microsecond=timestamp.microsecond // 1000 * 1000)
 
 
 def _zone(zone: str) -> timezone:
@@ -370,7 +370,7 @@ def _zone(zone: str) -> timezone:
     return timezone(-span if zone[0] == "-" else span)
 
 
-def _nothing(given: object, kind: Node, where: str) -> Value:
+def _none(given: object, kind: Node, where: str) -> Value:
     if given is None:
         return None
     raise _expected(where, kind, given)
@@ -384,8 +384,8 @@ _SIMPLE: Final[dict[str, Callable[[object, Node, str], Value]]] = {
     "decimal": _decimal,
     "duration": _duration,
     "timestamp": _timestamp,
-    "none": _nothing,
-    "never": _nothing,
+    "none": _none,
+    "never": _none,
 }
 _JSON: Final[tuple[tuple[str, type], ...]] = (
     ("int", int),

@@ -17,14 +17,18 @@ def statements(block: ast.Block) -> list[ast.Stmt]:
     found: list[ast.Stmt] = []
     todo: list[Any] = [block]
     while todo:
-        one = todo.pop()
-        if isinstance(one, tuple):
-            todo.extend(one)
+        node = todo.pop()
+        if isinstance(node, tuple):
+            todo.extend(node)
             continue
-        if isinstance(one, ast.Block):
-            found += [each for each in one.statements if not isinstance(each, _DECLARATIONS)]
-        todo.extend(getattr(one, name) for name in getattr(type(one), "__match_args__", ()))
-    return sorted(found, key=lambda each: each.span.start)
+        if isinstance(node, ast.Block):
+            found += [
+                statement
+                for statement in node.statements
+                if not isinstance(statement, _DECLARATIONS)
+            ]
+        todo.extend(getattr(node, name) for name in getattr(type(node), "__match_args__", ()))
+    return sorted(found, key=lambda statement: statement.span.start)
 
 
 def ways(node: ast.Stmt) -> Iterator[tuple[str, int]]:

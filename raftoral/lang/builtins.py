@@ -1,7 +1,7 @@
 """Typing rules of the built-in functions.
 
 A rule takes the argument types and returns the primitive to call, its result type and any constants to append to
-the arguments. If the arguments are invalid, it raises `Misfit` with the message of the diagnostic.
+the arguments. If the arguments are invalid, it raises `ArgumentError` with the message of the diagnostic.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from raftoral.lang.types import (
     OptionalType,
     OutcomeType,
     Type,
-    common,
-    fits,
+    common_type,
+    is_assignable,
     number,
     optional,
     ordered,
@@ -45,24 +45,24 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-class Misfit(Exception):
+class ArgumentError(Exception):
     """The argument types are invalid for a built-in. The message says what is expected."""
 
 
 @node
-class Meaning:
+class Resolution:
     """A resolved call of a built-in: its primitive, its result type and the constants to append to its arguments.
 
-    If ``gathered`` is set, the arguments are packed into one list.
+    If ``packed`` is set, the primitive receives the arguments as one list.
     """
 
     primitive: str
     result: Type
-    more: tuple[Value, ...] = ()
-    gathered: bool = False
+    constants: tuple[Value, ...] = ()
+    packed: bool = False
 
 
-Rule: TypeAlias = "Callable[[list[Type]], Meaning]"
+Rule: TypeAlias = "Callable[[list[Type]], Resolution]"
 
 
 def _items(kind: Type, name: str) -> Type:
@@ -70,83 +70,83 @@ def _items(kind: Type, name: str) -> Type:
         return kind.item
     if kind == UNKNOWN:
         return UNKNOWN
-    raise Misfit(f"`{name}` takes a list, not {show(kind)}")
+    raise ArgumentError(f"`{name}` takes a list, not {show(kind)}")
 
 
-def _length(args: list[Type]) -> Meaning:
+def _length(args: list[Type]) -> Resolution:
     (kind,) = args
     if isinstance(kind, (ListType, MapType)) or kind in (STRING, BYTES, UNKNOWN):
-        return Meaning("len", INT)
-    raise Misfit(f"`len` takes a list, map or string, not {show(kind)}")
+        return Resolution("len", INT)
+    raise ArgumentError(f"`len` takes a list, map or string, not {show(kind)}")
 
 
-def _sum(args: list[Type]) -> Meaning:
+def _sum(args: list[Type]) -> Resolution:
     item = _items(args[0], "sum")
     zero: Value
     match item:
         case MoneyType(currency):
             zero = Money(Decimal(0), currency) if currency else None
-            return Meaning("sum.money", item, (zero,))
+            return Resolution("sum.money", item, (zero,))
         case _ if item in (INT, NEVER, UNKNOWN):
-            return Meaning("sum.int", UNKNOWN if item == UNKNOWN else INT)
+            return Resolution("sum.int", UNKNOWN if item == UNKNOWN else INT)
         case _ if item == DECIMAL:
-            return Meaning("sum.decimal", DECIMAL, (Decimal(0),))
+            return Resolution("sum.decimal", DECIMAL, (Decimal(0),))
         case _ if item == DURATION:
-            return Meaning("sum.duration", DURATION, (timedelta(0),))
-    raise Misfit(f"`sum` adds numbers, money or durations, not {show(item)}")
+            return Resolution("sum.duration", DURATION, (timedelta(0),))
+    raise ArgumentError(f"`sum` adds numbers, money or durations, not {show(item)}")
 
 
-def _extreme(name: str) -> Rule:
-    def rule(args: list[Type]) -> Meaning:
+def _min_or_max(name: str) -> Rule:
+    def rule(args: list[Type]) -> Resolution:
         if len(args) == 1:
             item = _items(args[0], name)
-            gathered = False
+            packed = False
         else:
-            item, gathered = args[0], True
+            item, packed = args[0], True
             for other in args[1:]:
-                shared = common(item, other)
+                shared = common_type(item, other)
                 if shared is None:
-                    raise Misfit(f"`{name}` compares {show(item)} with {show(other)}")
+                    raise ArgumentError(f"`{name}` compares {show(item)} with {show(other)}")
                 item = shared
         if not ordered(item):
-            raise Misfit(f"`{name}` needs values with an order, not {show(item)}")
-        return Meaning(name, item, (), gathered)
+            raise ArgumentError(f"`{name}` needs values with an order, not {show(item)}")
+        return Resolution(name, item, (), packed)
 
     return rule
 
 
-def _range(args: list[Type]) -> Meaning:
+def _range(args: list[Type]) -> Resolution:
     for kind in args:
-        _want(kind, INT, "range")
-    return Meaning("range", ListType(INT))
+        _require(kind, INT, "range")
+    return Resolution("range", ListType(INT))
 
 
-def _want(kind: Type, wanted: Type, name: str) -> None:
-    if not fits(kind, wanted):
-        raise Misfit(f"`{name}` takes {show(wanted)} here, not {show(kind)}")
+def _require(kind: Type, expected: Type, name: str) -> None:
+    if not is_assignable(kind, expected):
+        raise ArgumentError(f"`{name}` takes {show(expected)} here, not {show(kind)}")
 
 
-def _text(args: list[Type]) -> Meaning:
+def _text(args: list[Type]) -> Resolution:
     case = isinstance(required(args[0]), EnumType | OutcomeType)
-    return Meaning("text.case" if case else "text", STRING)
+    return Resolution("text.case" if case else "text", STRING)
 
 
-def _plain(name: str, primitive: str, wanted: tuple[Type, ...], result: Type) -> Rule:
-    def rule(args: list[Type]) -> Meaning:
-        for kind, want in zip(args, wanted, strict=True):
-            _want(kind, want, name)
-        return Meaning(primitive, result)
+def _plain(name: str, primitive: str, expected: tuple[Type, ...], result: Type) -> Rule:
+    def rule(args: list[Type]) -> Resolution:
+        for kind, parameter in zip(args, expected, strict=True):
+            _require(kind, parameter, name)
+        return Resolution(primitive, result)
 
     return rule
 
 
-def _keys(args: list[Type]) -> Meaning:
+def _keys(args: list[Type]) -> Resolution:
     _map(args[0], "keys")
-    return Meaning("keys", ListType(STRING))
+    return Resolution("keys", ListType(STRING))
 
 
-def _values(args: list[Type]) -> Meaning:
-    return Meaning("values", ListType(_map(args[0], "values")))
+def _values(args: list[Type]) -> Resolution:
+    return Resolution("values", ListType(_map(args[0], "values")))
 
 
 def _map(kind: Type, name: str) -> Type:
@@ -154,98 +154,100 @@ def _map(kind: Type, name: str) -> Type:
         return kind.item
     if kind == UNKNOWN:
         return UNKNOWN
-    raise Misfit(f"`{name}` takes a map, not {show(kind)}")
+    raise ArgumentError(f"`{name}` takes a map, not {show(kind)}")
 
 
-def _round(args: list[Type]) -> Meaning:
+def _round(args: list[Type]) -> Resolution:
     kind = args[0]
     if len(args) == 2:
-        _want(args[1], INT, "round")
+        _require(args[1], INT, "round")
     if isinstance(kind, MoneyType):
         if len(args) == 2:
-            raise Misfit(
+            raise ArgumentError(
                 "`round` of money goes to the minor unit of its currency; leave out places"
             )
-        return Meaning("round.money", kind)
+        return Resolution("round.money", kind)
     if kind in (DECIMAL, INT, UNKNOWN):
-        return Meaning(
+        return Resolution(
             "round.decimal", UNKNOWN if kind == UNKNOWN else DECIMAL, () if len(args) == 2 else (0,)
         )
-    raise Misfit(f"`round` takes a decimal or money, not {show(kind)}")
+    raise ArgumentError(f"`round` takes a decimal or money, not {show(kind)}")
 
 
-def _end(name: str) -> Rule:
-    def rule(args: list[Type]) -> Meaning:
-        return Meaning(name, optional(_items(args[0], name)))
+def _first_or_last(name: str) -> Rule:
+    def rule(args: list[Type]) -> Resolution:
+        return Resolution(name, optional(_items(args[0], name)))
 
     return rule
 
 
-def _reverse(args: list[Type]) -> Meaning:
+def _reverse(args: list[Type]) -> Resolution:
     _items(args[0], "reverse")
-    return Meaning("reverse", args[0])
+    return Resolution("reverse", args[0])
 
 
-def _every(name: str) -> Rule:
-    def rule(args: list[Type]) -> Meaning:
-        _want(_items(args[0], name), BOOL, name)
-        return Meaning(name, BOOL)
+def _any_or_all(name: str) -> Rule:
+    def rule(args: list[Type]) -> Resolution:
+        _require(_items(args[0], name), BOOL, name)
+        return Resolution(name, BOOL)
 
     return rule
 
 
-def _merge(args: list[Type]) -> Meaning:
-    shared = common(MapType(_map(args[0], "merge")), MapType(_map(args[1], "merge")))
+def _merge(args: list[Type]) -> Resolution:
+    shared = common_type(MapType(_map(args[0], "merge")), MapType(_map(args[1], "merge")))
     if shared is None:
-        raise Misfit(f"`merge` of {show(args[0])} and {show(args[1])}: the values differ in type")
-    return Meaning("merge", shared)
+        raise ArgumentError(
+            f"`merge` of {show(args[0])} and {show(args[1])}: the values differ in type"
+        )
+    return Resolution("merge", shared)
 
 
-def _split(args: list[Type]) -> Meaning:
+def _split(args: list[Type]) -> Resolution:
     if args[0] == UNKNOWN:
-        return Meaning("split", UNKNOWN)
+        return Resolution("split", UNKNOWN)
     if isinstance(args[0], MoneyType):
-        _want(args[1], INT, "split")
-        return Meaning("split.money", ListType(args[0]))
-    _want(args[0], STRING, "split")
-    _want(args[1], STRING, "split")
-    return Meaning("split", ListType(STRING))
+        _require(args[1], INT, "split")
+        return Resolution("split.money", ListType(args[0]))
+    _require(args[0], STRING, "split")
+    _require(args[1], STRING, "split")
+    return Resolution("split", ListType(STRING))
 
 
-def _distinct(args: list[Type]) -> Meaning:
+def _distinct(args: list[Type]) -> Resolution:
     if not storable(_items(args[0], "distinct")):
-        raise Misfit("`distinct` compares values, not errors")
-    return Meaning("distinct", args[0])
+        raise ArgumentError("`distinct` compares values, not errors")
+    return Resolution("distinct", args[0])
 
 
-def _abs(args: list[Type]) -> Meaning:
+def _abs(args: list[Type]) -> Resolution:
     kind = args[0]
     if number(kind):
-        return Meaning("abs.int" if kind == INT else "abs.decimal", kind)
+        return Resolution("abs.int" if kind == INT else "abs.decimal", kind)
     if isinstance(kind, MoneyType):
-        return Meaning("abs.money", kind)
+        return Resolution("abs.money", kind)
     if kind == DURATION:
-        return Meaning("abs.duration", kind)
+        return Resolution("abs.duration", kind)
     if kind == UNKNOWN:
-        return Meaning("abs.int", UNKNOWN)
-    raise Misfit(f"`abs` takes a number, money or duration, not {show(kind)}")
+        return Resolution("abs.int", UNKNOWN)
+    raise ArgumentError(f"`abs` takes a number, money or duration, not {show(kind)}")
 
 
-def _whole(args: list[Type]) -> Meaning:
-    _want(args[0], DECIMAL, "whole")
-    return Meaning("whole", INT)
+def _whole(args: list[Type]) -> Resolution:
+    _require(args[0], DECIMAL, "whole")
+    return Resolution("whole", INT)
 
 
-def _count(args: list[Type]) -> Meaning:
-    _want(_items(args[0], "count"), BOOL, "count")
-    return Meaning("count", INT)
+def _count(args: list[Type]) -> Resolution:
+    _require(_items(args[0], "count"), BOOL, "count")
+    return Resolution("count", INT)
 
 
 def _stored(name: str, primitive: str) -> Rule:
-    def rule(args: list[Type]) -> Meaning:
+    def rule(args: list[Type]) -> Resolution:
         if not storable(args[0]):
-            raise Misfit(f"`{name}` takes a value, not {show(args[0])}")
-        return Meaning(primitive, STRING)
+            raise ArgumentError(f"`{name}` takes a value, not {show(args[0])}")
+        return Resolution(primitive, STRING)
 
     return rule
 
@@ -253,8 +255,8 @@ def _stored(name: str, primitive: str) -> Rule:
 BUILTINS: Final[dict[str, tuple[int, int, Rule]]] = {
     "len": (1, 1, _length),
     "sum": (1, 1, _sum),
-    "min": (1, 20, _extreme("min")),
-    "max": (1, 20, _extreme("max")),
+    "min": (1, 20, _min_or_max("min")),
+    "max": (1, 20, _min_or_max("max")),
     "range": (1, 2, _range),
     "text": (1, 1, _text),
     "keys": (1, 1, _keys),
@@ -265,11 +267,11 @@ BUILTINS: Final[dict[str, tuple[int, int, Rule]]] = {
     "upper": (1, 1, _plain("upper", "upper", (STRING,), STRING)),
     "starts_with": (2, 2, _plain("starts_with", "starts", (STRING, STRING), BOOL)),
     "replace": (3, 3, _plain("replace", "replace", (STRING, STRING, STRING), STRING)),
-    "first": (1, 1, _end("first")),
-    "last": (1, 1, _end("last")),
+    "first": (1, 1, _first_or_last("first")),
+    "last": (1, 1, _first_or_last("last")),
     "reverse": (1, 1, _reverse),
-    "any": (1, 1, _every("any")),
-    "all": (1, 1, _every("all")),
+    "any": (1, 1, _any_or_all("any")),
+    "all": (1, 1, _any_or_all("all")),
     "merge": (2, 2, _merge),
     "split": (2, 2, _split),
     "distinct": (1, 1, _distinct),

@@ -89,7 +89,7 @@ class Compiled:
     @property
     def has_errors(self) -> bool:
         """Whether any diagnostic is an error."""
-        return any(one.severity == "error" for one in self.diagnostics)
+        return any(diagnostic.severity == "error" for diagnostic in self.diagnostics)
 
 
 def compile_source(source: Source, load: Load | None = None) -> Compiled:
@@ -100,21 +100,21 @@ def compile_source(source: Source, load: Load | None = None) -> Compiled:
     # Imported lazily: nodes run stored IR, and loading the parser would take a tenth of their startup time.
     from raftoral.lang.read import read
 
-    given, files = imports.split(source.clean())
-    given = given.clean()
+    main, files = imports.split(source.clean())
+    main = main.clean()
 
     def find(path: str) -> Source | None:
         return files.get(path) or (None if load is None else load(path))
 
-    found = read(given, find)
-    if not found.units:
-        return Compiled(given, (), found.diagnostics.all(), found.trials)
-    others = {path: Source(path, _formatted(one)) for path, one in found.sources.items()}
-    canonical = imports.bundled(Source(given.path, _formatted(given)), others)
+    result = read(main, find)
+    if not result.units:
+        return Compiled(main, (), result.diagnostics.all(), result.trials)
+    others = {path: Source(path, _formatted(file)) for path, file in result.sources.items()}
+    canonical = imports.bundled(Source(main.path, _formatted(main)), others)
     text_hash = sha256(canonical.encode("utf-8", "replace")).hexdigest()
-    text = imports.bundled(given, found.sources)
-    made = tuple(_described(unit, unit.encode(), text, text_hash) for unit in found.units)
-    return Compiled(given, made, found.diagnostics.all(), found.trials)
+    text = imports.bundled(main, result.sources)
+    units = tuple(_workflow_unit(unit, unit.encode(), text, text_hash) for unit in result.units)
+    return Compiled(main, units, result.diagnostics.all(), result.trials)
 
 
 def _formatted(source: Source) -> str:
@@ -125,7 +125,7 @@ def _formatted(source: Source) -> str:
     return text
 
 
-def _described(unit: Unit, ir: bytes, text: str, text_hash: str) -> WorkflowUnit:
+def _workflow_unit(unit: Unit, ir: bytes, text: str, text_hash: str) -> WorkflowUnit:
     return WorkflowUnit(
         name=unit.name,
         version=unit.version,
@@ -147,7 +147,7 @@ def _described(unit: Unit, ir: bytes, text: str, text_hash: str) -> WorkflowUnit
 
 
 def _names(shapes: Node) -> tuple[str, ...]:
-    return tuple(one[0] for one in shapes)
+    return tuple(row[0] for row in shapes)
 
 
 # ------------------------------------------------------------------ functions of the stored IR
@@ -168,7 +168,7 @@ def input_names(ir: bytes) -> tuple[str, ...]:
 
 def interface(ir: bytes) -> WorkflowUnit:
     """Return the program's metadata, with empty ``source`` and ``text_hash``."""
-    return _described(load(ir).unit, ir, "", "")
+    return _workflow_unit(load(ir).unit, ir, "", "")
 
 
 def queries(ir: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftoral.lang import ast
-from raftoral.lang.diagnostics import Label, did_you_mean, inserting
+from raftoral.lang.diagnostics import Label, did_you_mean, insert_fix
 from raftoral.lang.node import node
 from raftoral.lang.source import Span
 from raftoral.lang.types import (
@@ -124,14 +124,14 @@ class Child:
 
 
 @dataclass(slots=True)
-class Known:
+class ProgramTypes:
     """The types of a program by unqualified name, and other state that all its files share."""
 
     records: dict[str, Shape] = field(default_factory=dict)
     enums: dict[str, Enum] = field(default_factory=dict)
     errors: dict[str, Shape] = field(default_factory=dict)
-    homes: dict[str, str] = field(default_factory=dict)
-    copied: int = 0
+    defined_in: dict[str, str] = field(default_factory=dict)
+    inlined_size: int = 0
     """Total size of the constants inlined so far; see `check.constants`."""
     narrows_variables: bool = True
     """Whether a none check narrows the type of a `var` or checkpoint; see `raftoral.lang.deprecated`."""
@@ -155,18 +155,18 @@ class Definitions:
         *,
         path: str = "",
         imports: Mapping[str, Definitions] | None = None,
-        known: Known | None = None,
+        known: ProgramTypes | None = None,
     ) -> None:
         self.diagnostics = diagnostics
         self.path = path
         self.imports = dict(imports or {})
-        self.known = known or Known()
+        self.known = known or ProgramTypes()
         self.records: dict[str, Shape] = {}
         self.enums: dict[str, Enum] = {}
         self.errors: dict[str, Shape] = {}
         self.constants: dict[str, ast.ConstDef] = {}
         self.evaluated: dict[str, tuple[Type, Value]] = {}
-        self.opened: list[str] = []
+        self.constant_stack: list[str] = []
         self.computed: dict[Span, Value] = {}
         self.computing: set[Span] = set()
         self.policies: dict[str, ast.PolicyDef] = {}
@@ -190,35 +190,35 @@ class Definitions:
     def _add(self, item: ast.Item) -> None:
         match item:
             case ast.Import(_, _, _, name):
-                self._new(name, name.text)
+                self._reserve(name, name.text)
             case ast.ConstDef(_, name):
-                if self._new(name, name.text):
+                if self._reserve(name, name.text):
                     self.constants[name.text] = item
             case ast.RecordDef(_, name, fields):
-                if self._new_type(name):
+                if self._reserve_type(name):
                     self.records[name.text] = Shape(name, self.fields(fields))
                     self.known.records[name.text] = self.records[name.text]
             case ast.EnumDef():
-                if self._new_type(item.name):
+                if self._reserve_type(item.name):
                     self._add_enum(item)
             case ast.ErrorDef(_, name, fields):
-                if self._new_type(name):
+                if self._reserve_type(name):
                     self.errors[name.text] = Shape(name, self.error_fields(fields))
                     self.known.errors[name.text] = self.errors[name.text]
             case ast.PolicyDef(_, name):
-                if self._new(name, f"policy {name.text}"):
+                if self._reserve(name, f"policy {name.text}"):
                     self.policies[name.text] = item
             case ast.ActivityDef(_, name, params, result):
-                self._bounded(name)
-                if self._new(name, f"activity {name.text}"):
+                self._check_length(name)
+                if self._reserve(name, f"activity {name.text}"):
                     kind = NOTHING if result is None else self.type_of(result)
-                    made = Activity(name, self.fields(params), kind, item, self)
-                    self.activities[name.text] = made
+                    activity = Activity(name, self.fields(params), kind, item, self)
+                    self.activities[name.text] = activity
             case ast.FnDef(_, name, params, result):
-                if self._new(name, f"fn {name.text}"):
+                if self._reserve(name, f"fn {name.text}"):
                     kind = UNKNOWN if result is None else self.type_of(result)
-                    made_fn = Function(name, self.fields(params), kind, item, self)
-                    self.functions[name.text] = made_fn
+                    function = Function(name, self.fields(params), kind, item, self)
+                    self.functions[name.text] = function
             case ast.WorkflowDef():
                 self._add_workflow(item)
             case ast.TestDef():
@@ -242,16 +242,16 @@ class Definitions:
 
     def _add_workflow(self, item: ast.WorkflowDef) -> None:
         name = item.name
-        self._bounded(name)
+        self._check_length(name)
         if not item.version:
             self.diagnostics.error(
                 "RWF0111",
                 f"workflow `{name.text}` needs a version",
                 name.span,
                 "write `version 1` behind the name",
-                fixes=inserting(name.span.end, " version 1"),
+                fixes=insert_fix(name.span.end, " version 1"),
             )
-        if not self._new(name, f"workflow {name.text} {item.version}"):
+        if not self._reserve(name, f"workflow {name.text} {item.version}"):
             return
         if item.block is not None:
             self.workflows.append(item)
@@ -259,14 +259,14 @@ class Definitions:
         child = Child(name, item.version or 1, self.fields(item.params, silent=True), kind)
         self.children.setdefault(name.text, []).append(child)
 
-    def _bounded(self, name: Ident) -> None:
+    def _check_length(self, name: Ident) -> None:
         if len(name.text) > DOTTED_MAX:
             message = f"a name with dots has at most {DOTTED_MAX} characters"
             self.diagnostics.error("RWF0404", message, name.span)
 
-    def _new_type(self, name: Ident) -> bool:
+    def _reserve_type(self, name: Ident) -> bool:
         """Reserve a type name in the whole program. If it is taken, report an error and return False."""
-        home = self.known.homes.get(name.text)
+        home = self.known.defined_in.get(name.text)
         if home is not None and home != self.path:
             self.diagnostics.error(
                 "RWF0120",
@@ -276,10 +276,10 @@ class Definitions:
                 notes=("a program knows each record, enum and error by its name alone",),
             )
             return False
-        self.known.homes[name.text] = self.path
-        return self._new(name, name.text)
+        self.known.defined_in[name.text] = self.path
+        return self._reserve(name, name.text)
 
-    def _new(self, name: Ident, key: str) -> bool:
+    def _reserve(self, name: Ident, key: str) -> bool:
         """Reserve ``key`` in this file. If it is taken, report an error and return False."""
         before = self._seen.get(key)
         built_in = key in ERRORS
@@ -314,9 +314,9 @@ class Definitions:
             if name in found:
                 # `message` can be passed like a field anyway. Keep the others, so that their uses still check.
                 field_ = found.pop(name) if name == "message" else found[name]
-                way = "leave it out" if name == "message" else "give this field another name"
+                advice = "leave it out" if name == "message" else "give this field another name"
                 self.diagnostics.error(
-                    "RWF0120", f"every error has `.{name}`; {way}", field_.name.span
+                    "RWF0120", f"every error has `.{name}`; {advice}", field_.name.span
                 )
         return found
 
@@ -326,9 +326,9 @@ class Definitions:
 
         ``table`` names the attribute to search, such as ``"records"``.
         """
-        own = getattr(self, table).get(name)
-        if own is not None:
-            return own
+        local = getattr(self, table).get(name)
+        if local is not None:
+            return local
         alias, _, rest = name.partition(".")
         other = self.imports.get(alias)
         if other is None:
@@ -371,10 +371,10 @@ class Definitions:
             message = f"types are nested deeper than {TYPE_DEPTH_MAX} levels"
             self.diagnostics.error("RWF0403", message, ref.span)
             return UNKNOWN
-        kind = self._named(ref, depth)
+        kind = self._resolve(ref, depth)
         return optional(kind) if ref.optional else kind
 
-    def _named(self, ref: ast.TypeRef, depth: int) -> Type:
+    def _resolve(self, ref: ast.TypeRef, depth: int) -> Type:
         name, arguments = ref.name, ref.arguments
         if name == "money":
             return self._money(ref)
@@ -452,11 +452,11 @@ class Definitions:
         idents: dict[str, Ident] = {}
         for name, record in self.records.items():
             idents[name] = record.name
-            uses[name] = {u for f in record.fields.values() for u in held_in(f.type)}
+            uses[name] = {u for f in record.fields.values() for u in named_types_in(f.type)}
         for name, enum in self.enums.items():
             idents[name] = enum.name
             fields = [f for case in enum.cases.values() for f in case.fields.values()]
-            uses[name] = {u for f in fields for u in held_in(f.type)}
+            uses[name] = {u for f in fields for u in named_types_in(f.type)}
         for cycle in cycles(uses):
             what = "record" if cycle[0] in self.records else "enum"
             message = f"{what} `{cycle[0]}` holds itself: {' -> '.join((*cycle, cycle[0]))}"
@@ -464,13 +464,13 @@ class Definitions:
             self.diagnostics.error("RWF0302", message, idents[cycle[0]].span, help=help_)
 
 
-def _type_names(file: ast.File, known: Known) -> dict[str, Type]:
+def _type_names(file: ast.File, known: ProgramTypes) -> dict[str, Type]:
     """Return the record and enum types that a file defines, before their fields are resolved.
 
     If a name is defined twice, the first definition wins. Names that another file of the program defines are omitted.
     """
     found: dict[str, Type] = {}
-    taken = {*known.homes, *ERRORS}
+    taken = {*known.defined_in, *ERRORS}
     for item in file.items:
         if isinstance(item, ast.RecordDef | ast.EnumDef | ast.ErrorDef):
             name = item.name.text
@@ -480,13 +480,13 @@ def _type_names(file: ast.File, known: Known) -> dict[str, Type]:
     return found
 
 
-def held_in(kind: Type) -> set[str]:
+def named_types_in(kind: Type) -> set[str]:
     """Return the name of the record or enum inside any lists, maps, optionals and outcomes of a type."""
     match kind:
         case RecordType(name) | EnumType(name):
             return {name}
         case ListType(item) | MapType(item) | OptionalType(item) | OutcomeType(item):
-            return held_in(item)
+            return named_types_in(item)
         case _:
             return set()
 
@@ -505,13 +505,13 @@ def cycles(uses: dict[Any, set[Any]]) -> list[tuple[Any, ...]]:
                 stack.pop()
                 path.popitem()
                 continue
-            following = rest.pop()
-            if following in path:
-                way = list(path)
-                found.append(tuple(way[way.index(following) :]))
+            successor = rest.pop()
+            if successor in path:
+                names = list(path)
+                found.append(tuple(names[names.index(successor) :]))
                 done.update(path)
                 break
-            if following in uses and following not in done:
-                stack.append((following, sorted(uses[following], reverse=True)))
-                path[following] = None
+            if successor in uses and successor not in done:
+                stack.append((successor, sorted(uses[successor], reverse=True)))
+                path[successor] = None
     return found

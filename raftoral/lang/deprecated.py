@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.lang import ast
 from raftoral.lang.builtins import NAMES
-from raftoral.lang.diagnostics import Diagnostic, replacing
+from raftoral.lang.diagnostics import Diagnostic, replace_fix
 from raftoral.lang.node import changed
-from raftoral.lang.source import QUIET, Source, Span, quiet_text
+from raftoral.lang.source import QUIET, Source, Span, code_only
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -33,7 +33,7 @@ _TIGHT: Final = frozenset({"+", "-", "*", "/", "//", "%"})
 _LOOSE: Final = frozenset({"and", "or", "??", "not"})
 
 
-def may_be_in(source: Source) -> bool:
+def may_contain(source: Source) -> bool:
     """Return whether a source might contain deprecated syntax. This is only a quick filter."""
     return "never" in source.text or "contains" in source.text
 
@@ -41,17 +41,17 @@ def may_be_in(source: Source) -> bool:
 def parseable(source: Source) -> Source:
     """Replace `never` as a retry count with `00001`, which the parser accepts and which keeps all offsets."""
     text = source.text
-    for start, end in _nevers(text):
+    for start, end in _never_spans(text):
         text = f"{text[:start]}00001{text[end:]}"
     return source if text is source.text else Source(source.path, text)
 
 
-def _nevers(text: str) -> Iterator[Span]:
+def _never_spans(text: str) -> Iterator[Span]:
     if "never" not in text:
         return
-    quiet = QUIET.sub(lambda found: (" " if found[0][0] == "#" else '"') * len(found[0]), text)
-    is_name, depth = _POLICY_NAMED_NEVER.search(quiet), 0
-    for found in _NEVER.finditer(quiet):
+    masked = QUIET.sub(lambda found: (" " if found[0][0] == "#" else '"') * len(found[0]), text)
+    is_name, depth = _POLICY_NAMED_NEVER.search(masked), 0
+    for found in _NEVER.finditer(masked):
         if found["word"] is None:
             depth += 1 if found[0] == "{" else -1
         elif depth == 0 if found["policy"] else depth > 0 and not is_name:
@@ -60,60 +60,63 @@ def _nevers(text: str) -> Iterator[Span]:
 
 def warnings(file: ast.File, source: Source) -> Iterator[Diagnostic]:
     """Yield a warning for each use of deprecated syntax."""
-    for span in _nevers(source.text):
+    for span in _never_spans(source.text):
         advice = "one attempt is written `1`, and is the default"
-        fixes = replacing(span, "1", safe=True)
+        fixes = replace_fix(span, "1", safe=True)
         yield Diagnostic(
             _CODE, "`never` is deprecated", span, advice, severity="warning", fixes=fixes
         )
     if "contains" not in source.text:
         return
     nodes = list(_walk(file))
-    if any(isinstance(one, ast.FnDef) and one.name.text == "contains" for one, _ in nodes):
+    if any(isinstance(node, ast.FnDef) and node.name.text == "contains" for node, _ in nodes):
         return
-    for one, parent in nodes:
-        match one:
+    for node, parent in nodes:
+        match node:
             case ast.Call(_, ast.Name(_, "contains"), (ast.Arg(_, None), ast.Arg(_, None))):
-                yield _contains(one, parent, source.text)
+                yield _contains(node, parent, source.text)
             case _:
                 pass
 
 
-def needless_tests(found: Iterable[Diagnostic]) -> list[Diagnostic]:
+def redundant_none_checks(diagnostics: Iterable[Diagnostic]) -> list[Diagnostic]:
     """Return all errors as warnings if any of them is about a redundant none check; otherwise return []."""
-    errors = [one for one in found if one.severity == "error"]
-    if not any("never none" in f"{one.message} {one.label}" for one in errors):
+    errors = [diagnostic for diagnostic in diagnostics if diagnostic.severity == "error"]
+    if not any("never none" in f"{diagnostic.message} {diagnostic.label}" for diagnostic in errors):
         return []
     note = "handling none again after a variable was tested for it is deprecated"
-    return [changed(one, code=_CODE, severity="warning", notes=(note,), fixes=()) for one in errors]
+    return [
+        changed(diagnostic, code=_CODE, severity="warning", notes=(note,), fixes=())
+        for diagnostic in errors
+    ]
 
 
 def _contains(call: ast.Call, parent: object, text: str) -> Diagnostic:
     message, advice = "`contains(xs, x)` is deprecated", "write `x in xs`"
-    whole, part = (arg.value for arg in call.args)
+    container, item = (arg.value for arg in call.args)
     pieces = _arguments(text[call.callee.span.end : call.span.end])
-    if pieces is None or _numbered(whole) & _numbered(part):
+    if pieces is None or _numbered_kinds(container) & _numbered_kinds(item):
         note = "`fmt` leaves this call, because swapping its arguments changes the meaning hash; rewrite it in a new version"
         return Diagnostic(_CODE, message, call.span, advice, notes=(note,), severity="warning")
     span, operator = call.span, "in"
     if isinstance(parent, ast.Unary) and text[parent.span.start : span.start].strip() == "not":
         span, operator = parent.span, "not in"
-    new = f"{_operand(part, pieces[1])} {operator} {_operand(whole, pieces[0])}{pieces[2]}"
+    new = f"{_operand(item, pieces[1])} {operator} {_operand(container, pieces[0])}{pieces[2]}"
     if isinstance(parent, ast.IsNone | ast.IsShape) or (
         isinstance(parent, ast.Binary) and parent.operator not in _LOOSE
     ):
         new = f"({new})"
-    fixes = replacing(span, new, safe=True)
+    fixes = replace_fix(span, new, safe=True)
     return Diagnostic(_CODE, message, call.span, advice, severity="warning", fixes=fixes)
 
 
 def _arguments(text: str) -> tuple[str, str, str] | None:
     """Split ``(a, b)`` into both arguments, each with its comments, and the comments outside them."""
-    quiet = quiet_text(text)
-    if not quiet.lstrip().startswith("("):
+    masked = code_only(text)
+    if not masked.lstrip().startswith("("):
         return None
-    cuts, depth = [quiet.index("(")], 0
-    for found in re.finditer(r"[()\[\]{},]", quiet):
+    cuts, depth = [masked.index("(")], 0
+    for found in re.finditer(r"[()\[\]{},]", masked):
         depth += (found[0] in "([{") - (found[0] in ")]}")
         if (found[0], depth) in ((",", 1), (")", 0)):
             cuts.append(found.start())
@@ -125,7 +128,7 @@ def _trimmed(text: str) -> str:
     """Strip surrounding whitespace, but keep the newline that ends a trailing comment."""
     text = text.strip()
     last = [*QUIET.finditer(text)][-1:]
-    return text + "\n" * any(one[0][0] == "#" and one.end() == len(text) for one in last)
+    return text + "\n" * any(match[0][0] == "#" and match.end() == len(text) for match in last)
 
 
 def _operand(node: ast.Expr, text: str) -> str:
@@ -139,17 +142,17 @@ def _operand(node: ast.Expr, text: str) -> str:
             return text
 
 
-def _numbered(node: ast.Expr) -> set[type]:
+def _numbered_kinds(node: ast.Expr) -> set[type]:
     """Return the node types in an expression that the IR numbers in source order."""
     found: set[type] = set()
-    for one, _ in _walk(node):
-        match one:
+    for part, _ in _walk(node):
+        match part:
             case ast.Call(_, ast.Name(_, name)) if name in NAMES or name == "contains":
                 pass
             case ast.Call(_, ast.TypeName()):
                 pass
             case ast.Call() | ast.Comprehension():
-                found.add(type(one))
+                found.add(type(part))
             case _:
                 pass
     return found
@@ -159,9 +162,9 @@ def _walk(root: object) -> Iterator[tuple[object, object]]:
     """Yield each node of a tree with its parent."""
     todo: list[tuple[Any, object]] = [(root, None)]
     while todo:
-        one, parent = todo.pop()
-        if type(one) is tuple:
-            todo += ((each, parent) for each in one)
-        elif type(one).__module__.startswith(ast.__name__):
-            yield one, parent
-            todo += ((getattr(one, name), one) for name in one.__match_args__)
+        node, parent = todo.pop()
+        if type(node) is tuple:
+            todo += ((child, parent) for child in node)
+        elif type(node).__module__.startswith(ast.__name__):
+            yield node, parent
+            todo += ((getattr(node, name), node) for name in node.__match_args__)

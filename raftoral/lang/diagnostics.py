@@ -22,7 +22,7 @@ Severity: TypeAlias = Literal["error", "warning"]
 
 _UNUSED: Final = frozenset({"RWF0501", "RWF0502", "RWF0506"})
 
-REPORTS_MAX: Final = 50
+DIAGNOSTICS_MAX: Final = 50
 """The most errors, and the most warnings, that are kept for one source."""
 
 NEAR_MAX: Final = 400
@@ -30,7 +30,7 @@ NEAR_MAX: Final = 400
 
 
 class Enough(Exception):
-    """Raised to stop checking when `REPORTS_MAX` errors have been reported."""
+    """Raised to stop checking when `DIAGNOSTICS_MAX` errors have been reported."""
 
 
 @node
@@ -61,20 +61,20 @@ class Fix:
     safe: bool = False
 
 
-def replacing(span: Span, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
+def replace_fix(span: Span, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
     """Return a fix that replaces ``span`` with ``text``."""
     title = f"write `{text.strip()}`" if text else "remove it"
     return (Fix(title, (Edit(span, text),), safe),)
 
 
-def inserting(offset: int, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
+def insert_fix(offset: int, text: str, *, safe: bool = False) -> tuple[Fix, ...]:
     """Return a fix that inserts ``text`` at ``offset``."""
     return (Fix(f"add `{text.strip()}`", (Edit(Span(offset, offset), text),), safe),)
 
 
-def inner_edit(start: int, old: str, new: str) -> Edit:
+def minimal_edit(start: int, old: str, new: str) -> Edit:
     """Return the edit that turns ``old``, at offset ``start``, into ``new``, trimmed to the words that differ."""
-    before, after = (re.findall(r"\w+|\W", each) for each in (old, new))
+    before, after = (re.findall(r"\w+|\W", text) for text in (old, new))
     while before and after and before[0] == after[0]:
         start += len(before.pop(0))
         del after[0]
@@ -83,16 +83,16 @@ def inner_edit(start: int, old: str, new: str) -> Edit:
     return Edit(Span(start, start + len("".join(before))), "".join(after))
 
 
-class Meant(str):
+class Suggestion(str):
     """A "did you mean" label. ``word`` is the suggested name."""
 
     __slots__ = ("word",)
 
-    def __new__(cls, word: str) -> Meant:
+    def __new__(cls, word: str) -> Suggestion:
         """Return ``did you mean `word`?``."""
-        made = super().__new__(cls, f"did you mean `{word}`?")
-        made.word = word
-        return made
+        label = super().__new__(cls, f"did you mean `{word}`?")
+        label.word = word
+        return label
 
     word: str
 
@@ -120,26 +120,28 @@ class Diagnostics:
     """Collects the diagnostics of all stages, at most one per code and location."""
 
     def __init__(self) -> None:
-        self._found: dict[tuple[str, int], Diagnostic] = {}
+        self._by_location: dict[tuple[str, int], Diagnostic] = {}
         self._warnings = 0
 
-    def add(self, one: Diagnostic) -> None:
+    def add(self, diagnostic: Diagnostic) -> None:
         """Add a diagnostic, unless one with the same code starts at the same offset.
 
-        Raises `Enough` after adding the last of `REPORTS_MAX` errors, to stop the checker. Warnings beyond that
+        Raises `Enough` after adding the last of `DIAGNOSTICS_MAX` errors, to stop the checker. Warnings beyond that
         limit are dropped.
         """
-        if isinstance(one.label, Meant) and not one.fixes:
-            one = changed(one, fixes=replacing(one.span, one.label.word))
-        key = (one.code, one.span.start)
-        if key in self._found:
+        if isinstance(diagnostic.label, Suggestion) and not diagnostic.fixes:
+            diagnostic = changed(
+                diagnostic, fixes=replace_fix(diagnostic.span, diagnostic.label.word)
+            )
+        key = (diagnostic.code, diagnostic.span.start)
+        if key in self._by_location:
             return
-        if one.severity == "warning":
+        if diagnostic.severity == "warning":
             self._warnings += 1
-            if self._warnings > REPORTS_MAX:
+            if self._warnings > DIAGNOSTICS_MAX:
                 return
-        self._found[key] = one
-        if len(self._found) - min(self._warnings, REPORTS_MAX) >= REPORTS_MAX:
+        self._by_location[key] = diagnostic
+        if len(self._by_location) - min(self._warnings, DIAGNOSTICS_MAX) >= DIAGNOSTICS_MAX:
             raise Enough
 
     def error(
@@ -172,51 +174,55 @@ class Diagnostics:
 
     def __len__(self) -> int:
         """Return the number of diagnostics so far."""
-        return len(self._found)
+        return len(self._by_location)
 
-    def take(self, others: Diagnostics) -> None:
+    def extend(self, others: Diagnostics) -> None:
         """Add all diagnostics of ``others``."""
-        for one in others._found.values():
-            self.add(one)
+        for diagnostic in others._by_location.values():
+            self.add(diagnostic)
 
     @property
     def has_errors(self) -> bool:
         """Whether any diagnostic is an error."""
-        return any(one.severity == "error" for one in self._found.values())
+        return any(diagnostic.severity == "error" for diagnostic in self._by_location.values())
 
     def all(self) -> tuple[Diagnostic, ...]:
         """Return all diagnostics in source order.
 
         Warnings about unused names are omitted if there are errors, because an error may have caused them.
         """
-        wrong = self.has_errors
-        kept = [one for one in self._found.values() if not (wrong and one.code in _UNUSED)]
-        return tuple(sorted(kept, key=lambda one: (one.span.start, one.code)))
+        has_errors = self.has_errors
+        kept = [
+            diagnostic
+            for diagnostic in self._by_location.values()
+            if not (has_errors and diagnostic.code in _UNUSED)
+        ]
+        return tuple(sorted(kept, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code)))
 
 
-def nearest(word: str, known: Iterable[str]) -> str | None:
+def closest_match(word: str, known: Iterable[str]) -> str | None:
     """Return the name in ``known`` that ``word`` is most likely a misspelling of, or None."""
     pool = sorted({k for k in known if k != word})
     folded = word.lower()
-    for one in pool:
-        if one.lower() == folded:
-            return one
+    for name in pool:
+        if name.lower() == folded:
+            return name
     size = len(word)
-    near = [one for one in pool if abs(len(one) - size) <= 1 + size // 3][:NEAR_MAX]
-    found = difflib.get_close_matches(word[:80], near, 5, 0.5)
-    best = max(found, key=lambda one: likeness(word, one), default="")
-    return best if likeness(word, best) >= 0.7 else None
+    candidates = [name for name in pool if abs(len(name) - size) <= 1 + size // 3][:NEAR_MAX]
+    found = difflib.get_close_matches(word[:80], candidates, 5, 0.5)
+    best = max(found, key=lambda name: similarity(word, name), default="")
+    return best if similarity(word, best) >= 0.7 else None
 
 
-def likeness(one: str, other: str) -> float:
+def similarity(word: str, other: str) -> float:
     """Return the similarity of two words, from 0 to 1. Swapped letters and wrong vowels are penalized less."""
-    ratio = difflib.SequenceMatcher(None, one[:80], other[:80]).ratio()
-    is_swapped = len(one) > 1 and sorted(one) == sorted(other)
-    sounds = {re.sub("[aeiouy]+", "a", each) for each in (one, other)}
-    return (ratio + 1) / 2 if is_swapped or (len(one) > 2 and len(sounds) == 1) else ratio
+    ratio = difflib.SequenceMatcher(None, word[:80], other[:80]).ratio()
+    is_swapped = len(word) > 1 and sorted(word) == sorted(other)
+    sounds = {re.sub("[aeiouy]+", "a", text) for text in (word, other)}
+    return (ratio + 1) / 2 if is_swapped or (len(word) > 2 and len(sounds) == 1) else ratio
 
 
 def did_you_mean(word: str, known: Iterable[str], otherwise: str = "") -> str:
-    """Return a `Meant` label for the closest name in ``known``, or ``otherwise`` if none is close."""
-    near = nearest(word, known)
-    return Meant(near) if near else otherwise
+    """Return a `Suggestion` label for the closest name in ``known``, or ``otherwise`` if none is close."""
+    suggestion = closest_match(word, known)
+    return Suggestion(suggestion) if suggestion else otherwise

@@ -32,34 +32,35 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
         ("signal", old.signals, new.signals),
         ("update", old.updates, new.updates),
     ):
-        known, now = _by_name(before), _by_name(after)
-        found += _names(noun, known, now)
-        for name in known.keys() & now.keys():
-            found += _fields(f"{noun} {name}", known[name][1], now[name][1])
-            if known[name][2:] != now[name][2:]:
+        old_rows, new_rows = _by_name(before), _by_name(after)
+        found += _names(noun, old_rows, new_rows)
+        for name in old_rows.keys() & new_rows.keys():
+            found += _fields(f"{noun} {name}", old_rows[name][1], new_rows[name][1])
+            if old_rows[name][2:] != new_rows[name][2:]:
                 found.append(Difference(f"{noun} {name} has another answer", breaks=True))
-    asked, answered = _by_name(old.queries), _by_name(new.queries)
-    found += _names("query", asked, answered)
+    old_queries, new_queries = _by_name(old.queries), _by_name(new.queries)
+    found += _names("query", old_queries, new_queries)
     found += [
         Difference(
-            f"query {name} was {show(asked[name][1])} and is {show(answered[name][1])}", True
+            f"query {name} was {show(old_queries[name][1])} and is {show(new_queries[name][1])}",
+            True,
         )
-        for name in asked.keys() & answered.keys()
-        if asked[name][1] != answered[name][1]
+        for name in old_queries.keys() & new_queries.keys()
+        if old_queries[name][1] != new_queries[name][1]
     ]
     found += [
         Difference(f"error {name} is new", breaks=False)
         for name in new.raises
         if name not in old.raises
     ]
-    records, now = _by_name(old.records), _by_name(new.records)
-    for name in records.keys() & now.keys():
-        found += _fields(f"record {name}", records[name][1], now[name][1])
-    enums, now = _by_name(old.enums), _by_name(new.enums)
-    for name in enums.keys() & now.keys():
-        cases, cases_now = _by_name(enums[name][1]), _by_name(now[name][1])
+    records, new_rows = _by_name(old.records), _by_name(new.records)
+    for name in records.keys() & new_rows.keys():
+        found += _fields(f"record {name}", records[name][1], new_rows[name][1])
+    enums, new_rows = _by_name(old.enums), _by_name(new.enums)
+    for name in enums.keys() & new_rows.keys():
+        cases, cases_now = _by_name(enums[name][1]), _by_name(new_rows[name][1])
         found += _names(f"case of {name}", cases, cases_now)
-    return sorted(found, key=lambda one: (not one.breaks, one.text))
+    return sorted(found, key=lambda difference: (not difference.breaks, difference.text))
 
 
 def _by_name(rows: Node) -> dict[str, Node]:
@@ -75,17 +76,17 @@ def _names(noun: str, old: dict[str, Node], new: dict[str, Node]) -> Iterator[Di
     )
 
 
-def _fields(of: str, old: Node, new: Node) -> Iterator[Difference]:
+def _fields(owner: str, old: Node, new: Node) -> Iterator[Difference]:
     """Yield the differences between two lists of ``[name, type, default]``."""
-    known, now = _by_name(old), _by_name(new)
-    for name, (_, kind, default) in now.items():
-        if name not in known:
+    old_rows, new_rows = _by_name(old), _by_name(new)
+    for name, (_, kind, default) in new_rows.items():
+        if name not in old_rows:
             needed = not default and kind[0] != "optional"
-            text = f"{of}: {name} ({show(kind)}) is new"
+            text = f"{owner}: {name} ({show(kind)}) is new"
             yield Difference(text + (", and callers must give it" if needed else ""), needed)
-        elif known[name][1] != kind:
+        elif old_rows[name][1] != kind:
             yield Difference(
-                f"{of}: {name} was {show(known[name][1])} and is {show(kind)}", breaks=True
+                f"{owner}: {name} was {show(old_rows[name][1])} and is {show(kind)}", breaks=True
             )
-    for name in known.keys() - now.keys():
-        yield Difference(f"{of}: {name} is gone", breaks=True)
+    for name in old_rows.keys() - new_rows.keys():
+        yield Difference(f"{owner}: {name} is gone", breaks=True)

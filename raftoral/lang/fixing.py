@@ -17,34 +17,36 @@ ROUNDS_MAX: Final = 20
 
 def applied(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
     """Apply fixes, skipping any that overlaps an earlier one. Returns the new text and the number applied."""
-    taken: list[tuple[int, int, str]] = []
+    accepted: list[tuple[int, int, str]] = []
     count = 0
     for fix in fixes:
-        edits = [(one.span.start, one.span.end, one.text) for one in fix.edits]
-        if any(_meet(one, other) for one in edits for other in taken):
+        edits = [(edit.span.start, edit.span.end, edit.text) for edit in fix.edits]
+        if any(_overlap(edit, other) for edit in edits for other in accepted):
             continue
-        taken += edits
+        accepted += edits
         count += 1
-    for start, end, new in sorted(taken, reverse=True):
+    for start, end, new in sorted(accepted, reverse=True):
         text = text[:start] + new + text[end:]
     return text, count
 
 
-def _meet(one: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
-    return (one[0] < other[1] and other[0] < one[1]) or one[0] == other[0]
+def _overlap(edit: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
+    return (edit[0] < other[1] and other[0] < edit[1]) or edit[0] == other[0]
 
 
 def mended(
     source: Source, check: Callable[[Source], Iterable[Diagnostic]]
 ) -> tuple[Source, list[Diagnostic]]:
     """Apply all safe fixes. Returns the new source and the diagnostics that were fixed."""
-    done: list[Diagnostic] = []
+    fixed: list[Diagnostic] = []
     for _ in range(ROUNDS_MAX):
-        found = [one for one in check(source) if any(fix.safe for fix in one.fixes)]
-        safe = [next(fix for fix in one.fixes if fix.safe) for one in found]
+        found = [
+            diagnostic for diagnostic in check(source) if any(fix.safe for fix in diagnostic.fixes)
+        ]
+        safe = [next(fix for fix in diagnostic.fixes if fix.safe) for diagnostic in found]
         text, count = applied(source.text, safe)
         if not count:
             break
-        done += found[:count]
+        fixed += found[:count]
         source = Source(source.path, text)
-    return source, done
+    return source, fixed

@@ -76,12 +76,12 @@ _FLAT_SOFT: Final = frozenset({"comp_arg", "comprehension item", "each"})
 _LEAVES: Final = frozenset(
     {"return", "fail", "give", "break", "continue", "log", "sleep", "undo", "assign_stmt"}
 )
-_STRENGTH: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
+_PRECEDENCE: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
                     "%": "product", "or": "or", "and": "and", "??": "coalesce"}  # fmt: skip
 _CHAINS: Final = frozenset({"binary", "or_", "and_", "coalesce", "in_", "not_in"})
 _TIGHT: Final = frozenset({"named_type", "neg", "index", "slice", "slice item", "pattern_literal"})
-_NONE_BEFORE: Final = frozenset({",", ")", "]", ".", "?.", ":", "?", ".."})
-_NONE_AFTER: Final = frozenset({"(", "[", ".", "?.", "..", "..."})
+_NO_SPACE_BEFORE: Final = frozenset({",", ")", "]", ".", "?.", ":", "?", ".."})
+_NO_SPACE_AFTER: Final = frozenset({"(", "[", ".", "?.", "..", "..."})
 _CLOSING: Final = {"(": ")", "[": "]", "{": "}"}
 _COMMENT = re.compile(r"#[^\n]*")
 
@@ -103,23 +103,23 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
     tokens = _tokens(tree, source.text)
     printer = Printer(WIDTH)
     text = printer.print(_Layout(tokens).document(tree))
-    wanted = [one for one in tokens.values() if one.text != ","]
-    assert [one for one in printer.tokens if one.text != ","] == wanted, "a token was lost"
+    expected = [token for token in tokens.values() if token.text != ","]
+    assert [token for token in printer.tokens if token.text != ","] == expected, "a token was lost"
     return text
 
 
 def modernized(source: Source) -> Source:
     """Replace the deprecated syntax in a clean source. The meaning hash does not change."""
 
-    def warnings(one: Source) -> Iterable[Diagnostic]:
+    def warnings(candidate: Source) -> Iterable[Diagnostic]:
         diagnostics = Diagnostics()
         with suppress(Enough):
-            file = parse(one, diagnostics, explain=False)
+            file = parse(candidate, diagnostics, explain=False)
             if file is not None and not diagnostics.has_errors:
-                return deprecated.warnings(file, one)
+                return deprecated.warnings(file, candidate)
         return ()
 
-    return mended(source, warnings)[0] if deprecated.may_be_in(source) else source
+    return mended(source, warnings)[0] if deprecated.may_contain(source) else source
 
 
 @functools.cache
@@ -139,31 +139,31 @@ def _walk(tree: Tree[Token]) -> Iterator[Token]:
     """Yield the tokens of a tree in source order, without recursion."""
     todo: list[Any] = [tree]
     while todo:
-        one = todo.pop()
-        if isinstance(one, Token):
-            yield one
-        elif one is not None:
-            todo.extend(reversed(one.children))
+        node = todo.pop()
+        if isinstance(node, Token):
+            yield node
+        elif node is not None:
+            todo.extend(reversed(node.children))
 
 
 def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
     """Return the tokens by offset, with their comments attached, plus a token for the end of the file."""
     found: dict[int, Tok] = {}
     last: Tok | None = None
-    done = 0
+    position = 0
     for token in [*_walk(tree), Token("$END", "", len(text))]:
         start = token.start_pos or 0
-        made = Tok(text[start : start + len(token.value)], token.type)
-        for comment in _COMMENT.finditer(text, done, start):
-            space = text[done : comment.start()]
+        tok = Tok(text[start : start + len(token.value)], token.type)
+        for comment in _COMMENT.finditer(text, position, start):
+            space = text[position : comment.start()]
             if last is not None and "\n" not in space:
                 last.trail.append(comment[0].rstrip())
             else:
-                made.lead.append(Comment(comment[0].rstrip(), space.count("\n") > 1))
-            done = comment.end()
-        made.blank = text.count("\n", done, start) > 1
-        found[start] = last = made
-        done = start + len(token.value)
+                tok.lead.append(Comment(comment[0].rstrip(), space.count("\n") > 1))
+            position = comment.end()
+        tok.blank = text.count("\n", position, start) > 1
+        found[start] = last = tok
+        position = start + len(token.value)
     return found
 
 
@@ -188,7 +188,7 @@ class _Piece:
     items: list[_Piece] = field(default_factory=list)
     blocks: list[_Block] = field(default_factory=list)
     # A chain of operators of equal precedence, such as `a + b - c`, breaks at every operator or at none.
-    strength: str = ""
+    precedence: str = ""
     chain: tuple[Doc, list[Doc]] | None = None
 
 
@@ -204,17 +204,17 @@ class _Layout:
 
     def document(self, tree: Tree[Token]) -> Doc:
         """Return the document of a whole file."""
-        made: dict[int, _Piece | None] = {}
+        pieces: dict[int, _Piece | None] = {}
         for node in tree.iter_subtrees():
             children: list[_Child] = []
             for child in node.children:
                 if isinstance(child, Token):
                     children.append(self._tokens[child.start_pos or 0])
-                elif (piece := made.get(id(child))) is not None:
+                elif (piece := pieces.get(id(child))) is not None:
                     children.append(piece)
             if node is tree:
                 return self._members(children, Hard, self._end, fold=False)
-            made[id(node)] = self._piece(str(node.data), children) if children else None
+            pieces[id(node)] = self._piece(str(node.data), children) if children else None
         raise AssertionError("a tree ends in its root")
 
     def _piece(self, rule: str, children: list[_Child]) -> _Piece:
@@ -224,24 +224,30 @@ class _Layout:
             items = self._items(rule, children)
             return _Piece(rule, _first(children[0]), _last(children[-1]), "", items)
         if rule in MEMBERS and _text(children[-1]) == ",":
-            _drop(children.pop(), children[-1])
+            _drop_comma(children.pop(), children[-1])
         return self._plain(rule, children)
 
     def _chained(self, rule: str, children: list[_Child]) -> _Piece:
         """Lay out a chain of operators. If it does not fit, it breaks before each operator."""
         left, *operators, right = children
-        strength = _STRENGTH.get(_text(operators[0]), "comparison")
+        precedence = _PRECEDENCE.get(_text(operators[0]), "comparison")
         head: Doc = _doc(left)
         rest: list[Doc] = []
-        if isinstance(left, _Piece) and left.chain and left.strength == strength != "comparison":
+        if (
+            isinstance(left, _Piece)
+            and left.chain
+            and left.precedence == precedence != "comparison"
+        ):
             # Extend the existing chain. Its groups share one list, and only the last group is printed.
             head, rest = left.chain
         rest.append(Line())
-        for one in operators:
-            rest += [_doc(one), " "]
+        for operator in operators:
+            rest += [_doc(operator), " "]
         rest.append(_doc(right))
         doc = Group(Cat([head, Indent(Cat(rest))]))
-        return _Piece(rule, _first(left), _last(right), doc, strength=strength, chain=(head, rest))
+        return _Piece(
+            rule, _first(left), _last(right), doc, precedence=precedence, chain=(head, rest)
+        )
 
     def _plain(self, rule: str, children: list[_Child]) -> _Piece:
         """Lay out the children in sequence, with brackets as groups and clauses at the end."""
@@ -273,7 +279,7 @@ class _Layout:
             number = end
         whole: Doc = Cat(parts)
         if tail:
-            whole = _tailed(rule, parts, tail, clauses)
+            whole = _with_clauses(rule, parts, tail, clauses)
         for child in children[number:]:
             assert isinstance(child, _Piece)
             assert isinstance(whole, Group)
@@ -300,7 +306,7 @@ class _Layout:
         parts: list[Doc] = [Line("")]
         for number, item in enumerate(items):
             last = number == len(items) - 1
-            parts += [item.doc, _held(item.last)]
+            parts += [item.doc, _detach_trailing(item.last)]
             parts.append("," if not last else Broken(",") if comma else "")
             parts.append("" if last else Line())
         for comment in close.lead:
@@ -315,7 +321,7 @@ class _Layout:
         for child in children:
             if _text(child) == "," and isinstance(child, Tok):
                 items.append(self._joined(rule, item))
-                _drop(child, items[-1])
+                _drop_comma(child, items[-1])
                 item = []
             else:
                 item.append(child)
@@ -359,7 +365,7 @@ class _Layout:
             first.lead = []
             if fold and isinstance(member, _Piece):
                 _fold(member)
-            parts += [_doc(member), _held(_last(member))]
+            parts += [_doc(member), _detach_trailing(_last(member))]
         for comment in close.lead:
             if parts:
                 parts.append(Hard(comment.blank))
@@ -375,7 +381,7 @@ def _is_soft(rule: str, child: _Child, before: _Child) -> bool:
     return rule == "names" and _text(before) == ","
 
 
-def _tailed(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) -> Doc:
+def _with_clauses(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) -> Doc:
     """Lay out a head and its clauses. Several clauses get a line each; those of a definition break as a group."""
     if rule in _FLAT_SOFT:
         return Cat([*parts, *tail])
@@ -398,13 +404,13 @@ def _fold(member: _Piece) -> None:
             pass
 
 
-def _held(last: Tok) -> Doc:
+def _detach_trailing(last: Tok) -> Doc:
     """Detach the trailing comments of a token that ends its line anyway, so that they force no break."""
     trail, last.trail = tuple(last.trail), []
     return Trail(trail) if trail else ""
 
 
-def _drop(comma: _Child, before: _Child) -> None:
+def _drop_comma(comma: _Child, before: _Child) -> None:
     """Drop a comma, which the layout may add again, and move its comments to the preceding token."""
     assert isinstance(comma, Tok)
     _last(before).trail += [comment.text for comment in comma.lead] + comma.trail
@@ -417,7 +423,7 @@ def _closing(children: list[_Child], number: int) -> int:
 
 
 def _space(rule: str, before: Tok | None, after: Tok) -> str:
-    if before is None or after.text in _NONE_BEFORE or before.text in _NONE_AFTER:
+    if before is None or after.text in _NO_SPACE_BEFORE or before.text in _NO_SPACE_AFTER:
         return ""
     if rule in _TIGHT and before.text != ",":
         return ""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 STARTS: Final = ["start", "single_expr"]
 
-HARD: Final = frozenset(
+RESERVED: Final = frozenset(
     {
         "and", "as", "await", "break", "case", "catch", "checkpoint", "compute", "const",
         "continue", "decode", "else", "fail", "false", "finally", "fn", "for", "give", "if",
@@ -28,7 +28,7 @@ HARD: Final = frozenset(
 )  # fmt: skip
 """Reserved keywords, which cannot name a value. The other keywords can, if the value is never assigned to."""
 
-HUMAN: Final = {
+DESCRIPTIONS: Final = {
     "NAME": "a name",
     "UNAME": "a name with a capital",
     "INT": "a whole number",
@@ -77,9 +77,9 @@ def keywords() -> frozenset[str]:
     return frozenset(re.findall(r'"([a-z_]+)"', rules))
 
 
-def human(terminal: str, fixed: dict[str, str]) -> str:
+def describe_terminal(terminal: str, fixed: dict[str, str]) -> str:
     """Describe a terminal for a diagnostic. ``fixed`` is the result of `fixed_texts`."""
-    return HUMAN.get(terminal) or f"`{fixed.get(terminal, terminal.lower())}`"
+    return DESCRIPTIONS.get(terminal) or f"`{fixed.get(terminal, terminal.lower())}`"
 
 
 def fixed_texts(parser: Lark) -> dict[str, str]:

@@ -58,16 +58,16 @@ def gathered(source: Source, load: Callable[[str], Source | None]) -> Source:
 
     Only the `import` lines are inspected. Missing or invalid files are reported later, by the compiler.
     """
-    first = source.clean()
+    main = source.clean()
     name = source.path.replace("\\", "/").rsplit("/", 1)[-1]
     found: dict[str, Source] = {}
-    todo = [(name, first)]
+    todo = [(name, main)]
     while todo and len(found) < FILES_MAX:
-        importer, one = todo.pop()
-        for written in _IMPORT.findall(one.text):
+        importer, current = todo.pop()
+        for written in _IMPORT.findall(current.text):
             path = path_of(importer, written)
             file = None if path in found or path == name else load(path)
             if file is not None:
                 found[path] = file.clean()
                 todo.append((path, found[path]))
-    return Source(source.path, bundled(first, found))
+    return Source(source.path, bundled(main, found))

@@ -109,12 +109,12 @@ class Inspector:
         )
         return [
             (
-                one,
+                compiled,
                 self.source
-                if one.function.home is self._definitions
-                else self.imported[one.function.home.path],
+                if compiled.function.home is self._definitions
+                else self.imported[compiled.function.home.path],
             )
-            for one in found
+            for compiled in found
         ]
 
     # -------------------------------------------------------------- expressions
@@ -122,12 +122,12 @@ class Inspector:
         """Return a frame with no variables in scope."""
         return [Meter(self.unit.fuel, Shared({}))]
 
-    def _place(self, scope: Frame | InFunction) -> tuple[Frame, Body, int]:
+    def _locate(self, scope: Frame | InFunction) -> tuple[Frame, Body, int]:
         if isinstance(scope, InFunction):
             return scope.frame, scope.function.checked, scope.at
         return scope, self.workflow, scope[0].at
 
-    def _in_sight(self, body: Body, at: int) -> list[Variable]:
+    def _variables_in_scope(self, body: Body, at: int) -> list[Variable]:
         if (key := (id(body), at)) not in self._visible:
             self._visible[key] = [
                 v
@@ -142,12 +142,12 @@ class Inspector:
 
     def variables(self, scope: Frame | InFunction) -> dict[str, Typed]:
         """Return the variables in scope at the frame's current statement."""
-        frame, body, at = self._place(scope)
+        frame, body, at = self._locate(scope)
         return {
             v.name.text: Typed(
                 frame[v.slot].value if v.role == "checkpoint" else frame[v.slot], v.type
             )
-            for v in self._in_sight(body, at)
+            for v in self._variables_in_scope(body, at)
         }
 
     def evaluate(self, text: str, scope: Frame | InFunction, wanted: Type | None = None) -> Typed:
@@ -156,15 +156,15 @@ class Inspector:
         An optional variable that currently has a value can be used without `?.`. Raises `UsageError` if the
         expression does not compile, and `WorkflowFailed` if its evaluation fails.
         """
-        frame, body, at = self._place(scope)
-        values = [each.value for each in self.variables(scope).values()]
+        frame, body, at = self._locate(scope)
+        values = [typed.value for typed in self.variables(scope).values()]
         present = tuple(value is not None for value in values)
         key = text, id(body), at, wanted, present
         if key not in self._compiled:
-            made = self._compile(text, body, at, wanted, (False,) * len(values))
-            if isinstance(made, str):
-                made = self._compile(text, body, at, wanted, present)
-            self._compiled[key] = made
+            compiled = self._compile(text, body, at, wanted, (False,) * len(values))
+            if isinstance(compiled, str):
+                compiled = self._compile(text, body, at, wanted, present)
+            self._compiled[key] = compiled
         found = self._compiled[key]
         if isinstance(found, str):
             raise UsageError(found)
@@ -179,8 +179,8 @@ class Inspector:
         """Compile an expression to its closure, type and slot count, or return its first error message."""
         diagnostics = body.definitions.diagnostics = Diagnostics()
         checker = Expressions(body.definitions, diagnostics, Scope(diagnostics, "this frame"))
-        checker.shapes, checker.own = self.workflow.shapes, self.workflow.own
-        for v, is_present in zip(self._in_sight(body, at), present, strict=True):
+        checker.shapes, checker.self_fields = self.workflow.shapes, self.workflow.self_fields
+        for v, is_present in zip(self._variables_in_scope(body, at), present, strict=True):
             checker.scope.declare(v.name, types.required(v.type) if is_present else v.type, "input")
         with suppress(Enough):
             if (tree := parse_expression(Source("", text), diagnostics)) is not None:
@@ -189,12 +189,19 @@ class Inspector:
                     if wanted
                     else checker.expr(tree)
                 )
-        for one in diagnostics.all():
-            if one.severity == "error":
-                return f"{one.message}; {one.label}" if one.label.endswith("?") else one.message
+        for diagnostic in diagnostics.all():
+            if diagnostic.severity == "error":
+                return (
+                    f"{diagnostic.message}; {diagnostic.label}"
+                    if diagnostic.label.endswith("?")
+                    else diagnostic.message
+                )
         functions = self._program.functions
         numbers, called = closed(checker.calls, functions)
-        decoded = [*checker.decoded, *(each for key in numbers for each in functions[key].decoded)]
+        decoded = [
+            *checker.decoded,
+            *(decoded_type for key in numbers for decoded_type in functions[key].decoded),
+        ]
         records, enums = types_of(self.workflow, decoded)
         compiler = Compiler(self.unit)
         compiler.around = Around(Decoder(dict(records), dict(enums), strict=False))
@@ -228,10 +235,12 @@ class Inspector:
             fields = shape.fields
         item = getattr(kind, "item", types.JSON)
         if isinstance(value, list):
-            yield from ((str(at), Typed(one, item)) for at, one in enumerate(value))
+            yield from ((str(at), Typed(element, item)) for at, element in enumerate(value))
         elif isinstance(value, dict):
             yield from ((n, Typed(value[n], f.type)) for n, f in fields.items() if n in value)
-            yield from ((n, Typed(one, item)) for n, one in value.items() if n not in fields)
+            yield from (
+                (n, Typed(element, item)) for n, element in value.items() if n not in fields
+            )
 
     def literal(self, whole: Typed) -> Iterator[str]:
         """Yield a value as a `.rwf` literal, in chunks, so that the caller can stop early."""
@@ -239,24 +248,26 @@ class Inspector:
         if value is None or isinstance(value, bool):
             yield str(value).lower()
         elif isinstance(value, WorkflowFailed):
-            yield from self._listed(f"{self.named('errors', value.name)}(", whole, ")")
+            yield from self._bracketed(f"{self.named('errors', value.name)}(", whole, ")")
         elif isinstance(kind, types.EnumType | types.OutcomeType):
             yield self.named("enums", getattr(kind, "name", "outcome"))
             if isinstance(value, str):
                 yield f".{value}"
             else:
-                yield from self._listed(f".{value[0]}(", whole, ")")
+                yield from self._bracketed(f".{value[0]}(", whole, ")")
         elif isinstance(kind, types.RecordType) and isinstance(value, dict):
             is_record = kind.name in self._definitions.known.records
-            yield from self._listed(f"{self.named('records', kind.name) * is_record}(", whole, ")")
+            yield from self._bracketed(
+                f"{self.named('records', kind.name) * is_record}(", whole, ")"
+            )
         elif isinstance(value, list):
-            yield from self._listed("[", whole, "]")
+            yield from self._bracketed("[", whole, "]")
         elif isinstance(value, dict | Waiting):
-            yield from self._listed("{", whole, "}")
+            yield from self._bracketed("{", whole, "}")
         else:
             yield _simple(value)
 
-    def _listed(self, opening: str, whole: Typed, closing: str) -> Iterator[str]:
+    def _bracketed(self, opening: str, whole: Typed, closing: str) -> Iterator[str]:
         yield opening
         for at, (name, part) in enumerate(self.parts(whole)):
             yield ", " if at else ""

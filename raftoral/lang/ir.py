@@ -178,7 +178,7 @@ def query_slots(cells: Node, expr: Any) -> int:
     while todo:
         match todo.pop():
             case ["each", index, slot, *rest]:
-                most = max([most, *(one for one in (index, slot) if type(one) is int)])
+                most = max([most, *(value for value in (index, slot) if type(value) is int)])
                 todo += rest
             case list(parts):
                 todo += parts

@@ -97,10 +97,10 @@ class Printer:
 
     def __init__(self, width: int) -> None:
         self._width = width
-        self._done: list[str] = []
+        self._lines: list[str] = []
         self._line = ""
         # Comments deferred to the end of the current line.
-        self._held: list[str] = []
+        self._deferred: list[str] = []
         self.tokens: list[Tok] = []
         self.comments: list[str] = []
 
@@ -108,15 +108,15 @@ class Printer:
         """Return the document as text that ends in a single newline."""
         todo: list[tuple[int, bool, Doc]] = [(0, True, doc)]
         while todo:
-            depth, broken, one = todo.pop()
-            match one:
+            depth, broken, item = todo.pop()
+            match item:
                 case str():
-                    self._put(one, depth)
+                    self._write(item, depth)
                 case Tok():
-                    self._token(one, depth)
+                    self._token(item, depth)
                 case Comment():
-                    self.comments.append(one.text)
-                    self._line += one.text
+                    self.comments.append(item.text)
+                    self._line += item.text
                 case Cat(parts):
                     todo.extend((depth, broken, part) for part in reversed(parts))
                 case Indent(part):
@@ -126,54 +126,54 @@ class Printer:
                     todo.append((depth, not flat, part))
                 case Line(text, blank):
                     if broken:
-                        self._end(depth, blank=blank)
+                        self._end_line(depth, blank=blank)
                     else:
-                        self._put(text, depth)
+                        self._write(text, depth)
                 case Hard(blank):
-                    self._end(depth, blank=blank)
+                    self._end_line(depth, blank=blank)
                 case Broken(text):
                     if broken:
-                        self._put(text, depth)
+                        self._write(text, depth)
                 case Trail(texts):
-                    self._held += texts
-        self._end(0)
-        return "\n".join(self._done).strip("\n") + "\n"
+                    self._deferred += texts
+        self._end_line(0)
+        return "\n".join(self._lines).strip("\n") + "\n"
 
     def _token(self, token: Tok, depth: int) -> None:
         for comment in token.lead:
             if self._line.strip():
-                self._end(depth + INDENT)
+                self._end_line(depth + INDENT)
             self.comments.append(comment.text)
             self._line += comment.text
-            self._end(len(self._line) - len(self._line.lstrip()))
+            self._end_line(len(self._line) - len(self._line.lstrip()))
         self.tokens.append(token)
-        self._put(token.text, depth)
-        self._held += token.trail
+        self._write(token.text, depth)
+        self._deferred += token.trail
 
-    def _put(self, text: str, depth: int) -> None:
+    def _write(self, text: str, depth: int) -> None:
         # Only a comma may be printed between a token and its trailing comment.
-        if self._held and text.strip() and text != ",":
-            self._end(depth if self._line.rstrip().endswith("}") else depth + INDENT)
+        if self._deferred and text.strip() and text != ",":
+            self._end_line(depth if self._line.rstrip().endswith("}") else depth + INDENT)
             text = text.lstrip()
         if "\n" in text:
             *whole, text = (self._line + text).split("\n")
-            self._done += whole
+            self._lines += whole
             self._line = ""
         self._line += text
 
-    def _end(self, depth: int, *, blank: bool = False) -> None:
+    def _end_line(self, depth: int, *, blank: bool = False) -> None:
         margin = " " * (len(self._line) - len(self._line.lstrip()))
-        for number, comment in enumerate(self._held):
+        for number, comment in enumerate(self._deferred):
             self.comments.append(comment)
             if number == 0:
                 self._line = f"{self._line.rstrip()}  {comment}"
             else:
-                self._done.append(self._line.rstrip())
+                self._lines.append(self._line.rstrip())
                 self._line = margin + comment
-        self._held.clear()
-        self._done.append(self._line.rstrip())
-        if blank and self._done[-1] != "":
-            self._done.append("")
+        self._deferred.clear()
+        self._lines.append(self._line.rstrip())
+        if blank and self._lines[-1] != "":
+            self._lines.append("")
         self._line = " " * depth
 
     def _fits(self, part: Doc, rest: list[tuple[int, bool, Doc]]) -> bool:
@@ -181,26 +181,26 @@ class Printer:
         left = self._width - len(self._line)
         following = len(rest)
         todo: list[tuple[bool, Doc]] = [(False, part)]
-        own = True
+        in_part = True
         while left >= 0:
             if not todo:
                 if following == 0:
                     return True
                 following -= 1
                 todo.append(rest[following][1:])
-                own = False
-            broken, one = todo.pop()
-            match one:
+                in_part = False
+            broken, item = todo.pop()
+            match item:
                 case Cat(parts):
                     todo.extend((broken, p) for p in reversed(parts))
                 case Indent(inner):
                     todo.append((broken, inner))
                 case Group(inner, always):
-                    if own and always:
+                    if in_part and always:
                         return False
                     todo.append((broken or always, inner))
                 case Hard() | Comment() | Trail():
-                    return not own
+                    return not in_part
                 case Line(flat):
                     if broken:
                         return True
@@ -208,11 +208,11 @@ class Printer:
                 case str(text) | Tok(text):
                     if "\n" in text:
                         return text.index("\n") <= left
-                    if isinstance(one, Tok) and one.lead:
-                        return not own
+                    if isinstance(item, Tok) and item.lead:
+                        return not in_part
                     left -= len(text)
-                    if isinstance(one, Tok) and one.trail:
-                        return left >= 0 and not own
+                    if isinstance(item, Tok) and item.trail:
+                        return left >= 0 and not in_part
                 case Broken(text):
                     left -= len(text) if broken else 0
         return False

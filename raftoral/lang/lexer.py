@@ -91,7 +91,7 @@ class RwfLexer(RegexLexer):
     }
 
 
-_MEANT: Final[tuple[tuple[Any, str, tuple[str, ...]], ...]] = (
+_EDITOR_TYPES: Final[tuple[tuple[Any, str, tuple[str, ...]], ...]] = (
     (t.Keyword.Reserved, "keyword", ("async",)),
     (t.Keyword.Type, "type", ()),
     (t.Keyword, "keyword", ()),
@@ -116,7 +116,7 @@ def pieces(text: str, *, python: bool = False) -> Iterator[tuple[int, str, str, 
     for start, token, value in (
         get_lexer_by_name("python") if python else RwfLexer()
     ).get_tokens_unprocessed(text):
-        for one, kind, marks in _MEANT:
-            if token in one:
+        for token_type, kind, marks in _EDITOR_TYPES:
+            if token in token_type:
                 yield start, value, kind, marks
                 break

@@ -13,22 +13,24 @@ T = TypeVar("T")
 
 
 @dataclass_transform(frozen_default=True)
-def node(plain: type[T]) -> type[T]:
+def node(template: type[T]) -> type[T]:
     """Turn a class with annotated fields into a node. A value assigned in the class body is the field's default."""
-    names = tuple(plain.__annotations__)
-    body = {k: v for k, v in vars(plain).items() if k not in ("__dict__", "__weakref__")}
+    names = tuple(template.__annotations__)
+    body = {k: v for k, v in vars(template).items() if k not in ("__dict__", "__weakref__")}
     defaults = {name: body.pop(name) for name in names if name in body}
     body |= {"__slots__": names, "__match_args__": names, **_METHODS}
-    made: Any = type(plain.__name__, plain.__bases__, body)
-    made.defaults = defaults
-    made.put = tuple(vars(made)[name].__set__ for name in names)
-    return made  # type: ignore[no-any-return]
+    cls: Any = type(template.__name__, template.__bases__, body)
+    cls.defaults = defaults
+    cls.put = tuple(vars(cls)[name].__set__ for name in names)
+    return cls  # type: ignore[no-any-return]
 
 
-def changed(one: T, **places: Any) -> T:
+def changed(original: T, **fields: Any) -> T:
     """Return a copy of a node with the given fields replaced."""
-    kept: Any = one
-    return type(one)(**{name: getattr(kept, name) for name in kept.__match_args__} | places)
+    instance: Any = original
+    return type(original)(
+        **{name: getattr(instance, name) for name in instance.__match_args__} | fields
+    )
 
 
 def _init(self: Any, *values: Any, **named: Any) -> None:
@@ -39,7 +41,7 @@ def _init(self: Any, *values: Any, **named: Any) -> None:
         put(self, value)
 
 
-def _refuse(self: Any, name: str, value: object = None) -> None:
+def _reject_change(self: Any, name: str, value: object = None) -> None:
     raise AttributeError(f"{type(self).__name__} is a node of the tree and does not change: {name}")
 
 
@@ -58,14 +60,14 @@ def _hash(self: Any) -> int:
 
 
 def _repr(self: Any) -> str:
-    places = zip(self.__match_args__, _values(self), strict=True)
-    return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in places)})"
+    fields = zip(self.__match_args__, _values(self), strict=True)
+    return f"{type(self).__name__}({', '.join(f'{name}={value!r}' for name, value in fields)})"
 
 
 _METHODS = {
     "__init__": _init,
-    "__setattr__": _refuse,
-    "__delattr__": _refuse,
+    "__setattr__": _reject_change,
+    "__delattr__": _reject_change,
     "__eq__": _eq,
     "__hash__": _hash,
     "__repr__": _repr,

@@ -57,15 +57,15 @@ def findings(reports: Iterable[Report]) -> list[dict[str, Any]]:
     """
     return [
         {
-            "code": one.code,
-            "severity": one.severity,
-            "message": one.message,
+            "code": diagnostic.code,
+            "severity": diagnostic.severity,
+            "message": diagnostic.message,
             "file": report.source.path,
-            **place(one.span, report.source),
-            "label": one.label,
-            "labels": [{"text": m.text, **place(m.span, report.source)} for m in one.labels],
-            "help": list(one.help),
-            "notes": list(one.notes),
+            **place(diagnostic.span, report.source),
+            "label": diagnostic.label,
+            "labels": [{"text": m.text, **place(m.span, report.source)} for m in diagnostic.labels],
+            "help": list(diagnostic.help),
+            "notes": list(diagnostic.notes),
             "fixes": [
                 {
                     "title": fix.title,
@@ -74,11 +74,11 @@ def findings(reports: Iterable[Report]) -> list[dict[str, Any]]:
                         {"text": edit.text, **place(edit.span, report.source)} for edit in fix.edits
                     ],
                 }
-                for fix in one.fixes
+                for fix in diagnostic.fixes
             ],
         }
         for report in reports
-        for one in report.diagnostics
+        for diagnostic in report.diagnostics
     ]
 
 
@@ -94,7 +94,7 @@ def sarif(
 ) -> dict[str, Any]:
     """Return a SARIF log with a single run of ``tool``. ``version`` is the library's version."""
     reports = list(reports)
-    used = sorted({one.code for report in reports for one in report.diagnostics})
+    used = sorted({diagnostic.code for report in reports for diagnostic in report.diagnostics})
     rules = [
         {
             "id": code,
@@ -105,7 +105,9 @@ def sarif(
         for code in used
     ]
     results = [
-        _result(one, report.source, used) for report in reports for one in report.diagnostics
+        _result(diagnostic, report.source, used)
+        for report in reports
+        for diagnostic in report.diagnostics
     ]
     driver = {"name": tool, "version": version, "rules": rules}
     return {
@@ -117,19 +119,22 @@ def sarif(
     }
 
 
-def _result(one: Diagnostic, source: Source, used: list[str]) -> dict[str, Any]:
+def _result(diagnostic: Diagnostic, source: Source, used: list[str]) -> dict[str, Any]:
     found: dict[str, Any] = {
-        "ruleId": one.code,
-        "ruleIndex": used.index(one.code),
-        "level": one.severity,
-        "message": {"text": " ".join([f"{one.message}.", *one.help, *one.notes])},
-        "locations": [_location(one.span, source)],
+        "ruleId": diagnostic.code,
+        "ruleIndex": used.index(diagnostic.code),
+        "level": diagnostic.severity,
+        "message": {
+            "text": " ".join([f"{diagnostic.message}.", *diagnostic.help, *diagnostic.notes])
+        },
+        "locations": [_location(diagnostic.span, source)],
     }
-    if one.labels:
+    if diagnostic.labels:
         found["relatedLocations"] = [
-            {**_location(more.span, source), "message": {"text": more.text}} for more in one.labels
+            {**_location(label.span, source), "message": {"text": label.text}}
+            for label in diagnostic.labels
         ]
-    if one.fixes:
+    if diagnostic.fixes:
         found["fixes"] = [
             {
                 "description": {"text": fix.title},
@@ -146,7 +151,7 @@ def _result(one: Diagnostic, source: Source, used: list[str]) -> dict[str, Any]:
                     }
                 ],
             }
-            for fix in one.fixes
+            for fix in diagnostic.fixes
         ]
     return found
 

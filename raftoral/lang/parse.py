@@ -17,7 +17,7 @@ from raftoral.lang import ast, grammar
 from raftoral.lang.deprecated import parseable
 from raftoral.lang.reductions.definitions import Definitions
 from raftoral.lang.reductions.tokens import Reading, reading
-from raftoral.lang.source import Source, Span, quiet_text
+from raftoral.lang.source import Source, Span, code_only
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.recovery.syntax import Explanation
 
-WORDS_MAX: Final = 30_000
+TOKENS_MAX: Final = 30_000
 BRACKETS_MAX: Final = 256
 NAME_MAX: Final = 100
 """Names become parts of step paths, whose length is limited."""
@@ -33,7 +33,7 @@ NAME_MAX: Final = 100
 _WORD = re.compile(r"\w+|[^\w\s]")
 _LONG_NAME = re.compile(rf"\b[A-Za-z_]\w{{{NAME_MAX},}}")
 _BRACKET = re.compile(r"[()\[\]{}]")
-_HIDDEN = re.compile("[\u202a-\u202e\u2066-\u2069]")
+_BIDI_CONTROL = re.compile("[\u202a-\u202e\u2066-\u2069]")
 """Bidirectional control characters, which make source look different from what the parser reads."""
 
 TEXT_BYTES_MAX: Final = 256 * 1024
@@ -41,10 +41,10 @@ TEXT_BYTES_MAX: Final = 256 * 1024
 
 def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> ast.File | None:
     """Return the syntax tree, or None on a syntax error. The error may go unreported if ``explain`` is false."""
-    tree = cast("ast.File | None", _parsed(source, diagnostics, "start"))
+    tree = cast("ast.File | None", _parse_rule(source, diagnostics, "start"))
     if tree is None and explain and bounded(source, diagnostics):
-        for one in explained(source).reports:
-            diagnostics.add(one)
+        for diagnostic in explained(source).reports:
+            diagnostics.add(diagnostic)
     return tree
 
 
@@ -61,24 +61,24 @@ def explained(
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
     """Parse a single expression. Returns None if an error was reported."""
-    return cast("ast.Expr | None", _parsed(source, diagnostics, "single_expr"))
+    return cast("ast.Expr | None", _parse_rule(source, diagnostics, "single_expr"))
 
 
-def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
+def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
     if not bounded(source, diagnostics):
         return None
-    hidden = list(_HIDDEN.finditer(source.text))
-    for found in hidden:
+    controls = list(_BIDI_CONTROL.finditer(source.text))
+    for found in controls:
         diagnostics.error(
             "RWF0002",
             f"an invisible character (U+{ord(found[0]):04X}) changes the order of what is read",
             Span(found.start(), found.end()),
             "remove it, or write it as an escape such as `\\u{202e}`",
         )
-    if hidden:
+    if controls:
         return None
 
-    def hole(start: int, end: int) -> ast.Expr:
+    def parse_interpolation(start: int, end: int) -> ast.Expr:
         try:
             piece = TextSlice(source.text, start, end)
             return cast("ast.Expr", _parser().parse(piece, start="single_expr"))
@@ -91,7 +91,7 @@ def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
             )
             return ast.Literal(Span(start, end), "")
 
-    token = reading.set(Reading(source.text, diagnostics, hole))
+    token = reading.set(Reading(source.text, diagnostics, parse_interpolation))
     try:
         return _parser().parse(parseable(source).text, start=rule)
     except UnexpectedInput as error:
@@ -111,18 +111,18 @@ def bounded(source: Source, diagnostics: Diagnostics) -> bool:
         message = f"the text is larger than {TEXT_BYTES_MAX // 1024} KiB"
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")
         return False
-    quiet = quiet_text(text)
-    if len(_WORD.findall(quiet)) + text.count("{") + text.count('"') > WORDS_MAX:
-        message = f"the text has more than {WORDS_MAX:,} words and signs"
+    masked = code_only(text)
+    if len(_WORD.findall(masked)) + text.count("{") + text.count('"') > TOKENS_MAX:
+        message = f"the text has more than {TOKENS_MAX:,} words and signs"
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")
         return False
-    long = _LONG_NAME.search(quiet)
+    long = _LONG_NAME.search(masked)
     if long is not None:
         message = f"a name has at most {NAME_MAX} characters, and this has {len(long[0]):,}"
         diagnostics.error("RWF0404", message, Span(long.start(), long.start() + NAME_MAX))
         return False
     depth = 0
-    for found in _BRACKET.finditer(quiet):
+    for found in _BRACKET.finditer(masked):
         depth += 1 if found[0] in "([{" else -1
         if depth > BRACKETS_MAX:
             message = f"brackets are nested deeper than {BRACKETS_MAX} levels"

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 TRIES_MAX: Final = 150
-LETTERS_TRIED_MAX: Final = 400_000
+CHARACTERS_TRIED_MAX: Final = 400_000
 """Limits on the candidate fixes that error recovery checks: their number, and their total characters."""
 
 
@@ -48,96 +48,109 @@ class Read:
 
 def read(source: Source, load: Callable[[str], Source | None] | None = None) -> Read:
     """Parse and check a clean source, with error recovery. ``load`` reads imported files by path."""
-    found = checked(source, load)
-    if (found.file is not None and not found.diagnostics.has_errors) or not bounded(
+    result = checked(source, load)
+    if (result.file is not None and not result.diagnostics.has_errors) or not bounded(
         source, Diagnostics()
     ):
-        return found
-    reports = _Teacher(source, load, found).reports()
-    better = Diagnostics()
+        return result
+    reports = _ErrorRecovery(source, load, result).reports()
+    improved = Diagnostics()
     with suppress(Enough):
-        for one in reports:
-            better.add(one)
-    return changed(found, diagnostics=better)
+        for diagnostic in reports:
+            improved.add(diagnostic)
+    return changed(result, diagnostics=improved)
 
 
-class _Teacher:
+class _ErrorRecovery:
     """Finds the root causes of errors by checking candidate fixes, within a work budget."""
 
     def __init__(
-        self, source: Source, load: Callable[[str], Source | None] | None, found: Read
+        self, source: Source, load: Callable[[str], Source | None] | None, result: Read
     ) -> None:
-        self._source, self._load, self._found = source, load, found
-        self._left = min(TRIES_MAX, LETTERS_TRIED_MAX // max(1, len(source.text)))
-        self._known: dict[str, Read] = {}
-        self._weigh(found)
+        self._source, self._load, self._original = source, load, result
+        self._budget = min(TRIES_MAX, CHARACTERS_TRIED_MAX // max(1, len(source.text)))
+        self._cache: dict[str, Read] = {}
+        self._limit_budget(result)
 
-    def _weigh(self, found: Read) -> None:
+    def _limit_budget(self, result: Read) -> None:
         """Drop the remaining budget if a check hit a limit or produced very many diagnostics."""
         is_heavy = any(
-            one.code in ("RWF0218", "RWF0403", "RWF0404") for one in found.diagnostics.all()
+            diagnostic.code in ("RWF0218", "RWF0403", "RWF0404")
+            for diagnostic in result.diagnostics.all()
         )
-        if is_heavy or len(found.diagnostics) * len(self._source.text) > LETTERS_TRIED_MAX:
-            self._left = 0
+        if is_heavy or len(result.diagnostics) * len(self._source.text) > CHARACTERS_TRIED_MAX:
+            self._budget = 0
 
-    def _tried(self, text: str) -> Read | None:
+    def _check_candidate(self, text: str) -> Read | None:
         """Check a candidate text. Returns None if it does not parse or the budget is used up."""
-        if text not in self._known:
-            if not self._left:
+        if text not in self._cache:
+            if not self._budget:
                 return None
-            self._left -= 1
-            self._known[text] = checked(Source(self._source.path, text), self._load)
-        return None if self._known[text].file is None else self._known[text]
+            self._budget -= 1
+            self._cache[text] = checked(Source(self._source.path, text), self._load)
+        return None if self._cache[text].file is None else self._cache[text]
 
-    def _reports_of(self, text: str) -> tuple[Diagnostic, ...] | None:
-        found = self._tried(text)
-        return None if found is None else found.diagnostics.all()
+    def _diagnostics_of(self, text: str) -> tuple[Diagnostic, ...] | None:
+        result = self._check_candidate(text)
+        return None if result is None else result.diagnostics.all()
 
-    def _wrong_lines(self, text: str) -> set[int] | None:
-        if (reports := self._reports_of(text)) is None:
+    def _error_lines(self, text: str) -> set[int] | None:
+        if (reports := self._diagnostics_of(text)) is None:
             return None
-        wrong = (one for one in reports if one.severity == "error" and one.code != "RWF0232")
-        return {text.count("\n", 0, one.span.start) + 1 for one in wrong}
+        errors = (
+            diagnostic
+            for diagnostic in reports
+            if diagnostic.severity == "error" and diagnostic.code != "RWF0232"
+        )
+        return {text.count("\n", 0, diagnostic.span.start) + 1 for diagnostic in errors}
 
-    def _taught(self, source: Source, found: Read) -> list[Diagnostic]:
-        from raftoral.lang.recovery.meaning import taught
+    def _improved(self, source: Source, result: Read) -> list[Diagnostic]:
+        from raftoral.lang.recovery.meaning import improve_diagnostics
         from raftoral.lang.symbols import Index
 
-        symbols = Index(found.file, found.mentions).symbols if found.file and self._left else []
-        return [*taught(source, found.diagnostics.all(), symbols, self._reports_of)]
+        symbols = (
+            Index(result.file, result.mentions).symbols if result.file and self._budget else []
+        )
+        return [
+            *improve_diagnostics(source, result.diagnostics.all(), symbols, self._diagnostics_of)
+        ]
 
-    def _errors_behind(self, text: str) -> tuple[Source, list[Diagnostic]]:
+    def _errors_after_repair(self, text: str) -> tuple[Source, list[Diagnostic]]:
         """Check a text whose syntax errors were repaired, and return it with its remaining errors."""
-        mended = Source(self._source.path, text)
-        if (found := self._tried(text)) is None:
-            return mended, []
-        self._weigh(found)
-        return mended, [one for one in self._taught(mended, found) if one.severity == "error"]
+        repaired = Source(self._source.path, text)
+        if (result := self._check_candidate(text)) is None:
+            return repaired, []
+        self._limit_budget(result)
+        return repaired, [
+            diagnostic
+            for diagnostic in self._improved(repaired, result)
+            if diagnostic.severity == "error"
+        ]
 
     def reports(self) -> list[Diagnostic]:
         """Return one diagnostic per root cause."""
         from raftoral.lang.recovery.behind import independent, refuted
 
-        syntax = explained(self._source, self._wrong_lines)
+        syntax = explained(self._source, self._error_lines)
         if not syntax.reports:
-            return self._taught(self._source, self._found)
-        mended, errors = self._errors_behind(syntax.text)
-        if lines := refuted(syntax.guesses(), mended, errors):
-            syntax = explained(self._source, self._wrong_lines, lines)
-            mended, errors = self._errors_behind(syntax.text)
-        return [*syntax.reports, *independent(syntax.guesses(), self._source, mended, errors)]
+            return self._improved(self._source, self._original)
+        repaired, errors = self._errors_after_repair(syntax.text)
+        if lines := refuted(syntax.guesses(), repaired, errors):
+            syntax = explained(self._source, self._error_lines, lines)
+            repaired, errors = self._errors_after_repair(syntax.text)
+        return [*syntax.reports, *independent(syntax.guesses(), self._source, repaired, errors)]
 
 
 def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read:
     """Like `read`, but without error recovery. A syntax error may produce no diagnostic."""
-    found = _checked(source, Program(load or _nothing))
-    if warnings := deprecated.needless_tests(found.diagnostics.all()):
-        earlier = _checked(source, Program(load or _nothing, narrows_variables=False))
+    result = _checked(source, Program(load or _no_files))
+    if warnings := deprecated.redundant_none_checks(result.diagnostics.all()):
+        earlier = _checked(source, Program(load or _no_files, narrows_variables=False))
         if not earlier.diagnostics.has_errors:
-            for one in warnings:
-                earlier.diagnostics.add(one)
+            for diagnostic in warnings:
+                earlier.diagnostics.add(diagnostic)
             return earlier
-    return found
+    return result
 
 
 def _checked(source: Source, program: Program) -> Read:
@@ -146,8 +159,8 @@ def _checked(source: Source, program: Program) -> Read:
     with suppress(Enough):
         file = parse(source, diagnostics, explain=False)
         if file is not None:
-            for one in deprecated.warnings(file, source):
-                diagnostics.add(one)
+            for diagnostic in deprecated.warnings(file, source):
+                diagnostics.add(diagnostic)
             program.check(file, source, diagnostics)
     return Read(
         program.units,
@@ -160,5 +173,5 @@ def _checked(source: Source, program: Program) -> Read:
     )
 
 
-def _nothing(path: str) -> None:
+def _no_files(path: str) -> None:
     return None

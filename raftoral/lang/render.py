@@ -19,19 +19,22 @@ _LINE_MAX = 160
 _LINES_MAX = 6
 
 
-def render(one: Diagnostic, source: Source) -> str:
+def render(diagnostic: Diagnostic, source: Source) -> str:
     """Format a diagnostic, without a final newline."""
     marks: dict[int, list[tuple[int, int, str, str]]] = {}
-    for label, sign in [(Label(one.span, one.label), "^"), *((more, "-") for more in one.labels)]:
+    for label, marker in [
+        (Label(diagnostic.span, diagnostic.label), "^"),
+        *((extra, "-") for extra in diagnostic.labels),
+    ]:
         line, column = source.place(label.span.start)
-        room = max(1, len(source.line(line)) - column + 1)
-        length = max(1, min(label.span.end - label.span.start, room))
-        marks.setdefault(line, []).append((column, length, sign, label.text))
+        width = max(1, len(source.line(line)) - column + 1)
+        length = max(1, min(label.span.end - label.span.start, width))
+        marks.setdefault(line, []).append((column, length, marker, label.text))
     gutter = len(str(max(marks)))
-    line, column = source.place(one.span.start)
+    line, column = source.place(diagnostic.span.start)
     blank = " " * gutter + " |"
     out = [
-        f"{one.severity}[{one.code}]: {one.message}",
+        f"{diagnostic.severity}[{diagnostic.code}]: {diagnostic.message}",
         f"{' ' * gutter}--> {source.path}:{line}:{column}",
         blank,
     ]
@@ -42,39 +45,41 @@ def render(one: Diagnostic, source: Source) -> str:
         text = source.line(number)
         shown = text if len(text) <= _LINE_MAX else text[:_LINE_MAX] + " ..."
         out.append(f"{number:>{gutter}} | {shown}".rstrip())
-        for at, length, sign, words in sorted(marks[number], reverse=True):
+        for at, length, marker, words in sorted(marks[number], reverse=True):
             # Copy tabs into the padding, so that the caret stays aligned.
             pad = "".join("\t" if c == "\t" else " " for c in text[: at - 1])
-            out.append(f"{blank} {pad[:_LINE_MAX]}{sign * min(length, _LINE_MAX)} {words}".rstrip())
+            out.append(
+                f"{blank} {pad[:_LINE_MAX]}{marker * min(length, _LINE_MAX)} {words}".rstrip()
+            )
         before = number
-    help_ = (*_corrected(one, source), *one.help)
-    if help_ or one.notes:
+    help_ = (*_corrected(diagnostic, source), *diagnostic.help)
+    if help_ or diagnostic.notes:
         out.append(blank)
     out += [f"{' ' * gutter} = help: {words}" for words in help_]
-    out += [f"{' ' * gutter} = note: {words}" for words in one.notes]
+    out += [f"{' ' * gutter} = note: {words}" for words in diagnostic.notes]
     return "\n".join(map(harmless, out))
 
 
-def _corrected(one: Diagnostic, source: Source) -> list[str]:
+def _corrected(diagnostic: Diagnostic, source: Source) -> list[str]:
     """Return help lines that show the source after an error's first fix."""
-    if not one.fixes or one.severity != "error":
+    if not diagnostic.fixes or diagnostic.severity != "error":
         return []
-    edits = one.fixes[0].edits
-    numbers = sorted({source.place(each.span.start)[0] for each in edits})
+    edits = diagnostic.fixes[0].edits
+    numbers = sorted({source.place(edit.span.start)[0] for edit in edits})
     shown: list[str] = []
     for number in numbers[:_LINES_MAX]:
-        own = tuple(each for each in edits if source.place(each.span.start)[0] == number)
-        count = 1 + sum(each.text.count("\n") for each in own)
-        lines = applied(source.text, [Fix("", own)])[0].split("\n")[number - 1 :][:count]
+        line_edits = tuple(edit for edit in edits if source.place(edit.span.start)[0] == number)
+        count = 1 + sum(edit.text.count("\n") for edit in line_edits)
+        lines = applied(source.text, [Fix("", line_edits)])[0].split("\n")[number - 1 :][:count]
         lines = [line.strip() for line in lines]
         if max(map(len, lines)) <= _LINE_MAX:
             words = "write " + ", and below it ".join(f"`{line}`" for line in lines)
             place = f"in line {number}, " * (
-                number != source.place(one.span.start)[0] and bool(shown)
+                number != source.place(diagnostic.span.start)[0] and bool(shown)
             )
             shown.append(place + (words if any(lines) else "remove it"))
-    more = len(numbers) - _LINES_MAX
-    return shown + [f"and the same in {more} more lines"] * (more > 0)
+    extra = len(numbers) - _LINES_MAX
+    return shown + [f"and the same in {extra} more lines"] * (extra > 0)
 
 
 def harmless(line: str) -> str:
@@ -84,4 +89,4 @@ def harmless(line: str) -> str:
 
 def render_all(diagnostics: Iterable[Diagnostic], source: Source) -> str:
     """Format diagnostics, each followed by a blank line. Returns "" if there are none."""
-    return "".join(render(one, source) + "\n\n" for one in diagnostics)
+    return "".join(render(diagnostic, source) + "\n\n" for diagnostic in diagnostics)

@@ -37,7 +37,7 @@ class StateLexer(ContextualLexer):
     @property
     def root_lexer(self) -> Any:  # type: ignore[override]  # lark builds it eagerly
         """The lexer for all terminals, used for input that the current state rejects."""
-        return self._shared.lexer(frozenset(self._shared.places))
+        return self._shared.lexer(frozenset(self._shared.terminals))
 
 
 class _Lexers(dict[int, "_Lexer"]):
@@ -59,24 +59,24 @@ class _Shared:
             conf.terminals,
             key=lambda t: (-t.priority, -t.pattern.max_width, -len(t.pattern.value), t.name),
         )
-        self.places = {t.name: t for t in ordered}
+        self.terminals = {t.name: t for t in ordered}
         self.words = {t.pattern.value: t.name for t in ordered if _is_word(t)}
         self.ignored = frozenset(conf.ignore)
         self._lexers: dict[frozenset[str], _Lexer] = {}
-        self._signs: dict[tuple[str, ...], re.Pattern[str]] = {}
+        self._patterns: dict[tuple[str, ...], re.Pattern[str]] = {}
 
     def lexer(self, accepts: frozenset[str]) -> _Lexer:
         """Return the lexer for the states that accept exactly these terminals."""
         if accepts not in self._lexers:
-            self._lexers[accepts] = _Lexer(self, self.ignored | accepts & self.places.keys())
+            self._lexers[accepts] = _Lexer(self, self.ignored | accepts & self.terminals.keys())
         return self._lexers[accepts]
 
-    def signs(self, names: tuple[str, ...]) -> re.Pattern[str]:
+    def pattern_for(self, names: tuple[str, ...]) -> re.Pattern[str]:
         """Return a regular expression that matches the named terminals, in order, or else a word."""
-        if names not in self._signs:
-            parts = [f"(?P<{name}>{self.places[name].pattern.to_regexp()})" for name in names]
-            self._signs[names] = re.compile("|".join([*parts, _WORD]))
-        return self._signs[names]
+        if names not in self._patterns:
+            parts = [f"(?P<{name}>{self.terminals[name].pattern.to_regexp()})" for name in names]
+            self._patterns[names] = re.compile("|".join([*parts, _WORD]))
+        return self._patterns[names]
 
 
 class _Lexer(BasicLexer):
@@ -85,15 +85,15 @@ class _Lexer(BasicLexer):
     def __init__(self, shared: _Shared, names: frozenset[str]) -> None:
         self.ignore_types = shared.ignored
         self.newline_types = frozenset({"WS", "LONG_STRING", "STRING", "COMMENT"})
-        self.terminals_by_name = shared.places
-        self.terminals = [one for name, one in shared.places.items() if name in names]
+        self.terminals_by_name = shared.terminals
+        self.terminals = [terminal for name, terminal in shared.terminals.items() if name in names]
         self.callback = shared.conf.callbacks
         self._words = {word: name for word, name in shared.words.items() if name in names}
         self._other = _NAME if _NAME in names else None
         hidden = self._words.values() if self._other else ()
         self.allowed_types = names.difference(hidden)
-        signs = [t.name for t in self.terminals if t.name != _NAME and not _is_word(t)]
-        self._match = shared.signs(tuple(signs)).match
+        symbols = [t.name for t in self.terminals if t.name != _NAME and not _is_word(t)]
+        self._match = shared.pattern_for(tuple(symbols)).match
 
     @property
     def scanner(self) -> Any:

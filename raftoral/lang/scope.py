@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from raftoral.lang import ast
 from raftoral.lang.diagnostics import Label, did_you_mean
-from raftoral.lang.grammar import HARD, keywords
+from raftoral.lang.grammar import RESERVED, keywords
 from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Scope:
     """Help to add to the diagnostic for an undefined name."""
     branch: int = 0
     blocks: list[dict[str, Variable]] = field(default_factory=lambda: [{}])
-    ahead: list[frozenset[str]] = field(default_factory=lambda: [frozenset()])
+    declared_later: list[frozenset[str]] = field(default_factory=lambda: [frozenset()])
     everything: list[Variable] = field(default_factory=list)
 
     def find(self, name: str) -> Variable | None:
@@ -75,7 +75,7 @@ class Scope:
     def open(self) -> None:
         """Enter a block."""
         self.blocks.append({})
-        self.ahead.append(frozenset())
+        self.declared_later.append(frozenset())
 
     def declare(self, name: Ident, kind: Type, role: Role) -> Variable:
         """Add a variable to the innermost block. Reports a name that is reserved or already declared."""
@@ -97,8 +97,8 @@ class Scope:
 
     def hidden(self, kind: Type) -> int:
         """Allocate an unnamed slot for the evaluator, and return its number."""
-        nobody = ast.Ident(Span(0, 0), "")
-        variable = Variable(nobody, kind, len(self.everything) + 1, "loop", used=True)
+        unnamed = ast.Ident(Span(0, 0), "")
+        variable = Variable(unnamed, kind, len(self.everything) + 1, "loop", used=True)
         self.everything.append(variable)
         return variable.slot
 
@@ -108,12 +108,14 @@ class Scope:
 
     def unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
         """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended."""
-        if any(name in names for names in self.ahead):
+        if any(name in names for names in self.declared_later):
             message = f"`{name}` is used before it has a value"
             self.diagnostics.error("RWF0202", message, span, "declared further down")
             return
-        for gone in [one for one in self.everything if one.name.text == name][-1:]:
-            inside = Label(gone.name.span, "it is known only inside of this block")
+        for expired in [variable for variable in self.everything if variable.name.text == name][
+            -1:
+        ]:
+            inside = Label(expired.name.span, "it is known only inside of this block")
             self.diagnostics.error(
                 "RWF0201",
                 f"cannot find `{name}` in {self.where}",
@@ -124,15 +126,15 @@ class Scope:
                 ),
             )
             return
-        near = did_you_mean(name, [*self.names(), *more, "none", "true", "false"])
+        suggestion = did_you_mean(name, [*self.names(), *more, "none", "true", "false"])
         labels: tuple[Label, ...] = ()
-        if near:
-            meant = self.find(near.split("`")[1])
-            if meant is not None:
-                labels = (Label(meant.name.span, f"`{meant.name.text}` is declared here"),)
+        if suggestion:
+            suggested = self.find(suggestion.split("`")[1])
+            if suggested is not None:
+                labels = (Label(suggested.name.span, f"`{suggested.name.text}` is declared here"),)
         message = f"cannot find `{name}` in {self.where}"
         help_ = (self.hint,) if self.hint else ()
-        label = near or "not declared here"
+        label = suggestion or "not declared here"
         self.diagnostics.error("RWF0201", message, span, label, labels=labels, help=help_)
 
 
@@ -142,9 +144,9 @@ def _check_reserved(name: Ident, diagnostics: Diagnostics, *, assigned: bool) ->
     A keyword that never starts an expression may name a variable that is never assigned to. In an assignment the
     name starts a statement, where the parser would read it as the keyword.
     """
-    if name.text not in (keywords() if assigned else HARD):
+    if name.text not in (keywords() if assigned else RESERVED):
         return
-    soft = name.text not in HARD
+    soft = name.text not in RESERVED
     diagnostics.error(
         "RWF0110",
         f"`{name.text}` is a word of the language",

@@ -78,6 +78,6 @@ QUIET: Final = re.compile(
 """Matches a comment or a string, including an unterminated string."""
 
 
-def quiet_text(text: str) -> str:
+def code_only(text: str) -> str:
     """Return ``text`` with strings and comments replaced by spaces, so that only code remains."""
     return QUIET.sub(lambda found: re.sub(".", " ", found[0]), text)

@@ -61,68 +61,68 @@ class Index:
         self._blocks: list[dict[str, Symbol]] = []
         # Parameters by their workflow or function, and the named arguments that refer to them.
         self._inputs: dict[tuple[Kind, str], list[Symbol]] = {}
-        self._named: list[tuple[Kind, str, ast.Ident]] = []
+        self._named_arguments: list[tuple[Kind, str, ast.Ident]] = []
         for item in file.items:
             kind = _DEFINED.get(type(item))
             if kind is not None:
                 self._define(kind, item.name, item)  # type: ignore[union-attr]
         for item in file.items:
             self._item(item)
-        for kind, taker, name in self._named:
-            for one in self._inputs.get((kind, taker), ()):
-                if one.name == name.text:
-                    one.uses.append(name.span)
+        for kind, owner, name in self._named_arguments:
+            for symbol in self._inputs.get((kind, owner), ()):
+                if symbol.name == name.text:
+                    symbol.uses.append(name.span)
         # Key by node identity, because another file may have the same name at the same offset.
         declared = {
-            id(one.node.name): one
-            for one in self.symbols
-            if one.kind in ("field", "case", "branch")
+            id(symbol.node.name): symbol
+            for symbol in self.symbols
+            if symbol.kind in ("field", "case", "branch")
         }
-        for each in mentions:
-            meant = getattr(each.among.get(each.name.text), "name", None)
-            if id(meant) in declared:
-                declared[id(meant)].uses.append(each.name.span)
+        for mention in mentions:
+            target = getattr(mention.among.get(mention.name.text), "name", None)
+            if id(target) in declared:
+                declared[id(target)].uses.append(mention.name.span)
 
     def at(self, offset: int) -> Symbol | None:
         """Return the symbol at an offset, or None."""
         found = [
-            (use.end - use.start, use != one.span, number)
-            for number, one in enumerate(self.symbols)
-            for use in one.uses
+            (use.end - use.start, use != symbol.span, number)
+            for number, symbol in enumerate(self.symbols)
+            for use in symbol.uses
             if use.start <= offset <= use.end
         ]
         return self.symbols[min(found)[2]] if found else None
 
-    def renamed(self, one: Symbol, name: str) -> dict[Span, str]:
+    def renamed(self, symbol: Symbol, name: str) -> dict[Span, str]:
         """Return the replacement text for each span that must change to rename a symbol.
 
         In the pattern ``Lost(why)``, one word is both a field and a binding. One use can also refer to the fields
         of several errors.
         """
-        found = dict.fromkeys(one.uses, name)
-        if isinstance(one.node, ast.FieldPattern):
-            found[one.span] = f"{one.name}: {name}"
-        for other in self.symbols if one.kind == "field" else ():
+        found = dict.fromkeys(symbol.uses, name)
+        if isinstance(symbol.node, ast.FieldPattern):
+            found[symbol.span] = f"{symbol.name}: {name}"
+        for other in self.symbols if symbol.kind == "field" else ():
             if isinstance(other.node, ast.FieldPattern) and other.span in found:
-                found[other.span] = f"{name}: {one.name}"
+                found[other.span] = f"{name}: {symbol.name}"
             elif other.kind == "field" and found.keys() & other.uses:
                 found = dict.fromkeys(other.uses, name) | found
         return dict(sorted(found.items()))
 
     def visible(self, offset: int) -> list[Symbol]:
         """Return the symbols in scope at an offset, innermost first."""
-        near = [
-            one
-            for one in self.symbols
-            if one.scope is None or (one.scope.start <= offset <= one.scope.end)
+        in_scope = [
+            symbol
+            for symbol in self.symbols
+            if symbol.scope is None or (symbol.scope.start <= offset <= symbol.scope.end)
         ]
-        return sorted(near, key=lambda one: (one.scope is None, -one.span.start))
+        return sorted(in_scope, key=lambda symbol: (symbol.scope is None, -symbol.span.start))
 
     # -------------------------------------------------------------- declarations and uses
-    def _new(self, kind: Kind, name: ast.Ident, node: Any, scope: Span | None) -> Symbol:
-        one = Symbol(kind, name.text, name.span, node, scope, [name.span])
-        self.symbols.append(one)
-        return one
+    def _add_symbol(self, kind: Kind, name: ast.Ident, node: Any, scope: Span | None) -> Symbol:
+        symbol = Symbol(kind, name.text, name.span, node, scope, [name.span])
+        self.symbols.append(symbol)
+        return symbol
 
     def _define(self, kind: Kind, name: ast.Ident, item: ast.Item) -> None:
         """Add a top-level definition. All versions of a workflow share one symbol."""
@@ -130,16 +130,16 @@ class Index:
         if before is not None and kind == "workflow":
             before.uses.append(name.span)
         else:
-            one = self._new(kind, name, item, None)
-            self._globals.setdefault((kind, name.text), one)
+            symbol = self._add_symbol(kind, name, item, None)
+            self._globals.setdefault((kind, name.text), symbol)
 
-    def _arguments(self, kind: Kind, taker: str, args: tuple[ast.Arg, ...]) -> None:
-        self._named += [(kind, taker, arg.name) for arg in args if arg.name is not None]
+    def _arguments(self, kind: Kind, owner: str, args: tuple[ast.Arg, ...]) -> None:
+        self._named_arguments += [(kind, owner, arg.name) for arg in args if arg.name is not None]
         self._walk(args)
 
     def _declare(self, kind: Kind, name: ast.Ident | None, node: Any, scope: Span) -> None:
         if name is not None and name.text != "_" and self._blocks:
-            self._blocks[-1][name.text] = self._new(kind, name, node, scope)
+            self._blocks[-1][name.text] = self._add_symbol(kind, name, node, scope)
 
     def _use(self, name: str, span: Span) -> bool:
         for block in reversed(self._blocks):
@@ -150,9 +150,9 @@ class Index:
 
     def _refer(self, name: str, span: Span, *kinds: Kind) -> None:
         for kind in kinds:
-            one = self._globals.get((kind, name))
-            if one is not None:
-                one.uses.append(span)
+            symbol = self._globals.get((kind, name))
+            if symbol is not None:
+                symbol.uses.append(span)
                 return
         alias, dot, _ = name.partition(".")
         imported = self._globals.get(("file", alias))
@@ -169,7 +169,7 @@ class Index:
                     self._refer(name.text, name.span, "error")
                 if block is not None:
                     for name in search:
-                        self._found_in(block, name)
+                        self._use_checkpoint(block, name)
             case ast.FnDef(_, _, params, result, block):
                 self._body(item, params, block)
                 self._walk(result)
@@ -196,18 +196,18 @@ class Index:
             self._block(block)
         self._blocks.pop()
 
-    def _found_in(self, block: ast.Block, name: ast.Ident) -> None:
-        for one in self.symbols:
-            inside = one.scope and block.span.start <= one.scope.start <= block.span.end
-            if inside and one.kind == "checkpoint" and one.name == name.text:
-                one.uses.append(name.span)
+    def _use_checkpoint(self, block: ast.Block, name: ast.Ident) -> None:
+        for symbol in self.symbols:
+            inside = symbol.scope and block.span.start <= symbol.scope.start <= block.span.end
+            if inside and symbol.kind == "checkpoint" and symbol.name == name.text:
+                symbol.uses.append(name.span)
 
     def _block(self, block: ast.Block, *declared: tuple[Kind, ast.Ident | None, Any]) -> None:
         self._blocks.append({})
         for kind, name, node in declared:
             self._declare(kind, name, node, block.span)
         # Visit queries last, because they may refer to checkpoints that are declared below them.
-        for statement in sorted(block.statements, key=lambda one: isinstance(one, ast.QueryDef)):
+        for statement in sorted(block.statements, key=lambda item: isinstance(item, ast.QueryDef)):
             self._walk(statement, block.span)
         self._blocks.pop()
 
@@ -219,21 +219,21 @@ class Index:
         """Index the declarations and uses in a node. ``scope`` is the span of the enclosing block."""
         match node:
             case tuple() if not isinstance(node, Span):
-                for one in node:
-                    self._walk(one, scope)
+                for child in node:
+                    self._walk(child, scope)
             case ast.Block():
                 self._block(node)
             case None | str() | int() | Span():
                 pass
             case _:
-                known = (
+                handled = (
                     self._name(node)
                     or self._pattern(node, scope)
                     or self._step(node, scope)
                     or self._nested(node, scope)
-                    or self._tested(node)
+                    or self._test_node(node)
                 )
-                if not known:
+                if not handled:
                     self._children(node, scope)
 
     def _name(self, node: Any) -> bool:
@@ -258,14 +258,14 @@ class Index:
                 self._walk(callee)
                 self._arguments("function", function, args)
             case ast.Param() | ast.Variant() | ast.Branch():
-                self._new(_MEMBERS[type(node)], node.name, node, Span(-1, -1))
+                self._add_symbol(_MEMBERS[type(node)], node.name, node, Span(-1, -1))
                 self._children(node)
             case ast.RetryPolicy(_, name_):
                 self._refer(name_.text, name_.span, "policy")
             case ast.Retry(_, _, backoff, _, only, never):
                 self._walk(backoff)
-                for one in (*only, *never):
-                    self._refer(one.text, one.span, "error")
+                for error_name in (*only, *never):
+                    self._refer(error_name.text, error_name.span, "error")
             case ast.Comprehension():
                 self._comprehension(node)
             case _:
@@ -278,13 +278,13 @@ class Index:
         match node:
             case ast.ShapePattern(_, name_, fields):
                 self._refer(name_.text.split(".")[0], _head(name_), *_TYPES)
-                for one in fields or ():
+                for field_pattern in fields or ():
                     if (
-                        one.pattern.span == one.name.span
+                        field_pattern.pattern.span == field_pattern.name.span
                     ):  # `Done(output)`: both a field and a binding
-                        self._declare("value", one.name, one, here)
+                        self._declare("value", field_pattern.name, field_pattern, here)
                     else:
-                        self._walk(one.pattern, scope)
+                        self._walk(field_pattern.pattern, scope)
             case ast.BindPattern(_, name_):
                 self._declare("value", name_, node, here)
             case ast.Case(_, pattern, guard, block):
@@ -369,8 +369,8 @@ class Index:
                 self._walk(fan)
                 self._declare("value", None if fan is None else fan.collect, node, here)
             case ast.Catch(_, names, variable_, block):
-                for one in names:
-                    self._refer(one.text, one.span, "error")
+                for error_name in names:
+                    self._refer(error_name.text, error_name.span, "error")
                 self._block(block, ("value", variable_, node))
             case ast.Parallel(_, limit, least, tolerate, _, name_, branches):
                 self._walk((limit, least, tolerate, branches))
@@ -382,7 +382,7 @@ class Index:
                 return False
         return True
 
-    def _tested(self, node: Any) -> bool:
+    def _test_node(self, node: Any) -> bool:
         """Index a test or one of its steps. Returns False for other nodes."""
         match node:
             case ast.Mock(_, name_, answer_) | ast.MockTakes(_, name_, answer_):
@@ -390,7 +390,7 @@ class Index:
                 self._walk((node.args, answer_))
             case ast.TestDef(_, _, name_, _, steps):
                 self._refer(name_.text, name_.span, "workflow")
-                self._blocks.append(self._inside(name_.text))
+                self._blocks.append(self._test_scope(name_.text))
                 for step in steps:
                     if isinstance(step, ast.Given):
                         self._arguments("workflow", name_.text, step.args)
@@ -410,10 +410,10 @@ class Index:
                 return False
         return True
 
-    def _inside(self, workflow: str) -> dict[str, Symbol]:
+    def _test_scope(self, workflow: str) -> dict[str, Symbol]:
         """Return the symbols that a workflow's tests can use: checkpoints, signals, updates, callbacks, queries."""
-        one = self._globals.get(("workflow", workflow))
-        block = None if one is None else one.node.block
+        symbol = self._globals.get(("workflow", workflow))
+        block = None if symbol is None else symbol.node.block
         if block is None:
             return {}
         return {

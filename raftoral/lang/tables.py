@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 Tables: TypeAlias = "dict[str, Any]"
 
-_FORM: Final = "raftoral parser tables 3"
+_FORMAT: Final = "raftoral parser tables 3"
 
 
 class Store(Protocol):
@@ -41,19 +41,19 @@ class Store(Protocol):
 
 def tables(grammar: str, starts: list[str], store: Store | None) -> Tables:
     """Load the tables of a grammar from ``store``, or build them and write them to it."""
-    key = sha256(f"{_FORM}\0{lark.__version__}\0{starts}\0{grammar}".encode()).hexdigest()
+    key = sha256(f"{_FORMAT}\0{lark.__version__}\0{starts}\0{grammar}".encode()).hexdigest()
     name = f"rwf-{key[:16]}.json"
-    kept = None if store is None else store.read(name)
-    found = None if kept is None else decode(kept, key)
+    cached = None if store is None else store.read(name)
+    found = None if cached is None else decode(cached, key)
     if found is not None:
         return found
-    built = _built(grammar, starts)
+    built = _build(grammar, starts)
     if store is not None:
         store.write(name, encode(built, key))
     return built
 
 
-def _built(grammar: str, starts: list[str]) -> Tables:
+def _build(grammar: str, starts: list[str]) -> Tables:
     """Build the tables of a grammar. Each state is a flat list of (token, action, target) numbers."""
     parser = Lark(grammar, parser="lalr", lexer="contextual", start=starts, maybe_placeholders=True)
     data, memo = parser.memo_serialize([TerminalDef, Rule])
@@ -98,17 +98,17 @@ def restore(
 
     With ``keep_all_tokens``, every rule keeps its keywords and punctuation, like a ``!`` rule in the grammar.
     """
-    memo = _Objects(keep_all_tokens).of(found["memo"])
+    memo = _Deserializer(keep_all_tokens).load(found["memo"])
     blank: Lark = Lark.__new__(Lark)
-    made: Lark = blank._load(  # noqa: SLF001 - `Lark.load` accepts only pickles
+    parser: Lark = blank._load(  # noqa: SLF001 - `Lark.load` accepts only pickles
         {"data": found["data"], "memo": memo},
         transformer=transformer,
         _plugins={"LALR_Parser": _Parser, "ContextualLexer": StateLexer},
     )
-    return made
+    return parser
 
 
-class _Objects:
+class _Deserializer:
     """Deserializes the rules and terminals of cached tables, sharing equal symbols and options.
 
     Lark's own deserializer uses these objects as they are.
@@ -119,11 +119,11 @@ class _Objects:
         self._symbols: dict[tuple[str, bool | None], Terminal | NonTerminal] = {}
         self._options: dict[str, RuleOptions] = {}
 
-    def of(self, memo: list[tuple[int, dict[str, Any]]]) -> dict[int, Any]:
+    def load(self, memo: list[tuple[int, dict[str, Any]]]) -> dict[int, Any]:
         """Return the deserialized objects by number."""
-        return {number: self._made(data) for number, data in memo}
+        return {number: self._deserialize(data) for number, data in memo}
 
-    def _made(self, data: dict[str, Any]) -> Rule | TerminalDef:
+    def _deserialize(self, data: dict[str, Any]) -> Rule | TerminalDef:
         if data["__type__"] != "Rule":
             return TerminalDef.deserialize(data, {})
         origin, expansion = self._symbol(data["origin"]), [*map(self._symbol, data["expansion"])]
@@ -160,13 +160,13 @@ class _Parser(LALR_Parser):
         tokens = dict(data["tokens"])
         states = {}
         for number, row in zip(*data["states"], strict=True):
-            ones = iter(row)
+            numbers = iter(row)
             states[number] = {
                 tokens[token]: (Reduce, memo[to]) if action else (Shift, to)
-                for token, action, to in zip(ones, ones, ones, strict=True)
+                for token, action, to in zip(numbers, numbers, numbers, strict=True)
             }
-        made: Any = cls.__new__(cls)
+        parser: Any = cls.__new__(cls)
         table: Any = IntParseTable
-        made._parse_table = table(states, data["start_states"], data["end_states"])  # noqa: SLF001
-        made.parser = Driver(made._parse_table, callbacks, debug)  # noqa: SLF001
-        return made
+        parser._parse_table = table(states, data["start_states"], data["end_states"])  # noqa: SLF001
+        parser.parser = Driver(parser._parse_table, callbacks, debug)  # noqa: SLF001
+        return parser

@@ -154,7 +154,7 @@ def required(kind: Type) -> Type:
     return kind.item if isinstance(kind, OptionalType) else kind
 
 
-def fits(value: Type, target: Type) -> bool:
+def is_assignable(value: Type, target: Type) -> bool:
     """Return whether the type ``value`` is assignable to the type ``target``."""
     if value in (target, NEVER) or UNKNOWN in (value, target):
         return True
@@ -164,26 +164,26 @@ def fits(value: Type, target: Type) -> bool:
         case _, Simple("json"):
             return storable(value)
         case OptionalType(a), OptionalType(b):
-            return fits(a, b)
+            return is_assignable(a, b)
         case Simple("none"), OptionalType():
             return True
         case _, OptionalType(item):
-            return fits(value, item)
+            return is_assignable(value, item)
         case MoneyType(), MoneyType(None):
             return True
         case (
             (ListType(a), ListType(b)) | (MapType(a), MapType(b)) | (OutcomeType(a), OutcomeType(b))
         ):
-            return fits(a, b)
+            return is_assignable(a, b)
         case _:
             return False
 
 
-def common(a: Type, b: Type) -> Type | None:
+def common_type(a: Type, b: Type) -> Type | None:
     """Return a type to which both ``a`` and ``b`` are assignable, or None."""
-    if fits(a, b):
+    if is_assignable(a, b):
         return b if a != UNKNOWN else a
-    if fits(b, a):
+    if is_assignable(b, a):
         return a
     match a, b:
         case MoneyType(), MoneyType():
@@ -193,19 +193,19 @@ def common(a: Type, b: Type) -> Type | None:
         case _, Simple("none"):
             return optional(a) if storable(a) else None
         case OptionalType(), _:
-            inner = common(a.item, required(b))
+            inner = common_type(a.item, required(b))
             return None if inner is None else optional(inner)
         case _, OptionalType(item):
-            inner = common(a, item)
+            inner = common_type(a, item)
             return None if inner is None else optional(inner)
         case ListType(x), ListType(y):
-            inner = common(x, y)
+            inner = common_type(x, y)
             return None if inner is None else ListType(inner)
         case MapType(x), MapType(y):
-            inner = common(x, y)
+            inner = common_type(x, y)
             return None if inner is None else MapType(inner)
         case OutcomeType(x), OutcomeType(y):
-            inner = common(x, y)
+            inner = common_type(x, y)
             return None if inner is None else OutcomeType(inner)
         case ErrorType(), ErrorType():
             return ErrorType(None)

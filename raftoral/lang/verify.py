@@ -129,7 +129,7 @@ def new_forms(data: bytes, cluster_format: int = 1) -> list[str]:
     return sorted(form for form in reader.new_forms if not supports(cluster_format, f"rwf:{form}"))
 
 
-def _is(value: Any, kind: type) -> Any:
+def _expect(value: Any, kind: type) -> Any:
     if type(value) is not kind:
         raise damaged(f"{value!r:.30}")
     return value
@@ -138,7 +138,7 @@ def _is(value: Any, kind: type) -> Any:
 def _names(shapes: Any) -> frozenset[str]:
     return frozenset(
         shape[0]
-        for shape in _is(shapes, list)
+        for shape in _expect(shapes, list)
         if type(shape) is list and shape and type(shape[0]) is str
     )
 
@@ -163,7 +163,7 @@ class _Reader:
         """Raise `CorruptionError` if any part of the unit is malformed."""
         unit = self.unit
         self.text(unit.name)
-        if _is(unit.version, int) < 1 or _is(unit.fuel, int) < 1:
+        if _expect(unit.version, int) < 1 or _expect(unit.fuel, int) < 1:
             raise damaged("the version")
         self.fields(unit.inputs)
         self.type(unit.output)
@@ -177,7 +177,7 @@ class _Reader:
         self.each(self.update_of, unit.updates)
         self.each(self.text, unit.search)
         sizes = []
-        for number, function in enumerate(_is(unit.functions, list)):
+        for number, function in enumerate(_expect(unit.functions, list)):
             self.functions, self.statements = number, 0
             self.function(function)
             sizes.append(self.statements)
@@ -196,7 +196,7 @@ class _Reader:
         """Check the line tables of the functions. ``sizes`` holds the statement count of each function."""
         if not self.unit.places:
             return
-        if len(_is(self.unit.places, list)) != len(sizes):
+        if len(_expect(self.unit.places, list)) != len(sizes):
             raise damaged("the table of functions")
         for place, size in zip(self.unit.places, sizes, strict=True):
             match place:
@@ -219,7 +219,7 @@ class _Reader:
 
     # definitions
     def fields(self, fields: Any) -> None:
-        for field in _is(fields, list):
+        for field in _expect(fields, list):
             match field:
                 case [str(), kind, []]:
                     self.type(kind)
@@ -309,35 +309,35 @@ class _Reader:
 
     # operands; the tables refer to these methods by name
     def each(self, check: Any, items: Any) -> None:
-        for item in _is(items, list):
+        for item in _expect(items, list):
             check(item)
 
     def text(self, value: Any) -> str:
-        return str(_is(value, str))
+        return str(_expect(value, str))
 
     def bool(self, value: Any) -> None:
-        _is(value, bool)
+        _expect(value, bool)
 
     def count(self, value: Any) -> int:
-        if _is(value, int) < 0:
+        if _expect(value, int) < 0:
             raise damaged("a number")
         return int(value)
 
     def slot(self, value: Any) -> None:
-        if not 0 < _is(value, int) <= self.slots:
+        if not 0 < _expect(value, int) <= self.slots:
             raise damaged("a variable")
 
     def value(self, plain: Any) -> None:
         decode_value(plain)
 
     def primitive(self, name: Any) -> None:
-        if _is(name, str) not in PRIMITIVES:
+        if _expect(name, str) not in PRIMITIVES:
             raise damaged(f"operation {name!r:.30}")
         if name == "slice":
             self.new_forms.add("xs[a:b]")
 
     def function_number(self, number: Any) -> None:
-        if not 0 <= _is(number, int) < self.functions:
+        if not 0 <= _expect(number, int) < self.functions:
             raise damaged("a function call")
 
     def pairs(self, pairs: Any) -> None:
@@ -357,7 +357,7 @@ class _Reader:
             raise damaged("a function call")
 
     def block(self, block: Any) -> None:
-        for statement in _is(block, list):
+        for statement in _expect(block, list):
             self.statements += 1
             table = _STATEMENTS | _EFFECTS if self.effects else _STATEMENTS
             operation = self.node(statement, table)
@@ -372,7 +372,7 @@ class _Reader:
                 self.new_forms.add(_NEW_STATEMENTS[operation])
 
     def arms(self, arms: Any) -> None:
-        for arm in _is(arms, list):
+        for arm in _expect(arms, list):
             match arm:
                 case [condition, block]:
                     self.expr(condition)
@@ -381,7 +381,7 @@ class _Reader:
                     raise damaged("an arm")
 
     def cases(self, cases: Any) -> None:
-        for case in _is(cases, list):
+        for case in _expect(cases, list):
             match case:
                 case [pattern, guard, block]:
                     self.pattern(pattern)
@@ -415,7 +415,7 @@ class _Reader:
         self.depth -= 1
 
     def catches(self, catches: Any) -> None:
-        for catch in _is(catches, list):
+        for catch in _expect(catches, list):
             match catch:
                 case [list(names), slot, block]:
                     self.each(self.text, names)
@@ -469,7 +469,7 @@ class _Reader:
                 raise damaged("a retry policy")
 
     def activity_name(self, name: Any) -> None:
-        if _is(name, str) not in self.activities:
+        if _expect(name, str) not in self.activities:
             raise damaged(f"activity {name!r:.30}")
 
     def undo(self, undo: Any) -> None:
@@ -525,7 +525,7 @@ class _Reader:
                 self.expr(part)
 
     def branches(self, branches: Any) -> None:
-        for branch in _is(branches, list):
+        for branch in _expect(branches, list):
             match branch:
                 case ["branch", str(), block]:
                     self.block(block)
@@ -533,8 +533,8 @@ class _Reader:
                     raise damaged("a branch")
 
     def ways(self, ways: Any) -> None:
-        for way in _is(ways, list):
-            match way:
+        for arm in _expect(ways, list):
+            match arm:
                 case ["branch", str(), block]:
                     pass
                 case ["until", time, block]:

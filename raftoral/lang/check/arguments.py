@@ -33,15 +33,15 @@ def arguments(
     names = list(params)
     given: dict[str, Node] = {}
     if named:
-        args = _named(c, args, names, what)
-    reports = len(c.diagnostics)
-    for place, arg in enumerate(args):
-        if arg.name is None and place >= len(names):
+        args = _add_names(c, args, names, what)
+    count_before = len(c.diagnostics)
+    for position, arg in enumerate(args):
+        if arg.name is None and position >= len(names):
             c.expr(arg.value)
             message = f"{what} takes {len(names)} argument{'s' if len(names) != 1 else ''}"
             c.error("RWF0204", message, arg.span, "one too many")
             continue
-        name = names[place] if arg.name is None else arg.name.text
+        name = names[position] if arg.name is None else arg.name.text
         param = params[name] if arg.name is None else c.definitions.mention(arg.name, params)
         if param is None:
             c.expr(arg.value)
@@ -53,21 +53,23 @@ def arguments(
         declared = param.name.span if param.home is c.definitions else None
         given[name] = c.value(arg.value, param.type, f"`{name}` of {what}", declared)
     if not partial and (
-        len(given) == len(args) or len(c.diagnostics) == reports
+        len(given) == len(args) or len(c.diagnostics) == count_before
     ):  # Otherwise a misnamed argument may be the missing one.
-        _fill(c, given, params, what, span)
+        _fill_defaults(c, given, params, what, span)
     return [given.get(name) or const(None) for name in names]
 
 
-def _named(c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str) -> list[ast.Arg]:
+def _add_names(
+    c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str
+) -> list[ast.Arg]:
     """Report positional arguments in one diagnostic, and return the arguments with names added."""
     found, edits = [], []
-    for place, arg in enumerate(args):
-        if arg.name is not None or place >= len(names):
+    for position, arg in enumerate(args):
+        if arg.name is not None or position >= len(names):
             found.append(arg)
             continue
-        own = arg.value.name if isinstance(arg.value, ast.Name) else ""
-        name = ast.Ident(arg.span, own if own in names else names[place])
+        variable_name = arg.value.name if isinstance(arg.value, ast.Name) else ""
+        name = ast.Ident(arg.span, variable_name if variable_name in names else names[position])
         found.append(ast.Arg(arg.span, name, arg.value))
         edits.append(Edit(Span(arg.span.start, arg.span.start), f"{name.text}: "))
     if edits:
@@ -77,7 +79,7 @@ def _named(c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str)
     return found
 
 
-def _fill(
+def _fill_defaults(
     c: Expressions, given: dict[str, Node], params: dict[str, Field], what: str, span: Span
 ) -> None:
     """Fill in defaults, and report missing arguments."""
@@ -86,7 +88,7 @@ def _fill(
         if name in given:
             continue
         if param.default is not None:
-            given[name] = constants.embedded(c, constants.default(c, param), span)
+            given[name] = constants.inlined(c, constants.default(c, param), span)
         else:
             given[name] = const(None)
             if param.required:

@@ -7,9 +7,16 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftoral.lang import ast
 from raftoral.lang.check import branches, children, control, loops, steps, waits
-from raftoral.lang.check.expressions import STEADY, Expressions
+from raftoral.lang.check.expressions import ONCE_PRESENT, Expressions
 from raftoral.lang.check.giving import GiveTarget
-from raftoral.lang.diagnostics import Diagnostics, Enough, Label, did_you_mean, inserting, replacing
+from raftoral.lang.diagnostics import (
+    Diagnostics,
+    Enough,
+    Label,
+    did_you_mean,
+    insert_fix,
+    replace_fix,
+)
 from raftoral.lang.scope import ROLES, Scope, Variable
 from raftoral.lang.source import Span
 from raftoral.lang.types import (
@@ -27,8 +34,8 @@ from raftoral.lang.types import (
     OptionalType,
     OutcomeType,
     Type,
-    common,
-    fits,
+    common_type,
+    is_assignable,
     show,
 )
 
@@ -73,35 +80,35 @@ class Body(Expressions):
         self.output: Type = NOTHING
         self.inputs: dict[str, Field] = {}
         self.updates: dict[str, Type] = {}
-        self.carried: dict[str, Type] = {}
+        self.signal_records: dict[str, Type] = {}
         """The record type of each signal that is declared as ``signal name: Record``."""
-        self.known_at_end = self.known
-        """`known` at the end of the last block. ``slot.=`` marks a variable that was assigned a non-none value."""
-        self.unsteady: dict[int, Span] = {}
+        self.narrowed_at_end = self.narrowed
+        """`narrowed` at the end of the last block. ``slot.=`` marks a variable that was assigned a non-none value."""
+        self.nullable_assignments: dict[int, Span] = {}
         """The first assignment of a possibly-none value to each variable, by slot."""
-        self.untold: dict[Span, tuple[ast.Ident, Type, Type | None]] = {}
+        self.uninferred: dict[Span, tuple[ast.Ident, Type, Type | None]] = {}
         """Variables whose type cannot be inferred: the name, the initial type, and the type assigned later."""
-        self.number = 0
+        self.statement_count = 0
         self.spans: list[Span] = []
         self.block_depth = 0
         self.block_depth_seen = 0
-        self.loops = 0
-        self.final = False
-        self.saga = False
-        self.inside = False
+        self.loop_depth = 0
+        self.in_finally = False
+        self.in_saga = False
+        self.in_branch = False
         """Whether the current statement is inside a branch, which no jump may leave."""
-        self.giving: GiveTarget | None = None
+        self.give_target: GiveTarget | None = None
         self.branches = 0
         # The step names in the current path scope, and the number of loops of each name in it.
         self.steps: dict[str, Ident] = {}
-        self.turns: dict[str, int] = {}
+        self.loop_counts: dict[str, int] = {}
         self.effects = 0
         self.cells: dict[str, Variable] = {}
         """The checkpoints outside loops and branches. Only these are visible to queries and `search`."""
-        self.scoped = 0
+        self.path_depth = 0
         self.awaited: set[str] = set()
         self.activities: dict[str, Activity] = {}
-        self.endless: set[str] = set()
+        self.warned_no_timeout: set[str] = set()
         """The activities that were already reported for having no timeout."""
         self.children: dict[tuple[str, int], Child] = {}
 
@@ -116,42 +123,46 @@ class Body(Expressions):
             self.error("RWF0403", message, where, "move a part into a `fn`")
             self.block_depth -= 1
             return [], False
-        before = self.known
+        before = self.narrowed
         if new:
             self.scope.open()
-        self.scope.ahead[-1] |= frozenset(_declared(block))
+        self.scope.declared_later[-1] |= frozenset(_declared(block))
         nodes: Node = []
-        leaves = told = False
+        exits = reported = False
         for statement in block.statements:
-            if leaves and not told and not isinstance(statement, _DECLARATIONS):
+            if exits and not reported and not isinstance(statement, _DECLARATIONS):
                 self.error("RWF0232", "this is never reached", statement.span, "left before")
-                told = True
-            node, left = self.statement(statement)
+                reported = True
+            node, statement_exits = self.statement(statement)
             if node is not None:
                 nodes.append(node)
-            leaves = leaves or left
+            exits = exits or statement_exits
         if new:
             self.close_block()
-        self.known_at_end, self.known = self.known, before
-        self.forget(block)
+        self.narrowed_at_end, self.narrowed = self.narrowed, before
+        self.reset_narrowing(block)
         self.block_depth -= 1
-        return nodes, leaves
+        return nodes, exits
 
-    def forget(self, node: ast.Block | ast.Assign) -> None:
+    def reset_narrowing(self, node: ast.Block | ast.Assign) -> None:
         """Undo the narrowing of every variable that is assigned anywhere in ``node``."""
-        if self.known:
-            slots = {str(one.slot) for name in _assigned(node) if (one := self.scope.find(name))}
-            self.known = frozenset(
+        if self.narrowed:
+            slots = {
+                str(variable.slot)
+                for name in _assigned(node)
+                if (variable := self.scope.find(name))
+            }
+            self.narrowed = frozenset(
                 key
-                for key in self.known
-                if key.partition(".")[0] not in slots or key.endswith(STEADY)
+                for key in self.narrowed
+                if key.partition(".")[0] not in slots or key.endswith(ONCE_PRESENT)
             )
 
     def close_block(self) -> None:
         """Leave the innermost block, and record where the scope of its variables ends."""
         for variable in self.scope.blocks.pop().values():
-            variable.last = self.number - 1
-        self.scope.ahead.pop()
+            variable.last = self.statement_count - 1
+        self.scope.declared_later.pop()
 
     def declare(self, name: Ident, kind: Type, role: Role) -> Variable:
         """Declare a variable that is in scope from the next statement on."""
@@ -159,7 +170,7 @@ class Body(Expressions):
             message = f"`{name.text}` is the name of an imported file"
             self.error("RWF0121", message, name.span, "choose another name")
         variable = self.scope.declare(name, kind, role)
-        variable.first = self.number
+        variable.first = self.statement_count
         return variable
 
     def branch(self, block: ast.Block, before: dict[str, Ident], after: dict[str, Ident]) -> Any:
@@ -170,33 +181,35 @@ class Body(Expressions):
         return found
 
     @contextmanager
-    def beside(self) -> Iterator[GiveTarget]:
+    def concurrent_branch(self) -> Iterator[GiveTarget]:
         """Enter a concurrent branch, which has its own path scope and allows no jump out of it but `give`."""
-        kept = (
-            self.steps, self.turns, self.loops, self.final, self.saga, self.inside, self.giving,
+        saved = (
+            self.steps, self.loop_counts, self.loop_depth, self.in_finally, self.in_saga, self.in_branch, self.give_target,
             self.scope.branch,
         )  # fmt: skip
         self.branches += 1
-        self.scoped += 1
-        self.steps, self.turns, self.loops, self.final = {}, {}, 0, False
-        self.inside, self.giving, self.scope.branch = True, GiveTarget(), self.branches
-        giving = self.giving
+        self.path_depth += 1
+        self.steps, self.loop_counts, self.loop_depth, self.in_finally = {}, {}, 0, False
+        self.in_branch, self.give_target, self.scope.branch = True, GiveTarget(), self.branches
+        target = self.give_target
         try:
-            yield giving
+            yield target
         finally:
-            self.scoped -= 1
+            self.path_depth -= 1
             (
-                self.steps, self.turns, self.loops, self.final, self.saga, self.inside,
-                self.giving, self.scope.branch,
-            ) = kept  # fmt: skip
+                self.steps, self.loop_counts, self.loop_depth, self.in_finally, self.in_saga, self.in_branch,
+                self.give_target, self.scope.branch,
+            ) = saved  # fmt: skip
 
-    def given(self, giving: GiveTarget, *, always: bool) -> Type:
+    def branch_type(self, target: GiveTarget, *, always: bool) -> Type:
         """Return the result type of a branch. Unless it ``always`` ends in a jump, the type includes none."""
         kind: Type = NEVER if always else NOTHING
-        for one, span in giving.kinds:
-            shared = common(kind, one)
+        for give_type, span in target.kinds:
+            shared = common_type(kind, give_type)
             if shared is None:
-                message = f"a `give` before this gives {show(kind)}, and this gives {show(one)}"
+                message = (
+                    f"a `give` before this gives {show(kind)}, and this gives {show(give_type)}"
+                )
                 self.error("RWF0213", message, span)
                 return UNKNOWN
             kind = shared
@@ -219,14 +232,16 @@ class Body(Expressions):
 
     def finish(self) -> None:
         """Run the checks that need the whole body, such as the one for unused variables."""
-        self.report_untold()
-        for slot, span in self.trusted:
-            if slot in self.unsteady:
+        self.report_uninferred()
+        for slot, span in self.assumed_present:
+            if slot in self.nullable_assignments:
                 self.diagnostics.error(
                     "RWF0211",
                     "this may be none, and a value is needed here",
                     span,
-                    labels=(Label(self.unsteady[slot], "it is assigned what may be none"),),
+                    labels=(
+                        Label(self.nullable_assignments[slot], "it is assigned what may be none"),
+                    ),
                     help=(
                         "give a value for none: `... ?? value`, or test it with `is none` again",
                     ),
@@ -234,12 +249,12 @@ class Body(Expressions):
         for variable in self.scope.everything:
             name = variable.name
             if variable.last < 0:
-                variable.last = max(0, self.number - 1)
+                variable.last = max(0, self.statement_count - 1)
             if variable.used or not name.text or name.text.startswith("_"):
                 continue
             if variable.role in ("let", "var"):
                 message = f"`{name.text}` is never used"
-                fixes = replacing(name.span, f"_{name.text}") if variable.role == "let" else ()
+                fixes = replace_fix(name.span, f"_{name.text}") if variable.role == "let" else ()
                 self.diagnostics.warning("RWF0502", message, name.span, fixes=fixes)
             elif variable.role in ("compute", "callback"):
                 help_ = ("leave the name out if only the step matters: `compute activity(...)`",)
@@ -248,30 +263,30 @@ class Body(Expressions):
                 message = f"the result `{name.text}` is never used"
                 self.diagnostics.warning("RWF0501", message, name.span, help=help_)
 
-    def report_untold(self) -> None:
+    def report_uninferred(self) -> None:
         """Report variables that need a type annotation, suggesting the type that their assignments imply."""
-        for name, first, later in self.untold.values():
+        for name, first, later in self.uninferred.values():
             self.diagnostics.error(
                 "RWF0219",
                 f"what `{name.text}` may hold cannot be told from {show(first)}",
                 name.span,
                 "write its type",
                 help=() if later else (f"`{name.text}: list<string> = []`, for example",),
-                fixes=inserting(name.span.end, f": {show(later)}") if later else (),
+                fixes=insert_fix(name.span.end, f": {show(later)}") if later else (),
             )
 
-    def learn(self, variable: Variable, value: ast.Expr) -> None:
+    def infer_from(self, variable: Variable, value: ast.Expr) -> None:
         """Record the type that an assignment implies for a variable whose type could not be inferred."""
-        name, first, later = self.untold[variable.name.span]
-        kept = self.diagnostics
+        name, first, later = self.uninferred[variable.name.span]
+        saved = self.diagnostics
         kind: Type = UNKNOWN
         variable.type, self.diagnostics = first, Diagnostics()
         with suppress(Enough):
             kind = self.expr(value)[0]
-        variable.type, self.diagnostics = UNKNOWN, kept
-        shared = common(first, kind)
+        variable.type, self.diagnostics = UNKNOWN, saved
+        shared = common_type(first, kind)
         if later is None and shared is not None and shared != UNKNOWN and not _is_open(shared):
-            self.untold[name.span] = name, first, shared
+            self.uninferred[name.span] = name, first, shared
 
     def missing_return(self, block: ast.Block) -> None:
         """Report that the body can reach its end without returning a value."""
@@ -291,7 +306,7 @@ class Body(Expressions):
             word = "parallel"
         if word is not None:
             if self.pure:
-                self.impure(node.span, word)
+                self.report_effect(node.span, word)
                 for name in _declared(ast.Block(node.span, (node,))):
                     self.declare(
                         ast.Ident(node.span, name),
@@ -305,7 +320,7 @@ class Body(Expressions):
                 message = f"a {word} is declared at the top of a workflow"
                 self.error("RWF0122", message, node.span)
             return None, False
-        self.number += 1
+        self.statement_count += 1
         self.spans.append(node.span)
         return self._statement(node)
 
@@ -318,7 +333,7 @@ class Body(Expressions):
             case ast.Require(_, condition, otherwise):
                 test = self.value(condition, BOOL, "a condition")
                 error = self.failure(otherwise)
-                self.known |= self.facts(condition)[0]
+                self.narrowed |= self.facts(condition)[0]
                 return ["require", test, error], False
             case ast.Return() | ast.Give() | ast.Break() | ast.Continue():
                 return control.jump(self, node), True
@@ -350,7 +365,7 @@ class Body(Expressions):
             case ast.Race():
                 return branches.race(self, node)
             case ast.If():
-                return control.choice(self, node)
+                return control.if_statement(self, node)
             case ast.Match():
                 return control.match(self, node)
             case ast.While():
@@ -358,11 +373,11 @@ class Body(Expressions):
             case ast.For():
                 return loops.loop_for(self, node), False
             case ast.Try():
-                return control.guarded(self, node)
+                return control.try_statement(self, node)
             case _:
                 assert_never(node)
 
-    def impure(self, span: Span, word: str) -> None:
+    def report_effect(self, span: Span, word: str) -> None:
         """Report an effect in a pure function."""
         labels: tuple[Label, ...] = ()
         if self.pure_at is not None:
@@ -394,9 +409,9 @@ class Body(Expressions):
         if node.type is not None:
             kind = self.type_of(node.type)
             return kind, self.value(node.value, kind, what, node.type.span)
-        kind, ir = self.untested(node.value) if changes else self.expr(node.value)
+        kind, ir = self.unnarrowed(node.value) if changes else self.expr(node.value)
         if changes and _is_open(kind):
-            self.untold[node.name.span] = node.name, kind, None
+            self.uninferred[node.name.span] = node.name, kind, None
             kind = UNKNOWN
         if isinstance(kind, CallbackType):
             self.error("RWF0215", "a callback stays under its own name", node.value.span)
@@ -417,15 +432,17 @@ class Body(Expressions):
             self.expr(node.value)
             self.unknown_target(name)
             return None
-        if variable.name.span in self.untold:
-            self.learn(variable, node.value)
+        if variable.name.span in self.uninferred:
+            self.infer_from(variable, node.value)
         kind, ir = self.expr(node.value, variable.type)
-        self.must_fit(node.value, kind, variable.type, f"`{name.text}`", variable.name.span)
-        self.forget(node)
-        if isinstance(variable.type, OptionalType) and fits(kind, variable.type.item):
-            self.known |= {f"{variable.slot}.=", f"{variable.slot}{STEADY}"}
+        self.require_assignable(
+            node.value, kind, variable.type, f"`{name.text}`", variable.name.span
+        )
+        self.reset_narrowing(node)
+        if isinstance(variable.type, OptionalType) and is_assignable(kind, variable.type.item):
+            self.narrowed |= {f"{variable.slot}.=", f"{variable.slot}{ONCE_PRESENT}"}
         else:
-            self.unsteady.setdefault(variable.slot, node.span)
+            self.nullable_assignments.setdefault(variable.slot, node.span)
         if variable.role in ("var", "checkpoint") and variable.branch != self.scope.branch:
             self.diagnostics.error(
                 "RWF0320",
@@ -454,15 +471,15 @@ class Body(Expressions):
 
     def unknown_target(self, name: Ident) -> None:
         """Report an assignment to an undeclared name."""
-        near = did_you_mean(name.text, self.scope.names())
-        help_ = () if near else (
+        suggestion = did_you_mean(name.text, self.scope.names())
+        help_ = () if suggestion else (
             f"declare it: `let {name.text} = ...` or `var {name.text} = ...`",
         )  # fmt: skip
         self.diagnostics.error(
             "RWF0201",
             f"cannot find `{name.text}` in {self.scope.where}",
             name.span,
-            near or "not declared here",
+            suggestion or "not declared here",
             help=help_,
         )
 
@@ -473,7 +490,7 @@ class Body(Expressions):
             self.error("RWF0215", "an error cannot be recorded as a value", node.value.span)
         self.step(node.name)
         variable = self.declare(node.name, kind, "checkpoint")
-        if not self.scoped:
+        if not self.path_depth:
             self.cells.setdefault(node.name.text, variable)
         return ["checkpoint", variable.slot, node.name.text, ir]
 

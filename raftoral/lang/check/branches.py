@@ -42,26 +42,28 @@ def limits(b: Body, node: ast.Fan | ast.Parallel) -> list[Any]:
             tolerate = ["share", percent]
         case expr:
             tolerate = ["count", b.value(expr, INT, "how many failures are tolerated")]
-    told = [] if node.outcomes is None else ["outcomes"]
-    return [limit, least, tolerate, *told]
+    flags = [] if node.outcomes is None else ["outcomes"]
+    return [limit, least, tolerate, *flags]
 
 
-def told_of(node: ast.Fan | ast.Parallel, kind: Type) -> Type:
+def entry_type(node: ast.Fan | ast.Parallel, kind: Type) -> Type:
     """Return the type of a branch's entry in the group's result, if the branch gives a ``kind``."""
     if node.outcomes is not None:
         return OutcomeType(kind)
     return kind if node.least is None and node.tolerate is None else optional(kind)
 
 
-def nowhere(b: Body, node: ast.Fan | ast.Parallel, giving: Iterable[GiveTarget], word: str) -> None:
+def report_unused_results(
+    b: Body, node: ast.Fan | ast.Parallel, targets: Iterable[GiveTarget], word: str
+) -> None:
     """Report branch results and outcomes that are discarded because the group has no name."""
     if node.outcomes is not None:
         b.error("RWF0321", "how the branches end goes nowhere", node.outcomes, f"add `{word} name`")
-    for one in giving:
-        _goes_nowhere(b, one, word)
+    for target in targets:
+        _report_unused_give(b, target, word)
 
 
-def _distinct(b: Body, names: list[Ident], what: str) -> None:
+def _check_unique(b: Body, names: list[Ident], what: str) -> None:
     seen: dict[str, Ident] = {}
     for name in names:
         if name.text in seen:
@@ -72,14 +74,14 @@ def _distinct(b: Body, names: list[Ident], what: str) -> None:
 
 
 def _branch(b: Body, node: ast.Branch, *, races: bool) -> tuple[Node, Type, GiveTarget]:
-    with b.beside() as giving:
-        b.saga = b.saga or races  # a losing branch can be compensated
-        body, leaves = b.block(node.block)
-    return ["branch", node.name.text, body], b.given(giving, always=leaves), giving
+    with b.concurrent_branch() as target:
+        b.in_saga = b.in_saga or races  # a losing branch can be compensated
+        body, exits = b.block(node.block)
+    return ["branch", node.name.text, body], b.branch_type(target, always=exits), target
 
 
-def _goes_nowhere(b: Body, giving: GiveTarget, word: str = "as") -> None:
-    for kind, span in giving.kinds:
+def _report_unused_give(b: Body, target: GiveTarget, word: str = "as") -> None:
+    for kind, span in target.kinds:
         if kind != NOTHING:
             b.error("RWF0321", "what is given here goes nowhere", span, f"add `{word} name`")
             return
@@ -88,20 +90,20 @@ def _goes_nowhere(b: Body, giving: GiveTarget, word: str = "as") -> None:
 def parallel(b: Body, node: ast.Parallel) -> Node:
     """Return the IR of a `parallel`. Its name is bound to a record of the branch results."""
     bounds = limits(b, node)
-    _distinct(b, [branch.name for branch in node.branches], "branches")
+    _check_unique(b, [branch.name for branch in node.branches], "branches")
     if not node.branches:
         b.error("RWF0001", "`parallel` has no branch", node.span, "write `branch name { ... }`")
     arms: Node = []
     fields: dict[str, Field] = {}
     given: list[GiveTarget] = []
     for branch in node.branches:
-        ir, kind, giving = _branch(b, branch, races=False)
+        ir, kind, target = _branch(b, branch, races=False)
         arms.append(ir)
-        given.append(giving)
-        kind = told_of(node, kind)
+        given.append(target)
+        kind = entry_type(node, kind)
         fields[branch.name.text] = Field(branch.name, kind, None, b.definitions)
     if node.name is None:
-        nowhere(b, node, given, "as")
+        report_unused_results(b, node, given, "as")
         return ["parallel", None, None, bounds, arms]
     b.step(node.name)
     shape = f"parallel {node.name.text} {node.span.start}"
@@ -120,30 +122,30 @@ def race(b: Body, node: ast.Race) -> Checked:
         b.error("RWF0001", "`race` has no arm", node.span, "write `on`, `after` or `branch`")
     names = [arm.source if isinstance(arm, ast.OnArm) else arm.name for arm in node.arms
              if not isinstance(arm, ast.AfterArm)]  # fmt: skip
-    _distinct(b, names, "arms")
+    _check_unique(b, names, "arms")
     timers = [arm for arm in node.arms if isinstance(arm, ast.AfterArm)]
     for timer in timers[1:]:
         b.error("RWF0310", "a race has one `after`", timer.span, "the shorter one always wins")
-    outer = b.giving
-    own = GiveTarget() if node.name is not None else None
-    if own is not None:
-        b.giving = own
+    outer = b.give_target
+    race_target = GiveTarget() if node.name is not None else None
+    if race_target is not None:
+        b.give_target = race_target
     before, after = b.steps, dict(b.steps)
     arms: Node = []
-    falls = False
+    falls_through = False
     for arm in node.arms:
-        ir, left = _arm(b, arm, before, after, own)
+        ir, arm_exits = _arm(b, arm, before, after, race_target)
         arms.append(ir)
-        falls = falls or not (left or isinstance(arm, ast.Branch))
+        falls_through = falls_through or not (arm_exits or isinstance(arm, ast.Branch))
     branches = any(isinstance(arm, ast.Branch) for arm in node.arms)
-    leaves = bool(node.arms) and not falls and not branches
-    b.steps, b.giving = after, outer
-    if node.name is None or own is None:
-        return ["race", None, None, arms], leaves
+    exits = bool(node.arms) and not falls_through and not branches
+    b.steps, b.give_target = after, outer
+    if node.name is None or race_target is None:
+        return ["race", None, None, arms], exits
     b.step(node.name)
-    kind = b.given(own, always=not falls)
+    kind = b.branch_type(race_target, always=not falls_through)
     slot = b.declare(node.name, kind, "compute").slot
-    return ["race", slot, node.name.text, arms], leaves and not own.kinds
+    return ["race", slot, node.name.text, arms], exits and not race_target.kinds
 
 
 def _arm(
@@ -151,38 +153,38 @@ def _arm(
     arm: ast.Branch | ast.OnArm | ast.AfterArm,
     before: dict[str, Ident],
     after: dict[str, Ident],
-    own: GiveTarget | None,
+    race_target: GiveTarget | None,
 ) -> tuple[Node, bool]:
     match arm:
         case ast.Branch():
-            ir, kind, giving = _branch(b, arm, races=True)
-            if own is None:
-                _goes_nowhere(b, giving)
+            ir, kind, target = _branch(b, arm, races=True)
+            if race_target is None:
+                _report_unused_give(b, target)
             else:
-                own.kinds.append((kind, arm.name.span))
+                race_target.kinds.append((kind, arm.name.span))
             return ir, False
         case ast.AfterArm(_, value, block):
-            pause = b.value(value, TIMESTAMP if arm.until else DURATION, "what `after` waits for")
-            body, leaves = b.branch(block, before, after)
-            return ["until" if arm.until else "after", pause, body], leaves
+            delay = b.value(value, TIMESTAMP if arm.until else DURATION, "what `after` waits for")
+            body, exits = b.branch(block, before, after)
+            return ["until" if arm.until else "after", delay, body], exits
         case ast.OnArm():
             b.scope.open()
             waited = waits.source(b, arm)
-            body, leaves = b.branch(arm.block, before, after)
+            body, exits = b.branch(arm.block, before, after)
             b.close_block()
-            return ["on", arm.source.text, waited, body], leaves
+            return ["on", arm.source.text, waited, body], exits
 
 
 def saga(b: Body, node: ast.Saga) -> Checked:
     """Return the IR of a `saga`."""
-    before, b.saga = b.saga, True
-    block, leaves = b.block(node.block)
-    b.saga = before
-    return ["saga", block], leaves
+    before, b.in_saga = b.in_saga, True
+    block, exits = b.block(node.block)
+    b.in_saga = before
+    return ["saga", block], exits
 
 
 def undo(b: Body, node: ast.Undo) -> Node:
     """Return the IR of an `undo`, which must be inside a saga."""
-    if not b.saga:
+    if not b.in_saga:
         b.error("RWF0332", "`undo` takes back what a saga has done", node.span, "no saga around")
     return ["undo"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang import ast
-from raftoral.lang.builtins import BUILTINS, NAMES, Misfit
+from raftoral.lang.builtins import BUILTINS, NAMES, ArgumentError
 from raftoral.lang.check import deprecated, enums
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.nodes import Node, Typed, const, do
@@ -38,14 +38,14 @@ def call(c: Expressions, node: ast.Call) -> Typed:
         case ast.TypeName() | ast.Member() as callee:
             path = c.type_path(callee)
             if path is not None:
-                return make(c, node, *path)
+                return construct(c, node, *path)
             assert isinstance(callee, ast.Member)
             enum = enums.enum_of(c, callee)
             if enum is not None:
                 return enums.case(c, enum, callee.name, node.args, node.span)
             if enums.is_outcome(c, callee):
                 visit_args(c, node)
-                return enums.made_outcome(c, callee)
+                return enums.report_outcome_construction(c, callee)
             return call_member(c, node, callee)
         case _:
             visit_args(c, node)
@@ -151,28 +151,31 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
         types.append(kind)
         nodes.append(ir)
     if not least <= len(types) <= most:
-        wanted = f"{least}" if least == most else f"{least} to {most}"
-        message = f"`{name}` takes {wanted} argument{'s' if most > 1 else ''}, not {len(types)}"
+        expected = f"{least}" if least == most else f"{least} to {most}"
+        message = f"`{name}` takes {expected} argument{'s' if most > 1 else ''}, not {len(types)}"
         return c.error("RWF0204", message, node.span)
     if name == "range" and len(nodes) == 1:
         nodes.insert(0, const(0))
     try:
         try:
-            meaning = rule(types)
-        except Misfit:
-            types = [c.settled(arg.value, kind) for arg, kind in zip(node.args, types, strict=True)]
-            meaning = rule(types)
-    except Misfit as misfit:
-        maybe = any(isinstance(each, OptionalType) for each in types)
+            resolution = rule(types)
+        except ArgumentError:
+            types = [
+                c.assume_present(arg.value, kind)
+                for arg, kind in zip(node.args, types, strict=True)
+            ]
+            resolution = rule(types)
+    except ArgumentError as error:
+        has_optional = any(isinstance(arg_type, OptionalType) for arg_type in types)
         return c.error(
             "RWF0210",
-            str(misfit),
+            str(error),
             node.span,
-            "it may be none: test it before, or give a default with `??`" * maybe,
+            "it may be none: test it before, or give a default with `??`" * has_optional,
         )
-    if meaning.gathered:
+    if resolution.packed:
         nodes = [["list", nodes]]
-    return meaning.result, do(meaning.primitive, *nodes, *map(const, meaning.more))
+    return resolution.result, do(resolution.primitive, *nodes, *map(const, resolution.constants))
 
 
 def sort(c: Expressions, node: ast.Call) -> Typed:
@@ -213,7 +216,7 @@ def sort(c: Expressions, node: ast.Call) -> Typed:
     return kind, do("sort.by", items, const(by), descending)
 
 
-def make(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
+def construct(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
     """Return the type and IR of an expression that constructs a record or an error."""
     if name in home.records:
         fields = home.records[name].fields

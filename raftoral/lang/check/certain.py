@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 CODE: Final = "RWF0508"
 
 _DIVISIONS: Final = ("div.", "floordiv.", "mod.", "ratio.")
-_READ_FROM_TEXT: Final = ("timestamp", "duration", "decimal", "money", "int", "bool")
+_PARSED_FROM_STRING: Final = ("timestamp", "duration", "decimal", "money", "int", "bool")
 
 
 def _warn(c: Expressions, node: ast.Expr, error: str, why: str) -> None:
@@ -37,20 +37,20 @@ def expression(c: Expressions, node: ast.Expr, ir: Node) -> None:
             if divisor is not None and not getattr(divisor, "amount", divisor):
                 _warn(c, node, "DivisionByZero", "it divides by zero")
         case ["do", "date_part", [_, ["const", str()] as part]]:
-            _try(c, node, do("date_part", const(datetime(2000, 1, 1, tzinfo=UTC)), part))
+            _warn_if_fails(c, node, do("date_part", const(datetime(2000, 1, 1, tzinfo=UTC)), part))
         case ["do", "at.list", [["list", items] | ["const", ["list", items]], index]]:
             match index:
                 case ["const", int()] | ["do", "neg.int", [["const", int()]]]:
-                    _try(c, node, do("at.list", ["list", [const(0)] * len(items)], index))
+                    _warn_if_fails(c, node, do("at.list", ["list", [const(0)] * len(items)], index))
                 case _:
                     pass
-        case ["decode", [str(kind), *_], ["const", str()]] if kind in _READ_FROM_TEXT:
-            _try(c, node, ir)
+        case ["decode", [str(kind), *_], ["const", str()]] if kind in _PARSED_FROM_STRING:
+            _warn_if_fails(c, node, ir)
         case _:
             pass
 
 
-def _try(c: Expressions, node: ast.Expr, ir: Node) -> None:
+def _warn_if_fails(c: Expressions, node: ast.Expr, ir: Node) -> None:
     from raftoral.lang.evaluate.expressions import (
         constant_value,
     )  # lazy: most checks do not need it
@@ -77,7 +77,7 @@ def idempotency_key(c: Expressions, node: ast.Expr) -> None:
         _warn(c, node, "BadKey", str(error))
 
 
-def turn_key(c: Expressions, node: ast.Expr) -> None:
+def iteration_key(c: Expressions, node: ast.Expr) -> None:
     """Warn about an iteration key that is invalid whatever values are interpolated."""
     if "]" in (key := _shortest(node)) or not is_key(key):
         _warn(c, node, "BadKey", "the key of a turn is short and printable, without `/` and `]`")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.lang.check import certain
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.diagnostics import did_you_mean
-from raftoral.lang.types import NOTHING, STRING, UNKNOWN, Type, fits, show
+from raftoral.lang.types import NOTHING, STRING, UNKNOWN, Type, is_assignable, show
 
 if TYPE_CHECKING:
     from raftoral.lang import ast
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftoral.lang.check.nodes import Node
     from raftoral.lang.definitions import Child
 
-CLOSINGS: Final = ("abandon", "cancel", "terminate")
+CLOSE_POLICIES: Final = ("abandon", "cancel", "terminate")
 
 
 def child(b: Body, node: ast.ChildStmt) -> Node | None:
@@ -35,7 +35,7 @@ def child(b: Body, node: ast.ChildStmt) -> Node | None:
     kind: Type = STRING if node.detached else found.result
     if node.type is not None:
         kind = b.type_of(node.type)
-        if not fits(STRING if node.detached else found.result, kind):
+        if not is_assignable(STRING if node.detached else found.result, kind):
             shown = "the id of the child, a string" if node.detached else show(found.result)
             message = f"`{'start' if node.detached else 'call'}` gives {shown}, not {show(kind)}"
             b.error("RWF0210", message, node.type.span)
@@ -63,9 +63,9 @@ def child(b: Body, node: ast.ChildStmt) -> Node | None:
 def _close(b: Body, node: ast.ChildStmt) -> str:
     if node.close is None:
         return "abandon"
-    if node.close.text not in CLOSINGS:
-        label = did_you_mean(node.close.text, CLOSINGS, "not one of them")
-        message = f"`close` is followed by {', '.join(CLOSINGS[:-1])} or {CLOSINGS[-1]}"
+    if node.close.text not in CLOSE_POLICIES:
+        label = did_you_mean(node.close.text, CLOSE_POLICIES, "not one of them")
+        message = f"`close` is followed by {', '.join(CLOSE_POLICIES[:-1])} or {CLOSE_POLICIES[-1]}"
         b.error("RWF0203", message, node.close.span, label)
         return "abandon"
     return node.close.text
@@ -83,15 +83,15 @@ def _find(b: Body, node: ast.ChildStmt) -> Child | None:
         message = f"there is no workflow `{name.text}`"
         b.diagnostics.error("RWF0203", message, name.span, label, help=help_)
         return None
-    versions = ", ".join(str(one.version) for one in candidates)
+    versions = ", ".join(str(candidate.version) for candidate in candidates)
     if node.version is None:
         if len(candidates) > 1:
             message = f"`{name.text}` is there in several versions: {versions}"
             b.error("RWF0203", message, name.span, "say which: `version n`")
         return candidates[-1]
-    for one in candidates:
-        if one.version == node.version:
-            return one
+    for candidate in candidates:
+        if candidate.version == node.version:
+            return candidate
     message = f"`{name.text}` has no version {node.version} here"
     b.error("RWF0203", message, name.span, f"declared: {versions}")
     return None
@@ -105,10 +105,10 @@ def restart(b: Body, node: ast.Restart) -> Any:
         )
         b.error("RWF0203", message, node.version.span, "write `newest`, or leave it out")
     given = arguments(b, node.args, b.inputs, b.scope.where, node.span)
-    if b.final:
+    if b.in_finally:
         message = "`restart` inside `finally` would hide what happened before"
         b.error("RWF0330", message, node.span, "not here")
-    elif b.inside:
+    elif b.in_branch:
         message = "`restart` ends the workflow, and this is one of its branches"
         b.error("RWF0322", message, node.span, "a branch ends with `give`")
     operation = "restart" if node.version is None else "renew"

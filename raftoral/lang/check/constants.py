@@ -24,27 +24,27 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 PARTS_MAX: Final = 1_000
-COPIED_MAX: Final = 100_000
+INLINED_MAX: Final = 100_000
 
 
 def named(c: Expressions, home: Definitions, name: str, span: Span) -> tuple[Type, Value]:
     """Return the type and value of the constant ``name`` in the file ``home``."""
-    done = home.evaluated.get(name)
-    if done is not None:
-        c.wrong = c.wrong or done[0] == UNKNOWN
-        return done
-    if name in home.opened:
-        way = " -> ".join((*home.opened[home.opened.index(name) :], name))
-        c.error("RWF0302", f"the constant needs itself: {way}", span)
-        c.wrong = True
+    evaluated = home.evaluated.get(name)
+    if evaluated is not None:
+        c.saw_invalid = c.saw_invalid or evaluated[0] == UNKNOWN
+        return evaluated
+    if name in home.constant_stack:
+        cycle = " -> ".join((*home.constant_stack[home.constant_stack.index(name) :], name))
+        c.error("RWF0302", f"the constant needs itself: {cycle}", span)
+        c.saw_invalid = True
         return UNKNOWN, None
     definition = home.constants[name]
-    home.opened.append(name)
+    home.constant_stack.append(name)
     try:
         kind = UNKNOWN if definition.type is None else home.type_of(definition.type)
         result = constant(c, home, definition.value, kind, f"constant {name}")
     finally:
-        home.opened.pop()
+        home.constant_stack.pop()
     home.evaluated[name] = result
     return result
 
@@ -53,15 +53,15 @@ def default(c: Expressions, field: Field) -> Value:
     """Return the default value of a field or parameter. The result is cached."""
     assert field.default is not None
     what = f"the default of `{field.name.text}`"
-    return once(c, field.home, field.default, field.type, what)
+    return cached(c, field.home, field.default, field.type, what)
 
 
-def once(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str) -> Value:
+def cached(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str) -> Value:
     """Evaluate a constant expression in the file ``home``. The result is cached."""
     if node.span not in home.computed:
         if node.span in home.computing:
             c.error("RWF0302", f"{what} needs itself", node.span)
-            c.wrong = True
+            c.saw_invalid = True
             return None
         home.computing.add(node.span)
         try:
@@ -78,22 +78,22 @@ def constant(
 
     The type is ``target``, or the inferred type if ``target`` is `UNKNOWN`.
     """
-    own = Diagnostics()
-    inner = c.fresh(home, own, what)
+    local = Diagnostics()
+    inner = c.constant_checker(home, local, what)
     try:
         if target == UNKNOWN:
             kind, ir = inner.expr(node)
         else:
             kind, ir = target, inner.value(node, target, what)
     except Enough:
-        c.diagnostics.take(own)
+        c.diagnostics.extend(local)
         raise
     if inner.calls:
         inner.error(
             "RWF0218", f"{what} is constant, so it calls no function of the file", node.span
         )
     value: Value = None
-    if not own.has_errors and not inner.wrong:
+    if not local.has_errors and not inner.saw_invalid:
         try:
             value = _value_of(ir, len(inner.scope.everything))
             if parts(value) > PARTS_MAX:
@@ -103,9 +103,9 @@ def constant(
         except RaftoralError as failure:
             inner.error("RWF0218", f"{what} cannot be computed: {failure}", node.span)
     if home is c.definitions:
-        c.diagnostics.take(own)
-    failed = own.has_errors or inner.wrong
-    c.wrong = c.wrong or failed
+        c.diagnostics.extend(local)
+    failed = local.has_errors or inner.saw_invalid
+    c.saw_invalid = c.saw_invalid or failed
     return UNKNOWN if failed else kind, value
 
 
@@ -122,23 +122,23 @@ def parts(value: Value) -> int:
     count = 0
     todo = [value]
     while todo and count <= PARTS_MAX:
-        one = todo.pop()
-        count += 1 + (len(one) >> 6 if isinstance(one, (str, bytes)) else 0)
-        if isinstance(one, list):
-            todo.extend(one)
-        elif isinstance(one, dict):
-            todo.extend(one.values())
+        item = todo.pop()
+        count += 1 + (len(item) >> 6 if isinstance(item, (str, bytes)) else 0)
+        if isinstance(item, list):
+            todo.extend(item)
+        elif isinstance(item, dict):
+            todo.extend(item.values())
     return count
 
 
-def embedded(c: Expressions, value: Value, span: Span) -> Node:
-    """Return the IR that inlines a constant. Reports an error when the program exceeds `COPIED_MAX`."""
+def inlined(c: Expressions, value: Value, span: Span) -> Node:
+    """Return the IR that inlines a constant. Reports an error when the program exceeds `INLINED_MAX`."""
     known = c.definitions.known
-    told = known.copied > COPIED_MAX
-    known.copied += parts(value)
-    if known.copied <= COPIED_MAX:
+    reported = known.inlined_size > INLINED_MAX
+    known.inlined_size += parts(value)
+    if known.inlined_size <= INLINED_MAX:
         return const(value)
-    if not told:
-        message = f"constants and defaults are used for more than {COPIED_MAX:,} parts in all"
+    if not reported:
+        message = f"constants and defaults are used for more than {INLINED_MAX:,} parts in all"
         c.error("RWF0404", message, span, "hand large values over as an input")
     return const(None)

@@ -18,7 +18,7 @@ from raftoral.lang.types import (
     MapType,
     OptionalType,
     Type,
-    common,
+    common_type,
     required,
     show,
 )
@@ -38,11 +38,11 @@ def list_of(c: Expressions, items: Sequence[ast.Expr], wanted: Type | None) -> T
     kind: Type = inner if inner == JSON else NEVER
     nodes = []
     for item in items:
-        one, ir = c.expr(item, inner)
+        item_type, ir = c.expr(item, inner)
         nodes.append(ir)
-        shared = common(kind, one)
+        shared = common_type(kind, item_type)
         if shared is None:
-            message = f"a list holds values of one type, and this is {show(one)}"
+            message = f"a list holds values of one type, and this is {show(item_type)}"
             c.error("RWF0213", message, item.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
@@ -54,31 +54,31 @@ def map_of(c: Expressions, entries: Sequence[ast.Entry], wanted: Type | None) ->
     target = required(wanted) if wanted is not None else None
     inner = target.item if isinstance(target, MapType) else JSON if target == JSON else None
     kind: Type = inner if inner == JSON else NEVER
-    made: Node = ["map", []]
-    for entry in _each(c, entries):
-        one, ir = c.expr(entry.value, inner)
-        made = _with(c, made, entry, ir)
-        shared = common(kind, one)
+    result: Node = ["map", []]
+    for entry in _checked_entries(c, entries):
+        item_type, ir = c.expr(entry.value, inner)
+        result = _with_entry(c, result, entry, ir)
+        shared = common_type(kind, item_type)
         if shared is None:
             help_ = "declare a record for values of several types"
-            message = f"a map holds values of one type, and this is {show(one)}; {help_}"
+            message = f"a map holds values of one type, and this is {show(item_type)}; {help_}"
             c.error("RWF0213", message, entry.value.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
-    return MapType(kind), made
+    return MapType(kind), result
 
 
-def _with(c: Expressions, made: Node, entry: ast.Entry, value: Node) -> Node:
+def _with_entry(c: Expressions, result: Node, entry: ast.Entry, value: Node) -> Node:
     """Return the IR of a map with one more entry."""
     if isinstance(entry.key, ast.Text):
         _, key = c.expr(entry.key)
-        return do("put", made, key, value)
-    if made[0] == "do":
-        return do("put", made, const(entry.key.text), value)
-    return [*made[:-1], [*made[-1], [entry.key.text, value]]]
+        return do("put", result, key, value)
+    if result[0] == "do":
+        return do("put", result, const(entry.key.text), value)
+    return [*result[:-1], [*result[-1], [entry.key.text, value]]]
 
 
-def _each(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
+def _checked_entries(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
     """Yield the entries of a map, and report duplicate literal keys."""
     seen: set[str] = set()
     for entry in entries:
@@ -94,8 +94,8 @@ def update(c: Expressions, node: ast.Update) -> Typed:
     """Return the type and IR of ``{...base, field: value}``."""
     kind, base = c.expr(node.base)
     shape = c.shape(kind)
-    made: Node = ["update", base, []]
-    for entry in _each(c, node.entries):
+    result: Node = ["update", base, []]
+    for entry in _checked_entries(c, node.entries):
         if shape is not None:
             ir = _field(c, kind, shape, entry)
             if ir is None:
@@ -104,16 +104,16 @@ def update(c: Expressions, node: ast.Update) -> Typed:
             ir = c.value(entry.value, kind.item, "a value of this map")
         else:
             _, ir = c.expr(entry.value)
-        made = _with(c, made, entry, ir)
+        result = _with_entry(c, result, entry, ir)
     if isinstance(kind, OptionalType):
         help_ = ("give a value for none: `{...x ?? other, ...}`, or test it with `is none` before",)
         message = f"this may be none, and `{{...}}` copies a value: it is {show(kind)}"
         c.diagnostics.error("RWF0211", message, node.base.span, help=help_)
-        return UNKNOWN, made
+        return UNKNOWN, result
     if shape is None and not isinstance(kind, MapType) and kind != UNKNOWN:
         message = f"`{{...}}` copies a record or a map, not {show(kind)}"
         return c.error("RWF0210", message, node.base.span)
-    return kind, made
+    return kind, result
 
 
 def _field(c: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node | None:
@@ -141,7 +141,7 @@ def sliced(c: Expressions, node: ast.Slice) -> Typed:
         const(None) if end is None else c.value(end, INT, "an end of a slice")
         for end in (node.start, node.end)
     ]
-    kind = c.settled(node.base, kind)
+    kind = c.assume_present(node.base, kind)
     if isinstance(kind, OptionalType):
         return c.error("RWF0211", "this may be none", node.base.span, "test it before")
     if not isinstance(kind, ListType) and kind not in (STRING, UNKNOWN):
@@ -151,7 +151,7 @@ def sliced(c: Expressions, node: ast.Slice) -> Typed:
 
 def comprehension(c: Expressions, node: ast.Comprehension) -> Typed:
     """Return the type and IR of a comprehension."""
-    index, kind, source = gone_through(c, node.index, node.source)
+    index, kind, source = iterable(c, node.index, node.source)
     c.scope.open()
     try:
         slot = None
@@ -165,20 +165,18 @@ def comprehension(c: Expressions, node: ast.Comprehension) -> Typed:
         if node.condition is not None:
             condition = c.value(node.condition, BOOL, "a condition")
             facts = c.facts(node.condition)[0]
-        with c.knowing(facts):
-            made, item = c.expr(node.item)
+        with c.narrowing(facts):
+            item_type, item = c.expr(node.item)
     finally:
         c.scope.blocks.pop()
-        c.scope.ahead.pop()
-    return ListType(made), ["each", slot, variable.slot, source, condition, item]
+        c.scope.declared_later.pop()
+    return ListType(item_type), ["each", slot, variable.slot, source, condition, item]
 
 
-def gone_through(
-    c: Expressions, index: ast.Ident | None, node: ast.Expr
-) -> tuple[Type, Type, Node]:
+def iterable(c: Expressions, index: ast.Ident | None, node: ast.Expr) -> tuple[Type, Type, Node]:
     """Return the index type, the item type and the IR of the collection that a `for` iterates over."""
     kind, ir = c.expr(node)
-    kind = c.settled(node, kind)
+    kind = c.assume_present(node, kind)
     if isinstance(kind, ListType):
         return INT, kind.item, ir
     if isinstance(kind, MapType):

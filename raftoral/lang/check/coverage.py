@@ -24,7 +24,7 @@ from raftoral.lang.types import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftoral.lang.definitions import Known
+    from raftoral.lang.definitions import ProgramTypes
 
 STEPS_MAX: Final = 200_000
 
@@ -44,7 +44,7 @@ class Wild:
 
 Space: TypeAlias = "Wild | Con | tuple[Space, ...]"
 Row: TypeAlias = "tuple[Space, ...]"
-Ways: TypeAlias = "dict[str, tuple[str, list[Type]]] | None"
+Constructors: TypeAlias = "dict[str, tuple[str, list[Type]]] | None"
 
 WILD: Final = Wild()
 
@@ -56,9 +56,9 @@ class TooComplex(Exception):
 class Coverage:
     """Analyzes a pattern matrix: rows of spaces, with one column per type."""
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: ProgramTypes) -> None:
         self._known = known
-        self._found: dict[Type, Ways] = {}
+        self._cache: dict[Type, Constructors] = {}
         self._steps = 0
 
     def missing(self, rows: Sequence[Row], kinds: Sequence[Type]) -> list[str] | None:
@@ -67,25 +67,28 @@ class Coverage:
         if not kinds:
             return None if rows else []
         kind, rest = kinds[0], kinds[1:]
-        rows = _flat(rows)
+        rows = _expand_unions(rows)
         heads = {row[0].name for row in rows if isinstance(row[0], Con)}
-        ways = self._ways(kind)
-        if ways is not None and set(ways) <= heads:
-            return self._missing_one(rows, ways, rest)
-        left = self.missing([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
-        if left is None:
+        constructors = self._constructors(kind)
+        if constructors is not None and set(constructors) <= heads:
+            return self._missing_constructor(rows, constructors, rest)
+        example = self.missing([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
+        if example is None:
             return None
-        return [self._example(kind, ways, heads), *left]
+        return [self._example(kind, constructors, heads), *example]
 
-    def _missing_one(
-        self, rows: Sequence[Row], ways: dict[str, tuple[str, list[Type]]], rest: Sequence[Type]
+    def _missing_constructor(
+        self,
+        rows: Sequence[Row],
+        constructors: dict[str, tuple[str, list[Type]]],
+        rest: Sequence[Type],
     ) -> list[str] | None:
-        for name, (shown, parts) in ways.items():
-            inner = [special for row in rows if (special := _special(row, name, len(parts)))]
-            left = self.missing([one[0] for one in inner], [*parts, *rest])
-            if left is not None:
-                shown = shown.format(*left[: len(parts)]) if parts else shown
-                return [shown, *left[len(parts) :]]
+        for name, (template, parts) in constructors.items():
+            inner = [special for row in rows if (special := _specialize(row, name, len(parts)))]
+            example = self.missing([row_list[0] for row_list in inner], [*parts, *rest])
+            if example is not None:
+                template = template.format(*example[: len(parts)]) if parts else template
+                return [template, *example[len(parts) :]]
         return None
 
     def useful(self, rows: Sequence[Row], new: Row, kinds: Sequence[Type]) -> bool:
@@ -101,33 +104,34 @@ class Coverage:
                     return True
                 seen.append((option, *new[1:]))
             return False
-        rows = _flat(rows)
+        rows = _expand_unions(rows)
         kind, rest = kinds[0], kinds[1:]
-        ways = self._ways(kind)
+        constructors = self._constructors(kind)
         if isinstance(head, Con):
-            parts = ways[head.name][1] if ways and head.name in ways else []
-            return self._useful_way(rows, new, head.name, parts, rest)
+            parts = constructors[head.name][1] if constructors and head.name in constructors else []
+            return self._useful_for(rows, new, head.name, parts, rest)
         heads = {row[0].name for row in rows if isinstance(row[0], Con)}
-        if ways is not None and set(ways) <= heads:
+        if constructors is not None and set(constructors) <= heads:
             return any(
-                self._useful_way(rows, new, name, parts, rest) for name, (_, parts) in ways.items()
+                self._useful_for(rows, new, name, parts, rest)
+                for name, (_, parts) in constructors.items()
             )
         return self.useful([row[1:] for row in rows if isinstance(row[0], Wild)], new[1:], rest)
 
-    def _useful_way(
+    def _useful_for(
         self, rows: Sequence[Row], new: Row, name: str, parts: list[Type], rest: Sequence[Type]
     ) -> bool:
-        inner = [special[0] for row in rows if (special := _special(row, name, len(parts)))]
-        own = _special(new, name, len(parts))
-        return bool(own) and self.useful(inner, own[0], [*parts, *rest])
+        inner = [special[0] for row in rows if (special := _specialize(row, name, len(parts)))]
+        specialized = _specialize(new, name, len(parts))
+        return bool(specialized) and self.useful(inner, specialized[0], [*parts, *rest])
 
-    def _ways(self, kind: Type) -> Ways:
+    def _constructors(self, kind: Type) -> Constructors:
         """Return the format string and field types of each constructor of a type, or None for an open-ended type."""
-        if kind not in self._found:
-            self._found[kind] = self._worked_out(kind)
-        return self._found[kind]
+        if kind not in self._cache:
+            self._cache[kind] = self._list_constructors(kind)
+        return self._cache[kind]
 
-    def _worked_out(self, kind: Type) -> Ways:
+    def _list_constructors(self, kind: Type) -> Constructors:
         match kind:
             case OptionalType(item):
                 return {"none": ("none", []), "some": ("{}", [item])}
@@ -135,30 +139,30 @@ class Coverage:
                 cases = self._known.enums[name].cases
                 return {
                     case: (
-                        _shown(f"{name}.{case}", shape.fields),
+                        _template(f"{name}.{case}", shape.fields),
                         [f.type for f in shape.fields.values()],
                     )
                     for case, shape in cases.items()
                 }
             case OutcomeType(item):
                 return {
-                    case: (_shown(f"outcome.{case}", fields), [*fields.values()])
+                    case: (_template(f"outcome.{case}", fields), [*fields.values()])
                     for case, fields in outcome_cases(item).items()
                 }
             case RecordType(name) if name in self._known.records:
                 fields = self._known.records[name].fields
-                return {"record": (_shown(name, fields), [f.type for f in fields.values()])}
+                return {"record": (_template(name, fields), [f.type for f in fields.values()])}
             case _ if kind == BOOL:
                 return {"true": ("true", []), "false": ("false", [])}
             case _:
                 return None
 
-    def _example(self, kind: Type, ways: Ways, heads: set[str]) -> str:
-        if ways is None or not heads:
+    def _example(self, kind: Type, constructors: Constructors, heads: set[str]) -> str:
+        if constructors is None or not heads:
             return "_"
-        name = next(way for way in ways if way not in heads)
-        shown, parts = ways[name]
-        return shown.format(*["_"] * len(parts)) if parts else shown
+        name = next(candidate for candidate in constructors if candidate not in heads)
+        template, parts = constructors[name]
+        return template.format(*["_"] * len(parts)) if parts else template
 
     def _count(self, rows: int) -> None:
         self._steps += rows + 1
@@ -166,12 +170,12 @@ class Coverage:
             raise TooComplex
 
 
-def _shown(name: str, fields: Mapping[str, object]) -> str:
+def _template(name: str, fields: Mapping[str, object]) -> str:
     """Return a format string with a placeholder for each field."""
     return f"{name}({', '.join(f'{field}: {{}}' for field in fields)})" if fields else name
 
 
-def _flat(rows: Sequence[Row]) -> list[Row]:
+def _expand_unions(rows: Sequence[Row]) -> list[Row]:
     """Expand each row that starts with a union into one row per alternative."""
     found: list[Row] = []
     todo = list(reversed(rows))
@@ -184,7 +188,7 @@ def _flat(rows: Sequence[Row]) -> list[Row]:
     return found
 
 
-def _special(row: Row, name: str, parts: int) -> list[Row]:
+def _specialize(row: Row, name: str, parts: int) -> list[Row]:
     """Specialize a row for the constructor ``name``. Returns a list of that row, or [] if it cannot match."""
     head = row[0]
     if isinstance(head, Wild):

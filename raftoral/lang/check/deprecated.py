@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
 from raftoral.lang.check.nodes import Typed, const
-from raftoral.lang.check.operators import contained
+from raftoral.lang.check.operators import membership
 from raftoral.lang.types import BOOL, UNKNOWN
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ def contains(c: Expressions, node: ast.Call) -> Typed:
     if len(checked) != 2 or any(arg.name for arg in node.args):
         message = "`contains` takes 2 arguments, by position"
         return c.error("RWF0204", message, node.span, "write `x in xs`")
-    (whole, xs), (part, x) = checked
-    if UNKNOWN in (whole, part):
+    (container, xs), (item, x) = checked
+    if UNKNOWN in (container, item):
         return BOOL, const(None)
     same = ast.Binary(node.span, "in", node.args[1].value, node.args[0].value)
-    return contained(c, same, part, whole, x, xs)
+    return membership(c, same, item, container, x, xs)

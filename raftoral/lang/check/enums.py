@@ -40,7 +40,7 @@ def is_outcome(c: Expressions, node: ast.Member) -> bool:
             return False
 
 
-def made_outcome(c: Expressions, node: ast.Member) -> Typed:
+def report_outcome_construction(c: Expressions, node: ast.Member) -> Typed:
     """Report an attempt to construct an outcome."""
     label = "`parallel outcomes` and `for ... parallel outcomes` tell it"
     return c.error("RWF0201", "how a branch ended is told, never made", node.span, label)

@@ -14,7 +14,7 @@ from raftoral.lang.builtins import NAMES
 from raftoral.lang.check import calls, certain, constants, containers, enums, operators, patterns
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.check.operators import literal_type
-from raftoral.lang.diagnostics import Diagnostics, Fix, Label, Meant, did_you_mean, inserting
+from raftoral.lang.diagnostics import Diagnostics, Fix, Label, Suggestion, did_you_mean, insert_fix
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -35,8 +35,8 @@ from raftoral.lang.types import (
     RecordType,
     Simple,
     Type,
-    common,
-    fits,
+    common_type,
+    is_assignable,
     optional,
     required,
     show,
@@ -55,8 +55,8 @@ DEPTH_MAX: Final = 64
 RESULT: Final = "the result"
 """The name of a `return` value in diagnostics."""
 
-STEADY: Final = ".~"
-"""Suffix of a slot in `Expressions.known`: the variable was once not none, so only an assignment can make it none."""
+ONCE_PRESENT: Final = ".~"
+"""Suffix of a slot in `Expressions.narrowed`: the variable was not none earlier, so only assignment can change that."""
 
 _ERROR_FIELDS: Final[dict[str, Type]] = {"name": STRING, "message": STRING, "attempts": INT}
 
@@ -75,18 +75,18 @@ class Expressions:
         self.shapes: dict[str, Shape] = {}
         """Record-like types that no file defines: the payloads of signals and updates, and `parallel` results."""
         self.calls: list[tuple[Node, Function]] = []
-        self.known: frozenset[str] = frozenset()
+        self.narrowed: frozenset[str] = frozenset()
         self.depth = 0
         self.depth_seen = 0
         self.is_constant = False
         self.decoded: list[Type] = []
         """The types that `decode` refers to, which the stored unit must include."""
-        self.wrong = False
+        self.saw_invalid = False
         """Whether a type or constant was invalid. The file that defines it reports the error."""
-        self.own: Mapping[str, Type] | None = None
+        self.self_fields: Mapping[str, Type] | None = None
         """The fields of `self`, or None outside a workflow."""
-        self.trusted: list[tuple[int, Span]] = []
-        """The slots and spans at which `settled` assumed that a variable is not none."""
+        self.assumed_present: list[tuple[int, Span]] = []
+        """The slots and spans at which `assume_present` assumed that a variable is not none."""
 
     # -------------------------------------------------------------- entry points
     def expr(self, node: ast.Expr, wanted: Type | None = None) -> Typed:
@@ -108,45 +108,50 @@ class Expressions:
     def value(self, node: ast.Expr, target: Type, what: str, declared: Span | None = None) -> Node:
         """Return the IR of an expression, and report an error unless it is assignable to ``target``."""
         kind, ir = self.expr(node, target)
-        self.must_fit(node, kind, target, what, declared)
+        self.require_assignable(node, kind, target, what, declared)
         return ir
 
-    def untested(self, node: ast.Expr) -> Typed:
+    def unnarrowed(self, node: ast.Expr) -> Typed:
         """Like `expr`, but return the declared type of a `var` or checkpoint, not the narrowed type.
 
         A `??` or `?.` that narrowing makes redundant then still compiles to the same IR.
         """
-        path, known = self.path(node) or "0", self.known
+        path, known = self.path(node) or "0", self.narrowed
         if path in known and self.scope.everything[int(path.partition(".")[0]) - 1].role in (
             "var",
             "checkpoint",
         ):
-            self.known -= {path}
-        found, self.known = self.expr(node), known
+            self.narrowed -= {path}
+        found, self.narrowed = self.expr(node), known
         return found
 
-    def settled(self, node: ast.Expr, kind: Type) -> Type:
+    def assume_present(self, node: ast.Expr, kind: Type) -> Type:
         """Narrow an optional type, for a context in which none would be an error.
 
         A variable that passed a none check stays non-none if no assignment to it can be none. That is known only
-        at the end of the body, where `trusted` is checked. Call this only where an error would be reported
+        at the end of the body, where `assumed_present` is checked. Call this only where an error would be reported
         otherwise, so that it cannot affect the IR of any other expression.
         """
-        if isinstance(kind, OptionalType) and f"{(path := self.path(node))}{STEADY}" in self.known:
-            self.trusted.append((int(path or 0), node.span))
+        if (
+            isinstance(kind, OptionalType)
+            and f"{(path := self.path(node))}{ONCE_PRESENT}" in self.narrowed
+        ):
+            self.assumed_present.append((int(path or 0), node.span))
             return kind.item
         return kind
 
-    def must_fit(
+    def require_assignable(
         self, node: ast.Expr, kind: Type, target: Type, what: str, declared: Span | None
     ) -> None:
         """Report an error unless the type ``kind`` is assignable to ``target``."""
-        if fits(kind, target) or fits(kind := self.settled(node, kind), target):
+        if is_assignable(kind, target) or is_assignable(
+            kind := self.assume_present(node, kind), target
+        ):
             return
         code, message, notes = "RWF0210", f"{what} is {show(target)}, not {show(kind)}", ()
         help_: tuple[str, ...] = ()
         fixes: tuple[Fix, ...] = ()
-        if isinstance(kind, OptionalType) and fits(kind.item, target):
+        if isinstance(kind, OptionalType) and is_assignable(kind.item, target):
             code = "RWF0211"
             message = f"{what} is {show(target)}, and this may be none"
             help_ = ("give a value for none: `... ?? value`, or test it with `is none` before",)
@@ -155,7 +160,7 @@ class Expressions:
         elif isinstance(target, Simple) and (kind, target) == (INT, DECIMAL):
             if isinstance(node, ast.Literal):
                 help_ = (f"write it as a decimal: `{node.value!r}.0`",)
-                fixes = inserting(node.span.end, ".0", safe=True)
+                fixes = insert_fix(node.span.end, ".0", safe=True)
             else:
                 help_ = ("add `* 1.0` to make it a decimal",)
         elif what == RESULT and target == NOTHING:
@@ -174,16 +179,18 @@ class Expressions:
         """Evaluate a constant expression in the file ``home``. Returns None if an error was reported."""
         return constants.constant(self, home or self.definitions, node, target, what)[1]
 
-    def fresh(self, home: Definitions, diagnostics: Diagnostics, what: str) -> Expressions:
+    def constant_checker(
+        self, home: Definitions, diagnostics: Diagnostics, what: str
+    ) -> Expressions:
         """Return a checker for constant expressions in the file ``home``, starting at the current depth."""
-        made = Expressions(home, diagnostics, Scope(diagnostics, what), pure=what)
-        made.depth, made.is_constant = self.depth, True
-        return made
+        checker = Expressions(home, diagnostics, Scope(diagnostics, what), pure=what)
+        checker.depth, checker.is_constant = self.depth, True
+        return checker
 
     def type_of(self, ref: ast.TypeRef) -> Type:
         """Resolve a type annotation. Returns `UNKNOWN` if an error was reported."""
         kind = self.definitions.type_of(ref)
-        self.wrong = self.wrong or kind == UNKNOWN
+        self.saw_invalid = self.saw_invalid or kind == UNKNOWN
         return kind
 
     def error(self, code: str, message: str, span: Span, label: str = "") -> Typed:
@@ -192,14 +199,14 @@ class Expressions:
         return UNKNOWN, const(None)
 
     @contextmanager
-    def knowing(self, facts: frozenset[str]) -> Iterator[None]:
+    def narrowing(self, facts: frozenset[str]) -> Iterator[None]:
         """Treat the paths in ``facts`` as not none inside the `with` block."""
-        before = self.known
-        self.known = before | facts
+        before = self.narrowed
+        self.narrowed = before | facts
         try:
             yield
         finally:
-            self.known &= before
+            self.narrowed &= before
 
     # -------------------------------------------------------------- narrowing of optional types
     def facts(
@@ -215,7 +222,7 @@ class Expressions:
                 path = self.path(operand)
                 if path is None:
                     return nothing, nothing
-                found = frozenset([path, *[path + STEADY] * path.isdecimal()])
+                found = frozenset([path, *[path + ONCE_PRESENT] * path.isdecimal()])
                 return (found, nothing) if negated else (nothing, found)
             case ast.Binary(span, "==" | "!=" as operator, operand, ast.Literal(_, None)):
                 # `== none` is an error. Narrow anyway, to avoid follow-on errors.
@@ -291,8 +298,8 @@ class Expressions:
             case ast.Decode(_, ref, value):
                 kind = self.type_of(ref)
                 self.decoded.append(kind)
-                held = self.value(value, JSON, "what is decoded")
-                return kind, ["decode", to_ir(kind), held]
+                operand_ir = self.value(value, JSON, "what is decoded")
+                return kind, ["decode", to_ir(kind), operand_ir]
             case _:
                 assert_never(node)
 
@@ -310,7 +317,7 @@ class Expressions:
 
     def _narrowed(self, node: ast.Expr, typed: Typed) -> Typed:
         kind, ir = typed
-        if isinstance(kind, OptionalType) and self.known and self.path(node) in self.known:
+        if isinstance(kind, OptionalType) and self.narrowed and self.path(node) in self.narrowed:
             return kind.item, ir
         return kind, ir
 
@@ -355,7 +362,7 @@ class Expressions:
         home, name = path
         if name in home.constants:
             kind, value = constants.named(self, home, name, node.span)
-            return kind, constants.embedded(self, value, node.span)
+            return kind, constants.inlined(self, value, node.span)
         if name in home.records or name in home.errors:
             message = f"`{name}` is made with its fields: `{name}(...)`"
             return self.error("RWF0210", message, node.span)
@@ -366,7 +373,11 @@ class Expressions:
         known = [*home.constants, *home.records, *home.enums, *home.errors]
         label = did_you_mean(name, [*known, "none", "true", "false"], "not defined")
         label = next(
-            (Meant(f"{enum}.{name}") for enum, one in home.enums.items() if name in one.cases),
+            (
+                Suggestion(f"{enum}.{name}")
+                for enum, definition in home.enums.items()
+                if name in definition.cases
+            ),
             label,
         )
         return self.error("RWF0201", f"cannot find `{name}`", node.span, label)
@@ -387,15 +398,15 @@ class Expressions:
             if node.base.name == "self":
                 return self._self(node)
             if enums.is_outcome(self, node):
-                return enums.made_outcome(self, node)
+                return enums.report_outcome_construction(self, node)
             home = self.imported(node.base.name)
             if home is not None:
-                return self._behind_import(node, home)
-        kind, base = (self.untested if node.optional else self.expr)(node.base)
-        kind = kind if node.optional else self.settled(node.base, kind)
+                return self._imported_member(node, home)
+        kind, base = (self.unnarrowed if node.optional else self.expr)(node.base)
+        kind = kind if node.optional else self.assume_present(node.base, kind)
         name = node.name.text
-        maybe = isinstance(kind, OptionalType)
-        if maybe and not node.optional:
+        is_optional = isinstance(kind, OptionalType)
+        if is_optional and not node.optional:
             self.diagnostics.error(
                 "RWF0211",
                 f"this may be none, so it may have no `.{name}`",
@@ -416,22 +427,22 @@ class Expressions:
             label = did_you_mean(name, shape.fields, f"{shape.name.text} has no such field")
             message = f"`{show(inner)}` has no field `{name}`"
             return self.error("RWF0203", message, node.name.span, label)
-        if maybe and node.optional:
+        if is_optional and node.optional:
             return optional(found.type), ["maybe", base, name]
         return found.type, ["field", base, name]
 
     def _self(self, node: ast.Member) -> Typed:
         name = node.name.text
-        if self.own is None:
+        if self.self_fields is None:
             message = "`self` is the run, and there is none here"
             return self.error("RWF0201", message, node.base.span, "hand the value over instead")
-        kind = self.definitions.mention(node.name, self.own)
+        kind = self.definitions.mention(node.name, self.self_fields)
         if kind is None:
-            label = did_you_mean(name, self.own, f"it has {', '.join(self.own)}")
+            label = did_you_mean(name, self.self_fields, f"it has {', '.join(self.self_fields)}")
             return self.error("RWF0203", f"`self` has no `.{name}`", node.name.span, label)
         return kind, ["self", name]
 
-    def _behind_import(self, node: ast.Member, home: Definitions) -> Typed:
+    def _imported_member(self, node: ast.Member, home: Definitions) -> Typed:
         name = node.name.text
         self.definitions.mention(
             node.name, dict.fromkeys([*home.functions, *home.constants, *home.records, *home.enums])
@@ -465,11 +476,11 @@ class Expressions:
     def _error_field(self, node: ast.Member, kind: ErrorType, base: Node) -> Typed:
         name = node.name.text
         shapes = map(self.definitions.known.errors.get, kind.among or [kind.name or ""])
-        first, *others = [{} if one is None else one.fields for one in shapes]
+        first, *others = [{} if member is None else member.fields for member in shapes]
         shared = {
-            key: one
-            for key, one in first.items()
-            if all(key in each and each[key].type == one.type for each in others)
+            key: member
+            for key, member in first.items()
+            if all(key in other and other[key].type == member.type for other in others)
         }
         for fields in (first, *others):
             self.definitions.mention(
@@ -487,7 +498,7 @@ class Expressions:
 
     def _subscript(self, node: ast.Subscript) -> Typed:
         kind, base = self.expr(node.base)
-        match kind := self.settled(node.base, kind):
+        match kind := self.assume_present(node.base, kind):
             case ListType(item):
                 return item, do("at.list", base, self.value(node.at, INT, "the index of a list"))
             case MapType(item):
@@ -509,7 +520,7 @@ class Expressions:
 
     def _is_none(self, span: Span, operand: ast.Expr, *, negated: bool) -> Typed:
         kind, ir = self.expr(operand)
-        known = self.path(operand) in self.known
+        known = self.path(operand) in self.narrowed
         if not known and not isinstance(kind, OptionalType) and kind not in (
             UNKNOWN, JSON, NOTHING
         ):  # fmt: skip
@@ -520,11 +531,11 @@ class Expressions:
     def _choice(self, node: ast.Choice, wanted: Type | None) -> Typed:
         condition = self.value(node.condition, BOOL, "a condition")
         yes, no = self.facts(node.condition)
-        with self.knowing(yes):
+        with self.narrowing(yes):
             left, then = self.expr(node.then, wanted)
-        with self.knowing(no):
+        with self.narrowing(no):
             right, otherwise = self.expr(node.otherwise, wanted)
-        kind = common(left, right)
+        kind = common_type(left, right)
         if kind is None:
             message = f"the two sides differ: {show(left)} and {show(right)}"
             return self.error("RWF0213", message, node.span)

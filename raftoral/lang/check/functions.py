@@ -60,8 +60,8 @@ def check_function(
         body.output = UNKNOWN
     for param in function.params.values():
         scope.declare(param.name, param.type, "input").used = True
-    node, leaves = body.block(function.definition.block, new=False)
-    if not leaves:
+    node, exits = body.block(function.definition.block, new=False)
+    if not exits:
         body.missing_return(function.definition.block)
     body.finish()
     height = body.depth_seen + 2 * body.block_depth_seen + 2
@@ -82,12 +82,14 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
 
     ``functions`` also holds those of the imported files, which have already passed this check.
     """
-    uses = {key: {called.key for _, called in one.calls} for key, one in functions.items()}
+    uses = {
+        key: {called.key for _, called in compiled.calls} for key, compiled in functions.items()
+    }
     for cycle in cycles(uses):
         at = functions[cycle[0]].function.name.span
-        way = " -> ".join(name for _, name in (*cycle, cycle[0]))
+        chain = " -> ".join(name for _, name in (*cycle, cycle[0]))
         help_ = ("use a loop: `for x in xs` or `while c max n`",)
-        message = f"functions may not call themselves: {way}"
+        message = f"functions may not call themselves: {chain}"
         diagnostics.error("RWF0302", message, at, help=help_)
     if diagnostics.has_errors:
         return
@@ -108,8 +110,11 @@ def closed(
     """Number the functions that are reachable from ``calls``. Returns the numbers and the functions' IR."""
     order = order_of([function.key for _, function in calls], functions)
     numbers = {key: number for number, key in enumerate(order)}
-    made = [functions[key] for key in order]
-    return numbers, [[one.parameters, one.slots, numbered(one.body, numbers)] for one in made]
+    reachable = [functions[key] for key in order]
+    return numbers, [
+        [compiled.parameters, compiled.slots, numbered(compiled.body, numbers)]
+        for compiled in reachable
+    ]
 
 
 def order_of(wanted: Iterable[tuple[str, str]], functions: Functions) -> list[tuple[str, str]]:

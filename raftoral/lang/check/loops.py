@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.lang.check import branches, certain, containers
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import Label, inserting
+from raftoral.lang.diagnostics import Label, insert_fix
 from raftoral.lang.source import Span
 from raftoral.lang.types import BOOL, INT, STRING, UNKNOWN, ListType, show
 
@@ -18,29 +18,29 @@ if TYPE_CHECKING:
 
 def loop_body(b: Body, block: ast.Block, key: str) -> tuple[Node, int]:
     """Return the IR of a loop's body, and the loop's number among the loops of the same name."""
-    steps, turns, effects = b.steps, b.turns, b.effects
-    b.steps, b.turns = {}, {}
-    b.loops += 1
-    b.scoped += 1
+    steps, loop_counts, effects = b.steps, b.loop_counts, b.effects
+    b.steps, b.loop_counts = {}, {}
+    b.loop_depth += 1
+    b.path_depth += 1
     body, _ = b.block(block)
-    b.scoped -= 1
-    b.loops -= 1
-    b.steps, b.turns = steps, turns
+    b.path_depth -= 1
+    b.loop_depth -= 1
+    b.steps, b.loop_counts = steps, loop_counts
     if b.effects == effects:
         return body, 0  # a pure loop leaves no trace in the history
-    return body, number_of(b, key)
+    return body, next_loop_number(b, key)
 
 
-def number_of(b: Body, key: str) -> int:
+def next_loop_number(b: Body, key: str) -> int:
     """Return the next number for a loop of this name in the current scope, starting at 0."""
-    number = b.turns.get(key, 0)
-    b.turns[key] = number + 1
+    number = b.loop_counts.get(key, 0)
+    b.loop_counts[key] = number + 1
     return number
 
 
 def loop_while(b: Body, node: ast.While) -> Node:
     """Return the IR of a `while`."""
-    b.forget(node.block)  # An earlier iteration may have assigned to a narrowed variable.
+    b.reset_narrowing(node.block)  # An earlier iteration may have assigned to a narrowed variable.
     condition = b.value(node.condition, BOOL, "a condition")
     limit = const(0)
     if node.limit is None:
@@ -52,19 +52,19 @@ def loop_while(b: Body, node: ast.While) -> Node:
             "`while` needs `max`",
             labels=(Label(Span(end, end + 1), "write it here: `max 100`"),),
             notes=("every loop is bounded, so every run has a largest possible history",),
-            fixes=inserting(node.block.span.start, "max 100 "),
+            fixes=insert_fix(node.block.span.start, "max 100 "),
         )
     else:
         limit = b.value(node.limit, INT, "a bound")
-    with b.knowing(b.facts(node.condition)[0]):
+    with b.narrowing(b.facts(node.condition)[0]):
         body, number = loop_body(b, node.block, "while")
     return ["while", condition, limit, number, body]
 
 
 def loop_for(b: Body, node: ast.For) -> Node:
     """Return the IR of a `for`."""
-    index, kind, source = containers.gone_through(b, node.index, node.source)
-    b.forget(node.block)
+    index, kind, source = containers.iterable(b, node.index, node.source)
+    b.reset_narrowing(node.block)
     b.scope.open()
     index_slot = None if node.index is None else b.declare(node.index, index, "loop").slot
     variable = b.declare(node.variable, kind, "loop")
@@ -82,21 +82,21 @@ def _key(b: Body, node: ast.Expr) -> Node:
     if kind not in (INT, STRING, UNKNOWN):
         message = f"the key of a turn is a string or an int, not {show(kind)}"
         b.error("RWF0311", message, node.span, "its steps are found under it in the history")
-    certain.turn_key(b, node)
+    certain.iteration_key(b, node)
     return ir
 
 
 def _fan(b: Body, node: ast.For, fan: ast.Fan, head: list[Any]) -> Node:
     limits = branches.limits(b, fan)
-    with b.beside() as giving:
-        body, leaves = b.block(node.block)
-    kind = b.given(giving, always=leaves)
+    with b.concurrent_branch() as target:
+        body, exits = b.block(node.block)
+    kind = b.branch_type(target, always=exits)
     b.close_block()
     if fan.collect is None:
-        branches.nowhere(b, fan, [giving], "collect")
-        number = number_of(b, node.variable.text)
+        branches.report_unused_results(b, fan, [target], "collect")
+        number = next_loop_number(b, node.variable.text)
         stem = node.variable.text if number == 0 else f"{node.variable.text}#{number}"
         return ["fan", None, stem, *head, limits, body]
     b.step(fan.collect)
-    slot = b.declare(fan.collect, ListType(branches.told_of(fan, kind)), "compute").slot
+    slot = b.declare(fan.collect, ListType(branches.entry_type(fan, kind)), "compute").slot
     return ["fan", slot, fan.collect.text, *head, limits, body]

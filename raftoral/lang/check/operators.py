@@ -25,7 +25,7 @@ from raftoral.lang.types import (
     OptionalType,
     Simple,
     Type,
-    common,
+    common_type,
     number,
     ordered,
     required,
@@ -63,7 +63,7 @@ def binary(c: Expressions, node: ast.Binary) -> Typed:
     if operator in ("and", "or"):
         return logic(c, node)
     if operator == "??":
-        return otherwise(c, node)
+        return coalesce(c, node)
     left, a = c.expr(node.left)
     right, b = c.expr(node.right)
     if UNKNOWN in (left, right):
@@ -71,14 +71,14 @@ def binary(c: Expressions, node: ast.Binary) -> Typed:
     if operator in ("==", "!="):
         return equal(c, node, left, right, a, b)
     if operator == "in":
-        return contained(c, node, left, right, a, b)
-    left, right = c.settled(node.left, left), c.settled(node.right, right)
+        return membership(c, node, left, right, a, b)
+    left, right = c.assume_present(node.left, left), c.assume_present(node.right, right)
     if operator in _ORDER and left == right and (ranks := _ranks(c, left)):
         return BOOL, do(_ORDER[operator], do("at.map", ranks, a), do("at.map", ranks, b))
-    meaning = arithmetic(operator, left, right)
-    if meaning is None:
-        return no_meaning(c, node, left, right)
-    kind, primitive, swapped = meaning
+    resolved = arithmetic(operator, left, right)
+    if resolved is None:
+        return unsupported(c, node, left, right)
+    kind, primitive, swapped = resolved
     return kind, do(primitive, b, a) if swapped else do(primitive, a, b)
 
 
@@ -95,19 +95,19 @@ def logic(c: Expressions, node: ast.Binary) -> Typed:
     what = f"each side of `{node.operator}`"
     left = c.value(node.left, BOOL, what)
     yes, no = c.facts(node.left)
-    with c.knowing(yes if node.operator == "and" else no):
+    with c.narrowing(yes if node.operator == "and" else no):
         right = c.value(node.right, BOOL, what)
     return BOOL, [node.operator, left, right]
 
 
-def otherwise(c: Expressions, node: ast.Binary) -> Typed:
+def coalesce(c: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of ``a ?? b``."""
-    left, a = c.untested(node.left)
+    left, a = c.unnarrowed(node.left)
     right, b = c.expr(node.right, required(left))
     if left not in (UNKNOWN, JSON, NOTHING) and not isinstance(left, OptionalType):
         message = f"{show(left)} is never none, so `??` has nothing to do"
         return c.error("RWF0217", message, node.left.span)
-    kind = common(right if left == NOTHING else required(left), right)
+    kind = common_type(right if left == NOTHING else required(left), right)
     if kind is None:
         message = f"the two sides of `??` differ: {show(required(left))} and {show(right)}"
         return c.error("RWF0213", message, node.span)
@@ -120,10 +120,10 @@ def equal(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b:
         negated = " not" if node.operator == "!=" else ""
         message = f"whether a value is none is asked with `is{negated} none`"
         return BOOL, c.error("RWF0213", message, node.span)[1]
-    if two_currencies(c, node, left, right):
+    if check_currencies(c, node, left, right):
         return BOOL, const(None)
     mixed = number(left) and number(right)
-    kind = left if mixed else common(left, right)
+    kind = left if mixed else common_type(left, right)
     if kind is None or not storable(kind):
         message = f"{show(left)} and {show(right)} are never equal"
         return c.error("RWF0213", message, node.span)
@@ -132,10 +132,12 @@ def equal(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b:
     return BOOL, do(primitive, a, b)
 
 
-def contained(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node) -> Typed:
+def membership(
+    c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node
+) -> Typed:
     """Return the type and IR of ``a in b``."""
     match right:
-        case ListType(item) if common(left, item) is not None:
+        case ListType(item) if common_type(left, item) is not None:
             return BOOL, do("in.list", a, b)
         case MapType() if left == STRING:
             return BOOL, do("in.map", a, b)
@@ -146,7 +148,7 @@ def contained(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node
             return c.error("RWF0213", message, node.span)
 
 
-def two_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:
+def check_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:
     """Report two amounts whose currencies are known to differ. Returns whether they do."""
     if not isinstance(left, MoneyType) or not isinstance(right, MoneyType):
         return False
@@ -164,10 +166,10 @@ def two_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) ->
     return True
 
 
-def no_meaning(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typed:
+def unsupported(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typed:
     """Report an operator that does not support its operand types."""
     operator = node.operator
-    if two_currencies(c, node, left, right):
+    if check_currencies(c, node, left, right):
         return (BOOL if operator in _COMPARISONS else left), const(None)
     for side, kind in ((node.left, left), (node.right, right)):
         if isinstance(kind, OptionalType):
@@ -181,12 +183,16 @@ def no_meaning(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typ
             return UNKNOWN, const(None)
     message = f"`{operator}` has no meaning for {show(left)} and {show(right)}"
     label = f"{show(left)} {operator} {show(right)}"
-    help_ = _mended(operator, left, right) or _what_works(left) or _what_works(right)
+    help_ = (
+        _likely_fix(operator, left, right)
+        or _supported_operators(left)
+        or _supported_operators(right)
+    )
     c.diagnostics.error("RWF0213", message, node.span, label, help=help_)
     return BOOL if operator in _COMPARISONS else UNKNOWN, const(None)
 
 
-def _what_works(kind: Type) -> tuple[str, ...]:
+def _supported_operators(kind: Type) -> tuple[str, ...]:
     """Return help that lists the operators of a type, or what to use instead."""
     match kind:
         case EnumType():
@@ -197,13 +203,13 @@ def _what_works(kind: Type) -> tuple[str, ...]:
             return ("`+` joins two lists of one type: `xs + [x]`; `[x for x in xs if c]` filters",)
         case MapType():
             return ('maps are joined by `merge(a, b)`, and changed by `{...m, "key": value}`',)
-        case Simple(name) if name in _WORKS:
-            return (_WORKS[name],)
+        case Simple(name) if name in _OPERATOR_HELP:
+            return (_OPERATOR_HELP[name],)
         case _:
             return ()
 
 
-def _mended(operator: str, left: Type, right: Type) -> tuple[str, ...]:
+def _likely_fix(operator: str, left: Type, right: Type) -> tuple[str, ...]:
     """Return help with the most likely correction for mismatched operands, if there is one."""
     if operator == "+" and STRING in (left, right):
         return ('write a text with a hole: "... {value}"',)
@@ -227,7 +233,7 @@ _LITERALS: Final[dict[type, Type]] = {
     timedelta: DURATION,
     Decimal: DECIMAL,
 }
-_WORKS: Final = {
+_OPERATOR_HELP: Final = {
     "duration": "durations have `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
     "timestamp": "a timestamp has `+ -` a duration, and `-` another timestamp",
     "decimal": "`//` and `%` are for ints; `whole(d)` makes one",
@@ -255,7 +261,7 @@ def arithmetic(operator: str, left: Type, right: Type) -> tuple[Type, str, bool]
         case Simple("string"), "+", Simple("string"):
             return STRING, "concat", False
         case ListType(), "+", ListType():
-            kind = common(left, right)
+            kind = common_type(left, right)
             return None if kind is None else (kind, "concat.list", False)
         case MoneyType(a), "+" | "-", MoneyType(b):
             if a and b and a != b:

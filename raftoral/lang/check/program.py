@@ -17,7 +17,7 @@ from raftoral.lang.check.functions import Functions, check_calls, check_function
 from raftoral.lang.check.size import check_size
 from raftoral.lang.check.units import unit_of
 from raftoral.lang.check.workflows import Workflow
-from raftoral.lang.definitions import Definitions, Known, Mention
+from raftoral.lang.definitions import Definitions, Mention, ProgramTypes
 from raftoral.lang.diagnostics import Diagnostics, Enough
 from raftoral.lang.imports import FILES_MAX, path_of
 from raftoral.lang.parse import TEXT_BYTES_MAX, parse
@@ -49,7 +49,7 @@ class Program:
         """The checker's state for each of `units`."""
         self.functions: Functions = {}
         self._load = load
-        self._known = Known(narrows_variables=narrows_variables)
+        self._known = ProgramTypes(narrows_variables=narrows_variables)
         self._files: dict[str, Definitions | None] = {}
         self._bytes = 0
 
@@ -65,8 +65,12 @@ class Program:
         if definitions.tests:
             self._check_tests(definitions, diagnostics, bodies)
         self.mentions = definitions.mentions
-        values = (one for scope in definitions.scopes for one in scope.everything)
-        self.types = {one.name.span: show(one.type) for one in values if one.type != UNKNOWN}
+        values = (variable for scope in definitions.scopes for variable in scope.everything)
+        self.types = {
+            variable.name.span: show(variable.type)
+            for variable in values
+            if variable.type != UNKNOWN
+        }
         for alias, item in _imports(tree).items():
             if alias not in definitions.used:
                 message = f"nothing of `{alias}` is used"
@@ -84,19 +88,19 @@ class Program:
 
         trials = [check_test(test, definitions, diagnostics, bodies) for test in definitions.tests]
         if not diagnostics.has_errors:
-            self.trials = tuple(closed_over(one, self.functions) for one in trials if one)
+            self.trials = tuple(closed_over(trial, self.functions) for trial in trials if trial)
 
     # -------------------------------------------------------------- one file
     def _file(
         self, tree: ast.File, path: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
         imports = {}
-        wanted = _imports(tree)
-        for alias, item in wanted.items():
+        statements = _imports(tree)
+        for alias, item in statements.items():
             found = self._imported(item, path, diagnostics, chain)
             if found is not None:
                 imports[alias] = found
-        if len(imports) < len(wanted):
+        if len(imports) < len(statements):
             return None  # an undefined name might be in the import that failed
         definitions = Definitions(tree, diagnostics, path=path, imports=imports, known=self._known)
         probe = Expressions(definitions, diagnostics, Scope(diagnostics, "a constant"))
@@ -116,8 +120,8 @@ class Program:
         """Return the definitions of an imported file, or None if an error was reported."""
         path = path_of(importer, item.path)
         if path in chain:
-            way = " -> ".join((*chain[chain.index(path) :], path))
-            diagnostics.error("RWF0131", f"the file imports itself: {way}", item.path_span)
+            cycle = " -> ".join((*chain[chain.index(path) :], path))
+            diagnostics.error("RWF0131", f"the file imports itself: {cycle}", item.path_span)
             return None
         if path not in self._files:
             self._files[path] = self._read(item, path, diagnostics, chain)
@@ -138,14 +142,14 @@ class Program:
             message = f"a program has at most {FILES_MAX} files and {TEXT_BYTES_MAX // 1024} KiB"
             diagnostics.error("RWF0404", message, item.path_span)
             return None
-        own = Diagnostics()
+        local = Diagnostics()
         definitions = None
         with suppress(Enough):
-            tree = parse(source, own)
+            tree = parse(source, local)
             if tree is not None:
-                definitions = self._file(tree, path, own, (*chain, path))
-        if own.has_errors or definitions is None:
-            first = next(one for one in own.all() if one.severity == "error")
+                definitions = self._file(tree, path, local, (*chain, path))
+        if local.has_errors or definitions is None:
+            first = next(diagnostic for diagnostic in local.all() if diagnostic.severity == "error")
             line, column = source.place(first.span.start)
             note = f"{path}:{line}:{column}: {first.code}: {first.message}"
             note = first.notes[0] if first.code == "RWF0132" else note
@@ -165,12 +169,12 @@ def _check_defaults(probe: Expressions, definitions: Definitions) -> None:
     shapes = [*definitions.records.values(), *definitions.errors.values()]
     shapes += [case for enum in definitions.enums.values() for case in enum.cases.values()]
     fields = [f for shape in shapes for f in shape.fields.values()]
-    fields += [f for one in definitions.activities.values() for f in one.params.values()]
-    fields += [f for one in definitions.functions.values() for f in one.params.values()]
+    fields += [f for callee in definitions.activities.values() for f in callee.params.values()]
+    fields += [f for callee in definitions.functions.values() for f in callee.params.values()]
     for field in fields:
         if field.default is not None:
             constants.default(probe, field)
     for activity in definitions.activities.values():
         definitions.error_names(activity.definition.raises)
         if activity.definition.timeout is not None:
-            constants.once(probe, definitions, activity.definition.timeout, DURATION, "a timeout")
+            constants.cached(probe, definitions, activity.definition.timeout, DURATION, "a timeout")

@@ -123,15 +123,15 @@ def _statement(node: Node) -> Size:
             return Size()
 
 
-def _race(ways: Node) -> Size:
-    beside, won = Size(), Size()
-    for way in ways:
-        if way[0] == "branch":
-            beside += _block(way[2])
+def _race(arms: Node) -> Size:
+    concurrent, winner = Size(), Size()
+    for arm in arms:
+        if arm[0] == "branch":
+            concurrent += _block(arm[2])
         else:
-            beside += Size(2) if way[0] != "on" else _source(way[2])
-            won |= _block(way[-1])
-    return beside + won
+            concurrent += Size(2) if arm[0] != "on" else _source(arm[2])
+            winner |= _block(arm[-1])
+    return concurrent + winner
 
 
 def _source(source: Node) -> Size:

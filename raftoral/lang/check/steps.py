@@ -9,7 +9,7 @@ from raftoral.lang.check import certain, constants
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.nodes import const
 from raftoral.lang.diagnostics import did_you_mean
-from raftoral.lang.types import DURATION, NOTHING, STRING, TIMESTAMP, UNKNOWN, fits, show
+from raftoral.lang.types import DURATION, NOTHING, STRING, TIMESTAMP, UNKNOWN, is_assignable, show
 from raftoral.replay.effects.base import KEY_LENGTH_MAX, is_key
 
 if TYPE_CHECKING:
@@ -50,11 +50,11 @@ def compute(b: Body, node: ast.ComputeStmt) -> Node | None:
     what = f"activity {activity.name.text}"
     args = arguments(b, node.args, activity.params, what, node.span)
     clauses = _defaults(b, activity, clauses, node.activity)
-    _warn_twice(b, node, activity, clauses)
+    _warn_not_idempotent(b, node, activity, clauses)
     kind = activity.result
     if node.type is not None:
         kind = b.type_of(node.type)
-        if not fits(activity.result, kind):
+        if not is_assignable(activity.result, kind):
             message = f"`{activity.name.text}` gives {show(activity.result)}, not {show(kind)}"
             b.error("RWF0210", message, node.type.span)
     slot = key = None
@@ -74,7 +74,7 @@ def _now(b: Body, node: ast.ComputeStmt) -> Node:
     """Return the IR of ``compute t = now()``, which needs no activity."""
     for extra in (*node.args, *node.clauses, *filter(None, [node.compensate]))[:1]:
         b.error("RWF0220", "`now()` has no arguments and no clauses", extra.span)
-    if node.type is not None and not fits(TIMESTAMP, kind := b.type_of(node.type)):
+    if node.type is not None and not is_assignable(TIMESTAMP, kind := b.type_of(node.type)):
         b.error("RWF0210", f"`now` gives timestamp, not {show(kind)}", node.type.span)
     if node.name is None:
         return ["now", None, None]
@@ -89,14 +89,14 @@ def _activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> Activity | N
         _unknown_activity(b, name, args)
         return None
     known = b.activities.setdefault(found.name.text, found)
-    if known is not found and _contract(known) != _contract(found):
+    if known is not found and _signature(known) != _signature(found):
         message = f"activity `{found.name.text}` is declared in two ways in this program"
         b.error("RWF0120", message, name.span, f"differs from that in {known.home.path}")
     return found
 
 
-def _contract(activity: Activity) -> Any:
-    params = [(name, one.type) for name, one in activity.params.items()]
+def _signature(activity: Activity) -> Any:
+    params = [(name, param.type) for name, param in activity.params.items()]
     return params, activity.result
 
 
@@ -129,7 +129,7 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
 
 def _compensate(b: Body, node: ast.Compensate) -> Node | None:
     """Return the IR of a step's compensation."""
-    if not b.saga:
+    if not b.in_saga:
         message = "`compensate` is for a step of a saga"
         b.error("RWF0332", message, node.activity.span, "no `saga { ... }` around this")
     clauses = options(b, node.clauses, "a compensation", _ALL)
@@ -146,9 +146,9 @@ def _defaults(b: Body, activity: Activity, clauses: list[Any], at: ast.Ident) ->
     """Fill in the activity's default timeout, and warn if there is no timeout or deadline."""
     timeout = activity.definition.timeout
     if clauses[1] is None and timeout is not None:
-        clauses[1] = const(constants.once(b, activity.home, timeout, DURATION, "a timeout"))
-    if clauses[1] is None and clauses[2] is None and activity.name.text not in b.endless:
-        b.endless.add(activity.name.text)
+        clauses[1] = const(constants.cached(b, activity.home, timeout, DURATION, "a timeout"))
+    if clauses[1] is None and clauses[2] is None and activity.name.text not in b.warned_no_timeout:
+        b.warned_no_timeout.add(activity.name.text)
         b.diagnostics.warning(
             "RWF0505",
             f"`{activity.name.text}` may take for ever",
@@ -158,7 +158,9 @@ def _defaults(b: Body, activity: Activity, clauses: list[Any], at: ast.Ident) ->
     return clauses
 
 
-def _warn_twice(b: Body, node: ast.ComputeStmt, activity: Activity, clauses: list[Any]) -> None:
+def _warn_not_idempotent(
+    b: Body, node: ast.ComputeStmt, activity: Activity, clauses: list[Any]
+) -> None:
     """Warn about retrying an activity that is not declared `idempotent` and has no `key`."""
     if clauses[0] is None or clauses[4] is not None or activity.definition.idempotent:
         return
@@ -194,7 +196,7 @@ def options(
             case ast.Retry():
                 found[word] = retry(b, clause)
             case ast.RetryPolicy(_, name):
-                found[word] = _named(b, name)
+                found[word] = _named_policy(b, name)
             case ast.Key(_, value):
                 found[word] = b.value(value, STRING, "an idempotency key")
                 certain.idempotency_key(b, value)
@@ -220,7 +222,7 @@ def options(
     return [*(found.get(word) for word in words), bool(found.get("at_most_once")), *limit]
 
 
-def _named(b: Body, name: ast.Ident) -> Node | None:
+def _named_policy(b: Body, name: ast.Ident) -> Node | None:
     policy: ast.PolicyDef | None = b.definitions.find("policies", name.text)
     if policy is None:
         label = did_you_mean(name.text, b.definitions.names("policies"), "not defined")
@@ -234,26 +236,26 @@ def _named(b: Body, name: ast.Ident) -> Node | None:
 def policy_of(b: Any, home: Definitions, policy: ast.PolicyDef) -> Node | None:
     """Return the IR of a named policy, whose delays must be constant."""
     retry_ = policy.retry
-    pauses: list[Node | None] = [None, None]
+    delays: list[Node | None] = [None, None]
     if retry_.backoff is not None:
         for place, node in enumerate((retry_.backoff.first, retry_.backoff.longest)):
-            pauses[place] = const(constants.once(b, home, node, DURATION, "a pause of a policy"))
-    own = b if home is b.definitions else None
-    return _policy(own, home, retry_, pauses)
+            delays[place] = const(constants.cached(b, home, node, DURATION, "a pause of a policy"))
+    reporter = b if home is b.definitions else None
+    return _policy(reporter, home, retry_, delays)
 
 
 def retry(b: Body, clause: ast.Retry) -> Node | None:
     """Return the IR of a retry policy; None for a single attempt."""
-    pauses: list[Node | None] = [None, None]
+    delays: list[Node | None] = [None, None]
     if clause.backoff is not None:
-        pauses = [
+        delays = [
             b.value(clause.backoff.first, DURATION, "a pause"),
             b.value(clause.backoff.longest, DURATION, "a pause"),
         ]
-    return _policy(b, b.definitions, clause, pauses)
+    return _policy(b, b.definitions, clause, delays)
 
 
-def _policy(b: Any, home: Definitions, clause: ast.Retry, pauses: list[Node | None]) -> Node | None:
+def _policy(b: Any, home: Definitions, clause: ast.Retry, delays: list[Node | None]) -> Node | None:
     """Return the IR of a retry policy. ``b`` is None for an imported policy, whose own file reports its errors."""
     factor = 200 if clause.backoff is None else clause.backoff.factor_percent
     if b is not None:
@@ -267,4 +269,4 @@ def _policy(b: Any, home: Definitions, clause: ast.Retry, pauses: list[Node | No
     only, never = home.error_names(clause.only), home.error_names(clause.never)
     if clause.attempts == 1:
         return None
-    return [clause.attempts, *pauses, factor, clause.jitter_percent, only, *[never] * bool(never)]
+    return [clause.attempts, *delays, factor, clause.jitter_percent, only, *[never] * bool(never)]

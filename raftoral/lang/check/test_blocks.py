@@ -14,7 +14,7 @@ from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.expressions import Expressions
 from raftoral.lang.check.functions import closed
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import Meant, did_you_mean
+from raftoral.lang.diagnostics import Suggestion, did_you_mean
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -123,8 +123,8 @@ class Trial:
 
 def closed_over(trial: Trial, functions: Functions) -> Trial:
     """Return the test with the IR of the functions that it calls. Requires a program without errors."""
-    numbers, made = closed(trial.called, functions)
-    return replace(trial, called=(), numbers=numbers, functions=made)
+    numbers, function_ir = closed(trial.called, functions)
+    return replace(trial, called=(), numbers=numbers, functions=function_ir)
 
 
 def check_test(
@@ -225,17 +225,17 @@ class _Test(Expressions):
             case ast.Mock(_, name, answer, times, args):
                 result, wanted = self.mocked(name, args)
                 fails, value = self.answer(answer, result)
-                self.mocks.append(Mocked(self.plain(name), fails, value, times, wanted))
+                self.mocks.append(Mocked(self.unqualified(name), fails, value, times, wanted))
             case ast.MockTakes(_, name, value, args):
                 _, wanted = self.mocked(name, args)
-                took = self.value(value, DURATION, "how long it takes")
-                self.takes.append((self.plain(name), took, wanted))
+                duration = self.value(value, DURATION, "how long it takes")
+                self.takes.append((self.unqualified(name), duration, wanted))
             case ast.At(_, when, event):
-                moment = self.value(when, DURATION, "when it happens, from the start")
+                offset = self.value(when, DURATION, "when it happens, from the start")
                 if isinstance(event, ast.Expect):
-                    self.expectations.append(self.outcome.expectation(step.span, event, moment))
+                    self.expectations.append(self.outcome.expectation(step.span, event, offset))
                 else:
-                    self.happenings.append(self.happening(moment, event))
+                    self.happenings.append(self.event(offset, event))
             case ast.Expect(span):
                 self.expectations.append(self.outcome.expectation(span, step, None))
             case ast.ExpectFailure(span, name, args):
@@ -254,13 +254,13 @@ class _Test(Expressions):
             fields = {key: field for key, field in fields.items() if key in named}
         return self.pairs(args, fields, f"error {name.text}", span)
 
-    def plain(self, name: ast.Ident) -> str:
+    def unqualified(self, name: ast.Ident) -> str:
         """Return the name of an activity or a child without its import alias, as the run uses it."""
         for table in ("activities", "children"):
             found = self.definitions.find(table, name.text)
             if found is not None:
-                one = found[0] if isinstance(found, list) else found
-                return str(one.name.text)
+                callee = found[0] if isinstance(found, list) else found
+                return str(callee.name.text)
         return name.text
 
     def mocked(self, name: ast.Ident, args: Sequence[ast.Arg]) -> tuple[Type, Wanted]:
@@ -299,7 +299,7 @@ class _Test(Expressions):
             self.error("RWF0210", message, node.value.span)
         return True, ir
 
-    def happening(
+    def event(
         self, when: Node, event: ast.SendSignal | ast.CompleteCallback | ast.Happen
     ) -> TestEvent:
         match event:
@@ -312,7 +312,7 @@ class _Test(Expressions):
                     return TestEvent(when, word, name.text)
                 shape = receiver.shapes.get(f"{word} {name.text}")
                 if shape is None:
-                    self.no_mailbox(word, name, receiver)
+                    self.report_undeclared(word, name, receiver)
                     return TestEvent(when, word, name.text)
                 given = self.pairs(args, shape.fields, f"{word} {name.text}", span)
                 return TestEvent(when, word, name.text, given, child=child)
@@ -328,23 +328,27 @@ class _Test(Expressions):
         name = ast.Ident(path.span._replace(start=path.span.end - len(last)), last)
         if not child:
             return self.workflow, child, name
-        found = [one for one in self.workflows if one.node.name.text == child]
-        called = [one for one in found if (child, one.node.version) in self.workflow.children]
+        found = [workflow for workflow in self.workflows if workflow.node.name.text == child]
+        called = [
+            workflow
+            for workflow in found
+            if (child, workflow.node.version) in self.workflow.children
+        ]
         if not found:
-            known = [one.node.name.text for one in self.workflows]
+            known = [workflow.node.name.text for workflow in self.workflows]
             label = did_you_mean(child, known, "only a child with a block in this file runs")
             at = path.span._replace(end=path.span.start + len(child))
             self.error("RWF0203", f"there is no workflow `{child}` that runs here", at, label)
             return None, child, name
         return (called or found)[-1], child, name
 
-    def no_mailbox(self, word: str, name: ast.Ident, receiver: Workflow) -> None:
+    def report_undeclared(self, word: str, name: ast.Ident, receiver: Workflow) -> None:
         """Report a signal or an update that its receiver does not declare."""
         known = [key[7:] for key in receiver.shapes if key.startswith(f"{word} ")]
         label = did_you_mean(name.text, known, "not declared")
         for other in self.workflows if receiver is self.workflow else ():
             if f"{word} {name.text}" in other.shapes:
-                label = Meant(f"{other.node.name.text}.{name.text}")
+                label = Suggestion(f"{other.node.name.text}.{name.text}")
         self.error("RWF0203", f"the workflow has no {word} `{name.text}`", name.span, label)
 
     def callback(self, name: ast.Ident, receiver: Workflow) -> Type:
@@ -395,7 +399,7 @@ class _Outcome(Expressions):
             return const(0)
         ident = ast.Ident(called.span, name)
         _, wanted = self.test.mocked(ident, given)
-        self.counted.append(Counted(self.scope.hidden(INT), self.test.plain(ident), wanted))
+        self.counted.append(Counted(self.scope.hidden(INT), self.test.unqualified(ident), wanted))
         return ["local", self.counted[-1].slot]
 
 

@@ -37,17 +37,17 @@ def unit_of(
     w: Workflow, source: Source, functions: Functions, imported: Mapping[str, Source]
 ) -> Unit:
     """Build the unit of a workflow. Requires a program without errors."""
-    return _Maker(w, functions).unit(source, imported)
+    return _UnitBuilder(w, functions).unit(source, imported)
 
 
 def types_of(w: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
     """Return the IR of the records and enums that are reachable from these types."""
-    maker = _Maker(w, {})
-    maker.kinds += kinds
-    return maker.types()
+    builder = _UnitBuilder(w, {})
+    builder.kinds += kinds
+    return builder.types()
 
 
-class _Maker:
+class _UnitBuilder:
     def __init__(self, w: Workflow, functions: Functions) -> None:
         self.w = w
         self.functions = functions
@@ -61,7 +61,7 @@ class _Maker:
         self.errors_read = errors_read(w.body, functions)
         errors = {*w.raises, *self.errors_read}
         activities = []
-        for activity in sorted(w.activities.values(), key=lambda one: one.name.text):
+        for activity in sorted(w.activities.values(), key=lambda entry: entry.name.text):
             raises = sorted(activity.home.error_names(activity.definition.raises))
             errors |= set(raises)
             params, result = self.fields(activity.params), self.type(activity.result)
@@ -73,7 +73,7 @@ class _Maker:
              self.type(w.children[name, version].result)]
             for name, version in sorted(w.children)
         ]  # fmt: skip
-        updates = [[*one, self.type(w.updates[one[0]])] for one in self.mailboxes("update ")]
+        updates = [[*entry, self.type(w.updates[entry[0]])] for entry in self.mailboxes("update ")]
         queries = [
             [name, self.type(kind), cells, numbered(ir, numbers)]
             for name, kind, cells, ir in w.queries
@@ -156,16 +156,19 @@ class _Maker:
                 case EnumType(name) if name not in enums:
                     cases = known.enums[name].cases
                     todo.extend(f.type for shape in cases.values() for f in shape.fields.values())
-                    enums[name] = [name, [[n, self.fields(one.fields)] for n, one in cases.items()]]
+                    enums[name] = [
+                        name,
+                        [[n, self.fields(member.fields)] for n, member in cases.items()],
+                    ]
                 case OutcomeType(item) as kind if show(kind) not in enums:
                     todo.append(item)
-                    told = [
-                        [case, [[name, to_ir(one), []] for name, one in fields.items()]]
+                    rows = [
+                        [case, [[name, to_ir(member), []] for name, member in fields.items()]]
                         for case, fields in outcome_cases(item).items()
                     ]
                     if self.errors_read:
-                        told[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
-                    enums[show(kind)] = [show(kind), told]
+                        rows[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
+                    enums[show(kind)] = [show(kind), rows]
                 case ListType(item) | MapType(item) | OptionalType(item):
                     todo.append(item)
                 case _:

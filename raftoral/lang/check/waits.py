@@ -40,31 +40,31 @@ def callback(b: Body, node: ast.CallbackStmt) -> Node:
 def wait(b: Body, node: ast.Await) -> Node:
     """Return the IR of an `await`."""
     if node.timeout is None:
-        waited = source(b, node)
-        if waited[0] == "signal" and node.where is not None:
-            return ["receive_where", waited[2], *waited[1::2], None, None]
-        return ["await", node.source.text, waited]
+        source_ir = source(b, node)
+        if source_ir[0] == "signal" and node.where is not None:
+            return ["receive_where", source_ir[2], *source_ir[1::2], None, None]
+        return ["await", node.source.text, source_ir]
     timeout = b.value(node.timeout, DURATION, "a timeout")
     block: Node | None = None
-    leaves = True
+    exits = True
     if node.otherwise is not None:
-        block, leaves = b.block(node.otherwise)
-    waited = source(b, node, maybe=not leaves)
-    if waited[0] == "signal" and node.where is not None:
-        return ["receive_where", waited[2], *waited[1::2], timeout, block]
-    if waited[0] == "signal":
-        return ["receive", waited[2], node.source.text, timeout, block]
+        block, exits = b.block(node.otherwise)
+    source_ir = source(b, node, may_time_out=not exits)
+    if source_ir[0] == "signal" and node.where is not None:
+        return ["receive_where", source_ir[2], *source_ir[1::2], timeout, block]
+    if source_ir[0] == "signal":
+        return ["receive", source_ir[2], node.source.text, timeout, block]
     help_: tuple[str, ...] = (
         f"`race {{ on {node.source.text} as x {{ ... }} after 1h {{ ... }} }}`",
     )
     message = "only the wait for a signal has a timeout of its own"
-    if waited[0] == "callback":
+    if source_ir[0] == "callback":
         help_ = (f"`callback {node.source.text}: type timeout 1h`", *help_)
     b.diagnostics.error("RWF0220", message, node.timeout.span, help=help_)
-    return ["await", node.source.text, waited]
+    return ["await", node.source.text, source_ir]
 
 
-def source(b: Body, node: ast.Await | ast.OnArm, *, maybe: bool = False) -> Node:
+def source(b: Body, node: ast.Await | ast.OnArm, *, may_time_out: bool = False) -> Node:
     """Return the IR of what an `await` or `on` waits for, with the slot that receives its value.
 
     The IR is ``["signal", name, slot]``, ``["update", name, slot, answer]`` or ``["callback", place, slot]``. The
@@ -75,28 +75,28 @@ def source(b: Body, node: ast.Await | ast.OnArm, *, maybe: bool = False) -> Node
     if variable is not None and isinstance(variable.type, CallbackType):
         variable.used = True
         slot = _declare(b, node, variable.type.item)
-        _no_answer(b, node)
-        _no_condition(b, node)
+        _reject_answer(b, node)
+        _reject_where(b, node)
         return ["callback", variable.slot, slot]
     if f"update {name.text}" in b.shapes:
-        _no_condition(b, node)
+        _reject_where(b, node)
         return _update(b, node)
-    kind = b.carried.get(name.text, RecordType(f"signal {name.text}"))
+    kind = b.signal_records.get(name.text, RecordType(f"signal {name.text}"))
     if f"signal {name.text}" not in b.shapes:
         _unknown(b, node)
         kind = UNKNOWN
     b.awaited.add(f"signal {name.text}")
-    _no_answer(b, node)
+    _reject_answer(b, node)
     slot = _declare(b, node, kind)
     condition = [] if node.where is None else [b.value(node.where, BOOL, "a condition")]
     if slot is None and condition:
         slot = b.scope.hidden(kind)
-    if slot is not None and maybe:
+    if slot is not None and may_time_out:
         b.scope.everything[slot - 1].type = optional(kind)
     return ["signal", name.text, slot, *condition]
 
 
-def _no_condition(b: Body, node: ast.Await | ast.OnArm) -> None:
+def _reject_where(b: Body, node: ast.Await | ast.OnArm) -> None:
     if node.where is not None:
         label = "an update is refused by an `answer` that fails"
         b.error("RWF0220", "only signals are chosen by `where`", node.where.span, label)
@@ -112,7 +112,7 @@ def _declare(b: Body, node: ast.Await | ast.OnArm, kind: Type) -> int | None:
     return variable.slot
 
 
-def _no_answer(b: Body, node: ast.Await | ast.OnArm) -> None:
+def _reject_answer(b: Body, node: ast.Await | ast.OnArm) -> None:
     if node.answer is not None:
         b.expr(node.answer)
         message = "only an update is answered"
@@ -145,8 +145,8 @@ def _unknown(b: Body, node: ast.Await | ast.OnArm) -> None:
     name = node.source
     known = [key.partition(" ")[2] for key in b.shapes if key.startswith(("signal ", "update "))]
     known += [
-        one for one in b.scope.names()
-        if (v := b.scope.find(one)) is not None and isinstance(v.type, CallbackType)
+        variable_name for variable_name in b.scope.names()
+        if (v := b.scope.find(variable_name)) is not None and isinstance(v.type, CallbackType)
     ]  # fmt: skip
     label = did_you_mean(name.text, known, "not declared")
     help_ = (f"declare it at the top: `signal {name.text}(...)`",) * (label == "not declared")

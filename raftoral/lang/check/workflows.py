@@ -41,7 +41,7 @@ class Workflow(Body):
         super().__init__(definitions, diagnostics, Scope(diagnostics, where))
         assert node.block is not None, "a contract has no body to check"
         self.node = node
-        self.own = SELF
+        self.self_fields = SELF
         self.queries: list[Node] = []
         self.output = NOTHING if node.result is None else definitions.type_of(node.result)
         self.raises = definitions.error_names(node.raises)
@@ -50,11 +50,11 @@ class Workflow(Body):
             self.declare(field.name, field.type, "input")
             self.default(field)
         self.declare_mailboxes(node.block.statements)
-        self.body, leaves = self.block(node.block, new=False)
-        if not leaves and node.result is not None:
+        self.body, exits = self.block(node.block, new=False)
+        if not exits and node.result is not None:
             self.missing_return(node.block)
-        self.ask(node.block.statements)
-        self.search = [name.text for name in node.search if self.is_cell(name, "search")]
+        self.check_queries(node.block.statements)
+        self.search = [name.text for name in node.search if self.is_checkpoint(name, "search")]
         self.finish()
         for key, shape in self.shapes.items():
             if key.startswith(("signal ", "update ")) and key not in self.awaited:
@@ -63,11 +63,11 @@ class Workflow(Body):
     # -------------------------------------------------------------- signals and updates
     def declare_mailboxes(self, statements: Sequence[ast.Stmt]) -> None:
         """Declare the workflow's signals and updates up front, so that any statement can use them."""
-        for one in statements:
-            match one:
+        for statement in statements:
+            match statement:
                 case ast.SignalDef(_, name, _, ast.TypeRef() as record):
                     self.mailbox("signal", name, ())
-                    self.carry(name, record)
+                    self.set_record(name, record)
                 case ast.SignalDef(_, name, params):
                     self.mailbox("signal", name, params)
                 case ast.UpdateDef(_, name, params, result):
@@ -89,7 +89,7 @@ class Workflow(Body):
         for field in fields.values():
             self.default(field)
 
-    def carry(self, signal: ast.Ident, record: ast.TypeRef) -> None:
+    def set_record(self, signal: ast.Ident, record: ast.TypeRef) -> None:
         """Make a record the payload of a signal. Senders pass its fields as they do for any signal."""
         kind = self.type_of(record)
         if (shape := self.shape(kind)) is not None:
@@ -97,14 +97,14 @@ class Workflow(Body):
         elif kind != UNKNOWN:
             label = f"or has fields of its own: `signal {signal.text}(value: {show(kind)})`"
             kind, _ = self.error("RWF0210", "a signal carries a record", record.span, label)
-        self.carried[signal.text] = kind
+        self.signal_records[signal.text] = kind
 
     def default(self, field: Field) -> list[Any]:
         """Return the IR of a field's default."""
         return [] if field.default is None else [encode_value(constants.default(self, field))]
 
     # -------------------------------------------------------------- queries
-    def is_cell(self, name: ast.Ident, what: str) -> bool:
+    def is_checkpoint(self, name: ast.Ident, what: str) -> bool:
         """Return whether a name is a checkpoint outside loops and branches, and report an error if not."""
         if name.text in self.cells:
             return True
@@ -113,7 +113,7 @@ class Workflow(Body):
         self.error("RWF0203", message, name.span, label)
         return False
 
-    def ask(self, statements: Sequence[ast.Stmt]) -> None:
+    def check_queries(self, statements: Sequence[ast.Stmt]) -> None:
         """Check the queries, which are pure expressions over the input and the top-level checkpoints."""
         seen: dict[str, ast.Ident] = {}
         for query in statements:
@@ -128,26 +128,26 @@ class Workflow(Body):
             kind = self.type_of(query.type)
             used: list[str] = []
             with suppress(Enough):  # the second pass reports the errors
-                used, _ = self.asked(
+                used, _ = self.check_query(
                     query,
                     kind,
                     [*self.cells, *(INPUT + name for name in self.inputs)],
                     Diagnostics(),
                 )
-            used, ir = self.asked(query, kind, used, self.diagnostics)
+            used, ir = self.check_query(query, kind, used, self.diagnostics)
             self.queries.append([name.text, kind, used, ir])
 
-    def asked(
-        self, query: ast.QueryDef, kind: Type, cells: list[str], diagnostics: Diagnostics
+    def check_query(
+        self, query: ast.QueryDef, kind: Type, names: list[str], diagnostics: Diagnostics
     ) -> tuple[list[str], Node]:
-        """Check a query in a frame of ``cells``. Returns the names that it reads, and its IR."""
+        """Check a query in a frame of ``names``. Returns the names that it reads, and its IR."""
         what = f"query {query.name.text}"
         hint = "a query reads the input, and checkpoints that stand outside of loops and branches"
         scope = Scope(diagnostics, what, hint)
         inner = Expressions(self.definitions, diagnostics, scope, pure=what)
-        for name in cells:
-            cell = self.cells.get(name) or self.inputs[name.removeprefix(INPUT)]
-            inner.scope.declare(cell.name, cell.type, "input")
+        for name in names:
+            declared = self.cells.get(name) or self.inputs[name.removeprefix(INPUT)]
+            inner.scope.declare(declared.name, declared.type, "input")
         ir = inner.value(query.value, kind, f"the answer of {what}")
         if diagnostics is self.diagnostics:
             self.calls += inner.calls
@@ -156,8 +156,8 @@ class Workflow(Body):
             if variable.used and variable.name.text in self.cells:
                 self.cells[variable.name.text].used = True
         read = [
-            v.name.text if v.name.text in cells else INPUT + v.name.text
+            v.name.text if v.name.text in names else INPUT + v.name.text
             for v in inner.scope.everything
-            if v.used and (v.name.text in cells or v.role == "input")
+            if v.used and (v.name.text in names or v.role == "input")
         ]
         return read, ir

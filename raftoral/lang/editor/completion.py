@@ -43,7 +43,7 @@ _STEPS: Final[dict[type, str]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class Completion:
     """A completion item: its text, its kind and a description."""
 
     text: str
@@ -74,25 +74,25 @@ class Document:
     # -------------------------------------------------------------- hover and hints
     def hover(self, offset: int) -> tuple[str, Span] | None:
         """Return the Markdown to show for an offset, and the span of the name that it describes."""
-        one = None if self.index is None else self.index.at(offset)
-        if one is None or (one.kind == "branch" and offset > one.span.end):
-            for each in self.read.mentions:  # An imported, built-in or inferred member.
-                name = each.name
-                if name.span.start <= offset <= name.span.end and name.text in each.among:
+        symbol = None if self.index is None else self.index.at(offset)
+        if symbol is None or (symbol.kind == "branch" and offset > symbol.span.end):
+            for mention in self.read.mentions:  # An imported, built-in or inferred member.
+                name = mention.name
+                if name.span.start <= offset <= name.span.end and name.text in mention.among:
                     return (
-                        f"```rwf\n{_member(name.text, each.among[name.text]).about}\n```",
+                        f"```rwf\n{_member(name.text, mention.among[name.text]).about}\n```",
                         name.span,
                     )
             return None
-        where = next(use for use in one.uses if use.start <= offset <= use.end)
-        parts = [f"```rwf\n{self.signature(one)}\n```"]
-        parts += [part for part in (self.doc(one), _event(one)) if part]
+        where = next(use for use in symbol.uses if use.start <= offset <= use.end)
+        parts = [f"```rwf\n{self.signature(symbol)}\n```"]
+        parts += [part for part in (self.doc(symbol), _event(symbol)) if part]
         return "\n\n".join(parts), where
 
-    def signature(self, one: Symbol) -> str:
+    def signature(self, symbol: Symbol) -> str:
         """Return the header of a definition, or the name and type of a variable."""
-        node = one.node
-        match one.kind:
+        node = symbol.node
+        match symbol.kind:
             case "workflow":
                 return self.head(node)
             case "function":
@@ -102,32 +102,32 @@ class Document:
             case "signal" | "update" | "query" | "callback" | "field" | "case":
                 return self.text(node.span)
             case _:
-                kind = self.read.types.get(one.span)
+                kind = self.read.types.get(symbol.span)
                 if kind is None and isinstance(node, ast.Param):
                     kind = self.text(node.type.span)
-                return f"{one.kind} {one.name}" + (f": {kind}" if kind else "")
+                return f"{symbol.kind} {symbol.name}" + (f": {kind}" if kind else "")
 
     def hints(self) -> Iterator[tuple[int, str]]:
         """Yield the offset and text of a type hint for each variable without an annotation."""
-        for one in self.index.symbols if self.index else ():
+        for symbol in self.index.symbols if self.index else ():
             if (
-                one.span in self.read.types
-                and getattr(one.node, "type", None) is None
-                and not isinstance(one.node, ast.Parallel)
+                symbol.span in self.read.types
+                and getattr(symbol.node, "type", None) is None
+                and not isinstance(symbol.node, ast.Parallel)
             ):
-                yield one.span.end, f": {self.read.types[one.span]}"
+                yield symbol.span.end, f": {self.read.types[symbol.span]}"
 
     def head(self, node: ast.WorkflowDef) -> str:
         """Return the header of a workflow, without its body."""
-        ends = [one.span.end for one in (*node.params, node.result, *node.raises) if one]
+        ends = [part.span.end for part in (*node.params, node.result, *node.raises) if part]
         end = max(node.span.end, *ends) if node.block is None else node.block.span.start
         if node.block is None and node.result is None and not node.raises:
             end = self.source.text.find(")", end) + 1
         return self.text(Span(node.span.start, end))
 
-    def doc(self, one: Symbol) -> str:
+    def doc(self, symbol: Symbol) -> str:
         """Return the ``##`` comment above a definition."""
-        number = self.source.place(one.node.span.start)[0] - 1
+        number = self.source.place(symbol.node.span.start)[0] - 1
         lines: list[str] = []
         while number >= 1 and self.source.line(number).lstrip().startswith("##"):
             lines.append(self.source.line(number).strip()[2:].strip())
@@ -135,7 +135,7 @@ class Document:
         return "\n".join(reversed(lines))
 
     # -------------------------------------------------------------- completion
-    def offers(self, offset: int, known: Document | None = None) -> list[Offer]:
+    def offers(self, offset: int, known: Document | None = None) -> list[Completion]:
         """Return the completions at ``offset``. If this text does not parse, names come from ``known``."""
         if not self.readable:
             return []
@@ -146,35 +146,37 @@ class Document:
         member = re.search(r"([\w.]*)\??(?<!\.)\.\s*\Z", before[:start][-300:])
         if member is not None:
             return self.members(start, offset) or list(known.activities(f"{member[1]}."))
-        words, names, types = _possible(before[:start])
-        found = [Offer(word, "keyword") for word in words]
+        words, names, types = _accepted_after(before[:start])
+        found = [Completion(word, "keyword") for word in words]
         index = known.index
         if names and index is not None:
             found += [
-                Offer(one.name, one.kind, known.signature(one))
-                for one in index.visible(offset)
-                if one.kind not in ("activity", "workflow", *_TYPE_KINDS)
+                Completion(symbol.name, symbol.kind, known.signature(symbol))
+                for symbol in index.visible(offset)
+                if symbol.kind not in ("activity", "workflow", *_TYPE_KINDS)
             ]
-            found += [Offer(name, "function") for name in sorted(NAMES)]
+            found += [Completion(name, "function") for name in sorted(NAMES)]
         if re.search(r"\b(?:compute|mock|compensate)(?:\s+\w+\s*=)?\s*\Z", before[:start]):
             found += list(known.activities(""))
         if types and index is not None:
             found += [
-                Offer(one.name, one.kind, known.signature(one))
-                for one in index.symbols
-                if one.kind in _TYPE_KINDS
+                Completion(symbol.name, symbol.kind, known.signature(symbol))
+                for symbol in index.symbols
+                if symbol.kind in _TYPE_KINDS
             ]
         if re.search(r"(?::|->|<)\s*\Z", before[:start]):
-            found += [Offer(name, "type") for name in BUILT_IN]
-        return list({one.text: one for one in found}.values())
+            found += [Completion(name, "type") for name in BUILT_IN]
+        return list({symbol.text: symbol for symbol in found}.values())
 
-    def activities(self, prefix: str) -> Iterator[Offer]:
+    def activities(self, prefix: str) -> Iterator[Completion]:
         """Yield the activities whose names start with ``prefix``, with the prefix removed."""
-        for one in self.index.symbols if self.index else ():
-            if one.kind == "activity" and one.name.startswith(prefix):
-                yield Offer(one.name.removeprefix(prefix), "activity", self.signature(one))
+        for symbol in self.index.symbols if self.index else ():
+            if symbol.kind == "activity" and symbol.name.startswith(prefix):
+                yield Completion(
+                    symbol.name.removeprefix(prefix), "activity", self.signature(symbol)
+                )
 
-    def members(self, start: int, end: int) -> list[Offer]:
+    def members(self, start: int, end: int) -> list[Completion]:
         """Return the completions after a dot, by inserting a probe name and seeing where the checker looks it up."""
         head, tail = self.source.text[:start], re.sub(r"\A\w+", "", self.source.text[end:])
         line = head.rfind("\n") + 1
@@ -191,27 +193,29 @@ class Document:
             source = Source(self.source.path, text)
             if bounded(source, Diagnostics()):
                 found = checked(Source(source.path, explained(source).text), self._load)
-                for each in found.mentions:
-                    if each.name.text == probe:
-                        return [_member(*one) for one in each.among.items()]
+                for mention in found.mentions:
+                    if mention.name.text == probe:
+                        return [_member(*entry) for entry in mention.among.items()]
         return []
 
 
 _TYPE_KINDS: Final = ("record", "enum", "error", "constant")
-_PLACES: Final = (*EFFECTS, *CONTROL, *CLAUSES, *DEFINITIONS)
+_KEYWORDS: Final = (*EFFECTS, *CONTROL, *CLAUSES, *DEFINITIONS)
 
 
-def _member(name: str, what: Any) -> Offer:
+def _member(name: str, what: Any) -> Completion:
     if what is None or isinstance(what, Shape):
-        return Offer(name, "case" if what else "value", name)
-    return Offer(name, "field", f"{name}: {show(what.type if isinstance(what, Field) else what)}")
+        return Completion(name, "case" if what else "value", name)
+    return Completion(
+        name, "field", f"{name}: {show(what.type if isinstance(what, Field) else what)}"
+    )
 
 
-def _event(one: Symbol) -> str:
-    event = _STEPS.get(type(one.node)) if one.kind == "result" else None
+def _event(symbol: Symbol) -> str:
+    event = _STEPS.get(type(symbol.node)) if symbol.kind == "result" else None
     if event is not None:
-        return f"In the history `{one.name}`: {event}."
-    about = _EVENTS.get(one.kind)
+        return f"In the history `{symbol.name}`: {event}."
+    about = _EVENTS.get(symbol.kind)
     return f"In the history: {about}." if about else ""
 
 
@@ -220,7 +224,7 @@ def _parser() -> Any:
     return grammar.build(None)
 
 
-def _possible(before: str) -> tuple[list[str], bool, bool]:
+def _accepted_after(before: str) -> tuple[list[str], bool, bool]:
     """Return the keywords that may follow a text, and whether a lowercase or a capitalized name may.
 
     After a syntax error this is unknown, so everything is offered.
@@ -231,7 +235,7 @@ def _possible(before: str) -> tuple[list[str], bool, bool]:
         reading.exhaust_lexer()
         accepted = reading.accepts()
     except UnexpectedInput:
-        return sorted(_PLACES), True, True
+        return sorted(_KEYWORDS), True, True
     fixed = grammar.fixed_texts(parser)
     words = sorted(w for t in accepted if (w := fixed.get(t, "")).replace("_", "").isalpha())
     return words, "NAME" in accepted, "UNAME" in accepted

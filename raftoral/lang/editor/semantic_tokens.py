@@ -24,7 +24,7 @@ MARKS: Final = ("declaration", "readonly", "documentation", "async")
 """The token modifiers. LSP's ``async`` is used for anything that writes an event."""
 
 
-class Painted(NamedTuple):
+class SemanticToken(NamedTuple):
     """A token within one line: its offsets, one of `KINDS`, and any of `MARKS`."""
 
     start: int
@@ -59,10 +59,10 @@ _SYMBOLS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 }
 
 
-def painted(text: str, index: Index | None) -> list[Painted]:
+def painted(text: str, index: Index | None) -> list[SemanticToken]:
     """Return the tokens of a text in order. They do not overlap or span lines."""
     named = {} if index is None else dict(_named(index))
-    found: list[Painted] = []
+    found: list[SemanticToken] = []
     end = 0
     for start, value, kind, marks in pieces(text):
         if start < end:
@@ -74,14 +74,14 @@ def painted(text: str, index: Index | None) -> list[Painted]:
         at = start
         for line in value.splitlines(keepends=True):
             if line.strip():
-                found.append(Painted(at, at + len(line.rstrip("\r\n")), kind, marks))
+                found.append(SemanticToken(at, at + len(line.rstrip("\r\n")), kind, marks))
             at += len(line)
     return found
 
 
-def _named(index: Index) -> Iterator[tuple[int, Painted]]:
-    for one in index.symbols:
-        kind, marks = _SYMBOLS[one.kind]
-        for use in one.uses:
-            own = ("declaration", *marks) if use == one.span else marks
-            yield use.start, Painted(use.start, use.end, kind, own)
+def _named(index: Index) -> Iterator[tuple[int, SemanticToken]]:
+    for symbol in index.symbols:
+        kind, marks = _SYMBOLS[symbol.kind]
+        for use in symbol.uses:
+            modifiers = ("declaration", *marks) if use == symbol.span else marks
+            yield use.start, SemanticToken(use.start, use.end, kind, modifiers)

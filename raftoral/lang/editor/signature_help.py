@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.lang import ast
-from raftoral.lang.source import quiet_text
+from raftoral.lang.source import code_only
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -38,28 +38,28 @@ def signatures(text: str, offset: int, known: Document) -> list[Signature]:
 
     Definitions come from ``known``, the last version of the document that parsed.
     """
-    quiet = quiet_text(text)[:offset]
-    found = _opening(quiet)
+    masked = code_only(text)[:offset]
+    found = _opening(masked)
     if found is None or known.index is None:
         return []
     start, arguments = found
     return [
         Signature(
             label,
-            tuple(known.text(one.span) for one in params),
-            _active(arguments, [one.name.text for one in params]),
+            tuple(known.text(param.span) for param in params),
+            _active(arguments, [param.name.text for param in params]),
             about,
         )
-        for label, params, about in _called(quiet[:start], known)
+        for label, params, about in _called(masked[:start], known)
     ]
 
 
-def _opening(quiet: str) -> tuple[int, list[str]] | None:
+def _opening(masked: str) -> tuple[int, list[str]] | None:
     """Return the offset of the innermost unclosed parenthesis, and the arguments after it."""
     closed = 0
-    ends = [len(quiet)]
-    for at in range(len(quiet) - 1, -1, -1):
-        match quiet[at]:
+    ends = [len(masked)]
+    for at in range(len(masked) - 1, -1, -1):
+        match masked[at]:
             case ")" | "]" | "}":
                 closed += 1
             case "(" | "[" | "{" if closed:
@@ -67,7 +67,7 @@ def _opening(quiet: str) -> tuple[int, list[str]] | None:
             case "(":
                 ends.append(at)
                 pairs = zip(ends[1:], ends, strict=False)
-                return at, [quiet[start + 1 : end] for start, end in pairs][::-1]
+                return at, [masked[start + 1 : end] for start, end in pairs][::-1]
             case "[" | "{":
                 del ends[1:]  # everything seen so far is one unfinished argument
             case "," if not closed:
@@ -100,19 +100,23 @@ def _called(before: str, known: Document) -> Iterator[tuple[str, Sequence[ast.Pa
         yield from _mailbox(name, known)
         return
     assert known.index is not None
-    for one in known.index.symbols:
-        node: Any = one.node
-        match one.kind:
-            case "workflow" if one.name == name:
+    for symbol in known.index.symbols:
+        node: Any = symbol.node
+        match symbol.kind:
+            case "workflow" if symbol.name == name:
                 yield from _versions(name, version, known)
-            case "function" | "activity" if one.name == name:
-                yield known.signature(one), node.params, known.doc(one)
-            case "record" | "error" if one.name == name:
-                yield known.signature(one), node.fields, known.doc(one)
-            case "enum" if name.startswith(f"{one.name}."):
+            case "function" | "activity" if symbol.name == name:
+                yield known.signature(symbol), node.params, known.doc(symbol)
+            case "record" | "error" if symbol.name == name:
+                yield known.signature(symbol), node.fields, known.doc(symbol)
+            case "enum" if name.startswith(f"{symbol.name}."):
                 for case in node.cases:
-                    if f"{one.name}.{case.name.text}" == name:
-                        yield f"{one.name}.{known.text(case.span)}", case.fields, known.doc(one)
+                    if f"{symbol.name}.{case.name.text}" == name:
+                        yield (
+                            f"{symbol.name}.{known.text(case.span)}",
+                            case.fields,
+                            known.doc(symbol),
+                        )
             case _:
                 pass
 
@@ -130,6 +134,6 @@ def _versions(
 
 def _mailbox(name: str, known: Document) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
     assert known.index is not None
-    for one in known.index.symbols:
-        if one.kind in ("signal", "update") and one.name == name:
-            yield known.signature(one), one.node.params, known.doc(one)
+    for symbol in known.index.symbols:
+        if symbol.kind in ("signal", "update") and symbol.name == name:
+            yield known.signature(symbol), symbol.node.params, known.doc(symbol)

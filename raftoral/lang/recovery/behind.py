@@ -31,12 +31,12 @@ _WORD: Final = re.compile(r"[A-Za-z_]\w*")
 
 
 def _is_complete(guess: Guess) -> bool:
-    has_gap = any(GAP in each.text for each in guess.edits)
-    return bool(guess.edits) and guess.is_whole and not guess.is_wild and not has_gap
+    has_gap = any(GAP in edit.text for edit in guess.edits)
+    return bool(guess.edits) and guess.is_complete and not guess.is_unlikely and not has_gap
 
 
 def refuted(
-    guesses: Mapping[int, Sequence[Guess]], mended: Source, errors: Sequence[Diagnostic]
+    guesses: Mapping[int, Sequence[Guess]], repaired: Source, errors: Sequence[Diagnostic]
 ) -> set[int]:
     """Return the lines whose repair does not type-check.
 
@@ -45,15 +45,15 @@ def refuted(
     line.
     """
     found = set()
-    for one in errors:
-        own = guesses.get(line := mended.place(one.span.start)[0], ())
-        is_blind = any(each.code == "RWF0001" for each in own)
+    for error in errors:
+        line_guesses = guesses.get(line := repaired.place(error.span.start)[0], ())
+        is_blind = any(guess.code == "RWF0001" for guess in line_guesses)
         if (
-            own
-            and all(map(_is_complete, own))
-            and not all(each.safe for each in own)
-            and one.code != "RWF0232"
-            and (is_blind or not one.fixes)
+            line_guesses
+            and all(map(_is_complete, line_guesses))
+            and not all(guess.safe for guess in line_guesses)
+            and error.code != "RWF0232"
+            and (is_blind or not error.fixes)
         ):
             found.add(line)
     return found
@@ -62,61 +62,76 @@ def refuted(
 def independent(
     guesses: Mapping[int, Sequence[Guess]],
     written: Source,
-    mended: Source,
+    repaired: Source,
     errors: Sequence[Diagnostic],
 ) -> Iterator[Diagnostic]:
     """Yield the errors that no uncertain repair can have caused, with their spans mapped to ``written``."""
-    unsure = {line: own for line, own in guesses.items() if not all(map(_is_complete, own))}
-    before, after = written.text.split("\n"), mended.text.split("\n")
+    unsure = {
+        line: line_guesses
+        for line, line_guesses in guesses.items()
+        if not all(map(_is_complete, line_guesses))
+    }
+    before, after = written.text.split("\n"), repaired.text.split("\n")
     if len(before) != len(after):
         return
-    homes, home = [], 0
+    definition_starts, start = [], 0
     for number, text in enumerate(before):
-        home = number if _DEFINITION.match(text) else home
-        homes.append(home)
-    lost: set[int] = set()
-    for line, own in unsure.items():
-        home = homes[line - 1]
-        in_block = home != line - 1 and before[home].startswith(("workflow", "fn", "test"))
-        if not in_block or any(each.code in ("RWF0002", "RWF0004") for each in own):
+        start = number if _DEFINITION.match(text) else start
+        definition_starts.append(start)
+    uncertain_lines: set[int] = set()
+    for line, line_guesses in unsure.items():
+        start = definition_starts[line - 1]
+        in_block = start != line - 1 and before[start].startswith(("workflow", "fn", "test"))
+        if not in_block or any(guess.code in ("RWF0002", "RWF0004") for guess in line_guesses):
             return  # A declaration or the nesting is uncertain, which could cause any error.
-        lost |= {
+        uncertain_lines |= {
             line - 1,
-            *(n for n, one in enumerate(homes) if one == home and before[n] != after[n]),
+            *(
+                n
+                for n, other in enumerate(definition_starts)
+                if other == start and before[n] != after[n]
+            ),
         }
-    names = {word for n in lost for word in _WORD.findall(before[n])} - keywords()
-    for one in errors:
-        n = mended.place(one.span.start)[0] - 1
-        if any(homes[n] == homes[each] for each in lost) and one.code not in _LOCAL:
+    names = {word for n in uncertain_lines for word in _WORD.findall(before[n])} - keywords()
+    for error in errors:
+        n = repaired.place(error.span.start)[0] - 1
+        if (
+            any(definition_starts[n] == definition_starts[m] for m in uncertain_lines)
+            and error.code not in _LOCAL
+        ):
             continue
-        if n not in lost and names.isdisjoint(_WORD.findall(mended.text[slice(*one.span)])):
-            yield from _moved(one, written, mended)
+        if n not in uncertain_lines and names.isdisjoint(
+            _WORD.findall(repaired.text[slice(*error.span)])
+        ):
+            yield from _moved(error, written, repaired)
 
 
-def _moved(one: Diagnostic, written: Source, mended: Source) -> Iterator[Diagnostic]:
+def _moved(error: Diagnostic, written: Source, repaired: Source) -> Iterator[Diagnostic]:
     """Map a diagnostic to the original source, dropping labels and fixes that refer to repaired text."""
 
     def place(span: Span) -> Span | None:
-        start, end = (_offset(each, written, mended) for each in span)
-        if start is None or end is None or written.text[start:end] != mended.text[slice(*span)]:
+        start, end = (_offset(offset, written, repaired) for offset in span)
+        if start is None or end is None or written.text[start:end] != repaired.text[slice(*span)]:
             return None
         return Span(start, end)
 
-    start = _offset(one.span.start, written, mended)
+    start = _offset(error.span.start, written, repaired)
     if start is None:
         return
-    labels = tuple(changed(each, span=at) for each in one.labels if (at := place(each.span)))
+    labels = tuple(changed(label, span=at) for label in error.labels if (at := place(label.span)))
     fixes = tuple(
-        changed(fix, edits=tuple(changed(each, span=place(each.span)) for each in fix.edits))
-        for fix in one.fixes
-        if all(place(each.span) for each in fix.edits)
+        changed(fix, edits=tuple(changed(edit, span=place(edit.span)) for edit in fix.edits))
+        for fix in error.fixes
+        if all(place(edit.span) for edit in fix.edits)
     )
-    yield changed(one, span=place(one.span) or Span(start, start + 1), labels=labels, fixes=fixes)
+    yield changed(
+        error, span=place(error.span) or Span(start, start + 1), labels=labels, fixes=fixes
+    )
 
 
-def _offset(offset: int, written: Source, mended: Source) -> int | None:
-    number, column = mended.place(offset)
-    old, new, start = written.line(number), mended.line(number), written.starts[number - 1]
+def _offset(offset: int, written: Source, repaired: Source) -> int | None:
+    number, column = repaired.place(offset)
+    old, new, start = written.line(number), repaired.line(number), written.starts[number - 1]
     if old == new:
         return start + column - 1
     if max(len(old), len(new)) <= 2 * LINE_MAX:

@@ -12,13 +12,13 @@ def look_alike(character: str) -> tuple[str, str]:
     if character.isascii():
         return message, "no word or sign begins here"
     name = unicodedata.name(character, "no character")
-    meant = next((plain for plain, others in _ALIKE.items() if character in others), "")
-    meant = meant or unicodedata.normalize("NFKC", character)
+    intended = next((plain for plain, others in _ALIKE.items() if character in others), "")
+    intended = intended or unicodedata.normalize("NFKC", character)
     message = f"{message}: U+{ord(character):04X} {name}"
-    if not meant.strip():
+    if not intended.strip():
         return message, "it looks like a blank, and is none"
-    if meant.isascii():
-        return message, f"it looks like `{meant}`, and is another one"
+    if intended.isascii():
+        return message, f"it looks like `{intended}`, and is another one"
     return message, "names have letters a to z, digits and `_`"
 
 

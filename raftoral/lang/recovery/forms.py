@@ -62,12 +62,12 @@ _CLAUSE: Final = re.compile(r"(?<![\w.])(retry|backoff|jitter|timeout|compensate
 _FIRST: Final = re.compile(r"(?:^|[{}] *)(?:else +)?(\w+)\b(?! *[:=.])")
 
 
-def form_at(quiet: str, offset: int) -> str:
+def form_at(masked: str, offset: int) -> str:
     """Return help with an example of the clause, statement or definition at an offset, or "" if there is none."""
-    start, _ = line_at(quiet, offset)
-    head = quiet[max(start, offset - 300) : offset]
+    start, _ = line_at(masked, offset)
+    head = masked[max(start, offset - 300) : offset]
     words = [*_CLAUSE.findall(head), *reversed(_FIRST.findall(head))]
-    around = re.findall(r"(?m)^\w+", quiet[max(0, start - 3_000) : start + 1])[-1:]
+    around = re.findall(r"(?m)^\w+", masked[max(0, start - 3_000) : start + 1])[-1:]
     words += [word for word in around if word not in ("workflow", "fn", "test")]
     return next(
         (f"`{word}` is written like `{_FORMS[word]}`" for word in words if word in _FORMS), ""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.lang.diagnostics import Edit, Label, inner_edit, likeness, nearest
-from raftoral.lang.grammar import HARD, HUMAN, keywords
+from raftoral.lang.diagnostics import Edit, Label, closest_match, minimal_edit, similarity
+from raftoral.lang.grammar import DESCRIPTIONS, RESERVED, keywords
 from raftoral.lang.recovery.characters import look_alike
-from raftoral.lang.recovery.habits import LINE_MAX, SYNTAX, found_in, line_at, masked
-from raftoral.lang.recovery.scanner import BEGINS, CLOSE, ITEMS, STATEMENTS
+from raftoral.lang.recovery.habits import LINE_MAX, SYNTAX, find_habits, line_at, mask_strings
+from raftoral.lang.recovery.scanner import CLOSE, ITEMS, STATEMENT_START, STATEMENTS
 from raftoral.lang.source import Span
 from raftoral.lang.words import CLAUSES
 
@@ -24,7 +24,24 @@ _GAPS: Final = {"NAME": GAP, "UNAME": f"A{GAP}", "INT": f"1{GAP}0", "STRING": f'
 
 _TOKEN: Final = re.compile(r'"[^"\n]*"|\d[\w.]*|\w+|->|=>|[=!<>]=|\.\.\.?|\?[?.]|//|.?', re.DOTALL)
 _PAIRS: Final = {"(": ")", "[": "]", "{": "}"}
-_SIGNS: Final = (",", ":", "=", "{", "()", "(", ".", "->", "..", ">", "<", "[", ")", "]", "}", "==")
+_SYMBOLS: Final = (
+    ",",
+    ":",
+    "=",
+    "{",
+    "()",
+    "(",
+    ".",
+    "->",
+    "..",
+    ">",
+    "<",
+    "[",
+    ")",
+    "]",
+    "}",
+    "==",
+)
 _OFTEN_MISSING: Final = (
     "let",
     "return",
@@ -41,7 +58,7 @@ _OFTEN_MISSING: Final = (
 _HEAD: Final = re.compile(
     r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after|fn|workflow|record|enum|error|test|await)\b"
 )
-_HOMES: Final = {
+_CONTEXTS: Final = {
     "else": "follows an `if`, or an `await` with a timeout; errors go to `try` and `catch`",
     "catch finally": "follows the block of a `try`",
     "case": "stands in a `match`",
@@ -52,7 +69,7 @@ _HOMES: Final = {
     "retry backoff jitter deadline compensate at_most_once": "is a clause of `compute`",
     "collect tolerate": "stands behind `for ... parallel`",
 }
-_HOLDS: Final = {
+_CONTENTS: Final = {
     "after": (
         "a `race` holds arms",
         "`on name as x { ... }`, `after 1h { ... }` or `branch a { ... }`",
@@ -73,22 +90,22 @@ _HOLDS: Final = {
 class Guess(NamedTuple):
     """A diagnosis of a syntax error, with the edits that would repair it, if any.
 
-    - ``is_sure``: it is trusted even if the program has other errors.
-    - ``is_whole``: the edited line is the complete fix.
-    - ``is_wild``: it makes the source parse, but is unlikely to be what was meant. It only lets parsing continue.
+    - ``is_confident``: it is trusted even if the program has other errors.
+    - ``is_complete``: the edited line is the complete fix.
+    - ``is_unlikely``: it makes the source parse, but is unlikely to be what was meant. It only lets parsing continue.
     """
 
     code: str
-    says: str
+    message: str
     span: Span
     edits: tuple[Edit, ...] = ()
     label: str = ""
     help: str = ""
     other: Label | None = None
     safe: bool = False
-    is_sure: bool = False
-    is_whole: bool = False
-    is_wild: bool = False
+    is_confident: bool = False
+    is_complete: bool = False
+    is_unlikely: bool = False
 
     @property
     def is_habit(self) -> bool:
@@ -110,33 +127,36 @@ class UnexpectedToken:
 
     def __init__(self, scanner: Scanner, text: str, tokens: list[Token], at: int) -> None:
         self._scanner, self._text, self._tokens, self.at = scanner, text, tokens, at
-        self.quiet = masked(text).replace(CLOSE, "}")
-        self._span = Span(*_TOKEN.match(self.quiet, at).span())  # type: ignore[union-attr]
+        self.masked = mask_strings(text).replace(CLOSE, "}")
+        self._span = Span(*_TOKEN.match(self.masked, at).span())  # type: ignore[union-attr]
         self._last = tokens[-1]
-        spans = [self._span, *(Span(one.start, one.end) for one in tokens[:-7:-1] if one.kind)]
-        self._near = [
-            (span, text[slice(*span)], behind, scanner.accepted(behind))
-            for span, behind in zip(spans, reversed(tokens), strict=False)
+        spans = [
+            self._span,
+            *(Span(token.start, token.end) for token in tokens[:-7:-1] if token.kind),
+        ]
+        self._recent = [
+            (span, text[slice(*span)], previous, scanner.accepted(previous))
+            for span, previous in zip(spans, reversed(tokens), strict=False)
         ]
         """The bad token and those before it, each as (span, text, previous token, tokens accepted there)."""
         self._open: list[int] = []
-        for one in tokens:
-            if one.kind in ("LPAR", "LSQB", "LBRACE"):
-                self._open.append(one.start)
-            elif one.kind in ("RPAR", "RSQB", "RBRACE"):
+        for token in tokens:
+            if token.kind in ("LPAR", "LSQB", "LBRACE"):
+                self._open.append(token.start)
+            elif token.kind in ("RPAR", "RSQB", "RBRACE"):
                 self._open.pop()
 
     def _indent(self, offset: int) -> int:
-        return line_at(self.quiet, offset)[0] - self.quiet.rfind("\n", 0, offset) - 1
+        return line_at(self.masked, offset)[0] - self.masked.rfind("\n", 0, offset) - 1
 
     def _is_first(self, offset: int) -> bool:
-        return offset >= len(self.quiet) or line_at(self.quiet, offset)[0] == offset
+        return offset >= len(self.masked) or line_at(self.masked, offset)[0] == offset
 
     def _end_of_deeper(self, offset: int) -> int:
         """Return the end of the line at ``offset`` together with the more deeply indented lines that follow it."""
-        end = line_at(self.quiet, offset)[1]
+        end = line_at(self.masked, offset)[1]
         deeper = re.compile(rf"(?:\s*\n[ \t]{{{self._indent(offset) + 1},}}+\S(?:[^\n]*\S)?)*+")
-        return deeper.match(self.quiet, end).end()  # type: ignore[union-attr]
+        return deeper.match(self.masked, end).end()  # type: ignore[union-attr]
 
     # -------------------------------------------------------------- known patterns
     def habits(self) -> Iterator[Guess]:
@@ -147,39 +167,44 @@ class UnexpectedToken:
                 _edit(len(self._text), len(self._text), '"""' + "}" * len(self._open)),
             )
             yield Guess(
-                "RWF0002", "this text is not closed", span, edits, 'end it with `"""`', is_sure=True
+                "RWF0002",
+                "this text is not closed",
+                span,
+                edits,
+                'end it with `"""`',
+                is_confident=True,
             )
-        if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.quiet[self.at :]):
+        if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
             help_ = "a file begins like `workflow order version 1 (id: string) { ... }`"
             yield Guess(
                 "RWF0005",
                 "this is no YAML, JSON or XML",
                 self._span,
-                self._blanked(0, len(self.quiet)),
+                self._blanked(0, len(self.masked)),
                 help=help_,
             )
         if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").match(
-            self.quiet, self.at - self.quiet.startswith("*", self.at), self.at + 5_000
+            self.masked, self.at - self.masked.startswith("*", self.at), self.at + 5_000
         ):
-            says = "each line of a comment begins with `#`"
+            message = "each line of a comment begins with `#`"
             yield Guess(
                 "RWF0005",
-                says,
+                message,
                 Span(comment.start(), comment.start() + 2),
                 self._blanked(*comment.span()),
             )
         for line in dict.fromkeys(
-            line_at(self.quiet, span.start)[0] for span, *_ in self._near[:3]
+            line_at(self.masked, span.start)[0] for span, *_ in self._recent[:3]
         ):
             yield from self._indented_block(line)
             yield from self._match_as_value(line)
-            for start, end, says, new, help_, safe in found_in(
-                SYNTAX, self._text, self.quiet, line
+            for start, end, message, new, help_, safe in find_habits(
+                SYNTAX, self._text, self.masked, line
             ):
                 if new is None and start <= self.at and end >= self._last.end:
-                    yield Guess("RWF0005", says, Span(start, end), help=help_)
+                    yield Guess("RWF0005", message, Span(start, end), help=help_)
                 elif new is not None and start <= self._span.end and new != self._text[start:end]:
-                    span = inner_edit(start, self._text[start:end], new).span
+                    span = minimal_edit(start, self._text[start:end], new).span
                     gap = _GAPS["INT" if "retry" in new else "NAME"]
                     edits = _edit(
                         start,
@@ -188,7 +213,7 @@ class UnexpectedToken:
                     )
                     yield Guess(
                         "RWF0005",
-                        says,
+                        message,
                         span,
                         edits,
                         "",
@@ -202,7 +227,7 @@ class UnexpectedToken:
 
     def _indented_block(self, line: int) -> Iterator[Guess]:
         """Yield repairs for an indented block that starts with a colon, a keyword or nothing instead of a brace."""
-        code = self.quiet[line : line_at(self.quiet, line)[1]]
+        code = self.masked[line : line_at(self.masked, line)[1]]
         if len(code) > LINE_MAX:
             return
         found = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
@@ -216,21 +241,21 @@ class UnexpectedToken:
                 "a block stands in braces",
                 Span(start, end),
                 edits,
-                is_sure=True,
-                is_whole=True,
+                is_confident=True,
+                is_complete=True,
             )
-        if re.compile(rf"\s*\n[ \t]{{{self._indent(line)}}}\}}").match(self.quiet, last):
+        if re.compile(rf"\s*\n[ \t]{{{self._indent(line)}}}\}}").match(self.masked, last):
             yield Guess(
                 "RWF0004",
                 "`{` is missing",
                 Span(start, end),
                 _edit(start, end, " {"),
-                is_sure=True,
-                is_whole=True,
+                is_confident=True,
+                is_complete=True,
             )
         elif end < last:
             word = re.compile(r"(\s*(?i:end(?: ?(?:if|for|while))?|fi|done)\b(?! *=))?").match(
-                self.quiet, last
+                self.masked, last
             )
             edits = (
                 _edit(start, end, " {")
@@ -243,50 +268,52 @@ class UnexpectedToken:
                 Span(start, end),
                 edits,
                 help="and end the block with `}`",
-                is_sure=True,
+                is_confident=True,
             )
 
     def _match_as_value(self, line: int) -> Iterator[Guess]:
         """Yield a repair for `match` used as an expression: move the `return`, `give` or assignment into each case."""
         head = re.compile(r"(return |give |\w+ = )match .*\{$", re.MULTILINE).match(
-            self.quiet, line
+            self.masked, line
         )
         if head is None:
             return
         cases = re.compile(r"^ *case .*?\{\s*+(?!fail |return )(?=[^}])", re.MULTILINE)
         edits = _edit(*head.span(1), "")
-        for case in cases.finditer(self.quiet, head.end(), self._end_of_deeper(line)):
+        for case in cases.finditer(self.masked, head.end(), self._end_of_deeper(line)):
             edits += _edit(case.end(), case.end(), head[1])
-        says = f"`match` is a statement, and has no value: `{head[1]}...` stands in each case"
-        yield Guess("RWF0005", says, Span(*head.span(1)), edits, is_sure=True, is_whole=True)
+        message = f"`match` is a statement, and has no value: `{head[1]}...` stands in each case"
+        yield Guess(
+            "RWF0005", message, Span(*head.span(1)), edits, is_confident=True, is_complete=True
+        )
 
     def _misplaced(self) -> Iterator[Guess]:
-        for span, word, _, accepted in self._near[:2]:
-            rest = self.quiet[span.end : span.end + 80]
+        for span, word, _, accepted in self._recent[:2]:
+            rest = self.masked[span.end : span.end + 80]
             if (
-                word in keywords() - HARD
+                word in keywords() - RESERVED
                 and self._is_first(span.start)
                 and re.match(r" *=(?!=)", rest)
             ):
-                says, help_ = (
+                message, help_ = (
                     f"`{word}` is a word of the language",
                     f"call it `{word}_` or, better, for what it is",
                 )
-                yield Guess("RWF0110", says, span, label="cannot be assigned to", help=help_)
+                yield Guess("RWF0110", message, span, label="cannot be assigned to", help=help_)
             if word in accepted or "}" not in accepted | {"}" * ("workflow" in accepted)}:
                 continue
             above = re.findall(
                 rf"(?m)^ {{{self._indent(span.start)}}}(\w+)",
-                self.quiet[max(0, span.start - 9_000) : span.start],
+                self.masked[max(0, span.start - 9_000) : span.start],
             )
             if word in ("catch", "finally") and above[-1:] in (["saga"], ["parallel"], ["race"]):
                 help_ = f"wrap it in `try`: `try {{ {above[-1]} {{ ... }} }} {word} ...`"
                 yield Guess(
                     "RWF0005", f"a `{above[-1]}` has no `{word}` of its own", span, help=help_
                 )
-            for words, home in _HOMES.items():
+            for words, context in _CONTEXTS.items():
                 if word in words.split():
-                    yield Guess("RWF0005", f"`{word}` {home}", span, label="there is none here")
+                    yield Guess("RWF0005", f"`{word}` {context}", span, label="there is none here")
             if (
                 word in ITEMS
                 and "let" in accepted
@@ -299,62 +326,65 @@ class UnexpectedToken:
                     span,
                     help="move it above",
                 )
-            for kind, (says, help_) in _HOLDS.items():
+            for kind, (message, help_) in _CONTENTS.items():
                 if word in STATEMENTS and kind in accepted:
-                    yield Guess("RWF0005", says, span, help=help_)
+                    yield Guess("RWF0005", message, span, help=help_)
 
     # -------------------------------------------------------------- typos
-    def slips(self) -> Iterator[Guess]:
+    def typos(self) -> Iterator[Guess]:
         """Yield repairs that change a single token or bracket."""
-        yield from self._open_text()
-        for span, word, _, accepted in self._near[:4]:
-            meant = (
+        yield from self._unterminated_string()
+        for span, word, _, accepted in self._recent[:4]:
+            keyword = (
                 word.isidentifier()
                 and word not in keywords()
-                and nearest(word, accepted & keywords())
+                and closest_match(word, accepted & keywords())
             )
-            if meant:
-                says, label = f"`{word}` is not a word of the language", f"did you mean `{meant}`?"
+            if keyword:
+                message, label = (
+                    f"`{word}` is not a word of the language",
+                    f"did you mean `{keyword}`?",
+                )
                 yield Guess(
                     "RWF0003",
-                    says,
+                    message,
                     span,
-                    _edit(*span, meant),
+                    _edit(*span, keyword),
                     label,
                     safe=True,
-                    is_sure=True,
-                    is_whole=True,
+                    is_confident=True,
+                    is_complete=True,
                 )
-        for span, word, behind, _ in self._near[:3]:
+        for span, word, previous, _ in self._recent[:3]:
             if (
-                word == self._text[behind.start : behind.end]
+                word == self._text[previous.start : previous.end]
                 and word not in ")]}"
                 and not self._is_first(span.start)
-                and (behind.end < span.start or word in ",:")
+                and (previous.end < span.start or word in ",:")
             ):
                 yield Guess(
                     "RWF0001",
                     f"`{word}` is there twice",
                     span,
-                    _edit(behind.end, span.end, ""),
-                    is_sure=True,
-                    is_whole=True,
+                    _edit(previous.end, span.end, ""),
+                    is_confident=True,
+                    is_complete=True,
                 )
         yield from self._braces()
         yield from self._unclosed()
-        for span, _, behind, accepted in self._near[:3]:
+        for span, _, previous, accepted in self._recent[:3]:
             if (
                 self._is_first(span.start)
                 or span == self._span
                 or self._text[slice(*span)] in (*CLAUSES, "{")
             ):
-                yield from self._unfinished(span, behind, accepted)
-        for span, word, behind, accepted in self._near:
-            yield from self._inserted(span, behind, accepted)
-            yield from self._exchanged(span, word, accepted)
+                yield from self._unfinished(span, previous, accepted)
+        for span, word, previous, accepted in self._recent:
+            yield from self._inserted(span, previous, accepted)
+            yield from self._replaced(span, word, accepted)
 
-    def _open_text(self) -> Iterator[Guess]:
-        start, end = line_at(self.quiet, self.at)
+    def _unterminated_string(self) -> Iterator[Guess]:
+        start, end = line_at(self.masked, self.at)
         line = self._text[start:end]
         if line.replace(r"\"", "").count('"') % 2 and len(line) < 300:
             for found in [*re.finditer(r"[,)\]]| \}| \{$| for |$", line)][::-1]:
@@ -367,97 +397,100 @@ class UnexpectedToken:
                         span,
                         _edit(at, at, '"'),
                         "it begins here",
-                        is_sure=True,
-                        is_whole=True,
+                        is_confident=True,
+                        is_complete=True,
                     )
 
     def _braces(self) -> Iterator[Guess]:
         """Locate a missing or extra ``}`` by the indentation, because the parser detects it only much later."""
-        surplus = self.quiet.count("{") - self.quiet.count("}")
+        surplus = self.masked.count("{") - self.masked.count("}")
         opened: list[tuple[int, int]] = []
         end = indent = 0
-        for one in (
-            [*(Span(each.start, each.end) for each in self._tokens[1:]), self._span]
+        for current in (
+            [*(Span(token.start, token.end) for token in self._tokens[1:]), self._span]
             if surplus
             else ()
         ):
-            sign, is_first = (
-                self.quiet[one.start : one.start + 1],
-                "\n" in self.quiet[end : one.start],
+            char, is_first = (
+                self.masked[current.start : current.start + 1],
+                "\n" in self.masked[end : current.start],
             )
-            indent = self._indent(one.start) if is_first else indent
+            indent = self._indent(current.start) if is_first else indent
             start, outer = opened[-1] if opened else (0, -1)
-            if surplus > 0 and is_first and indent + (sign == "}") <= outer:
+            if surplus > 0 and is_first and indent + (char == "}") <= outer:
                 yield self._closed(start, end)
-            if sign == "{":
-                opened.append((one.start, indent))
-            elif sign == "}":
+            if char == "{":
+                opened.append((current.start, indent))
+            elif char == "}":
                 if surplus < 0 and (
-                    indent > outer or (not is_first and self._end_of_deeper(one.start) > one.end)
+                    indent > outer
+                    or (not is_first and self._end_of_deeper(current.start) > current.end)
                 ):
-                    span = Span(one.start, one.end)
+                    span = Span(current.start, current.end)
                     yield Guess(
                         "RWF0004",
                         "this `}` closes nothing",
                         span,
                         _edit(*span, ""),
                         "remove it, or add the `{` that it belongs to",
-                        is_sure=True,
+                        is_confident=True,
                     )
                 del opened[-1:]
-            end = one.end
+            end = current.end
 
     def _closed(self, opening: int, end: int) -> Guess:
-        sign = self.quiet[opening]
-        says, span, close = (
-            f"this `{sign}` is never closed",
+        symbol = self.masked[opening]
+        message, span, close = (
+            f"this `{symbol}` is never closed",
             Span(opening, opening + 1),
-            _PAIRS[sign],
+            _PAIRS[symbol],
         )
-        if "\n" not in self.quiet[opening:end]:
-            edits = _edit(end, end, " " * (self.quiet[opening + 1] == " ") + close)
-            return Guess("RWF0004", says, span, edits, "opened here", is_sure=True, is_whole=True)
+        if "\n" not in self.masked[opening:end]:
+            edits = _edit(end, end, " " * (self.masked[opening + 1] == " ") + close)
+            return Guess(
+                "RWF0004", message, span, edits, "opened here", is_confident=True, is_complete=True
+            )
         other = Label(Span(end - 1, end), f"add `{close}` below this line")
-        edits = _edit(end, end, f" {CLOSE}" if sign == "{" else close)
-        return Guess("RWF0004", says, span, edits, "opened here", other=other, is_sure=True)
+        edits = _edit(end, end, f" {CLOSE}" if symbol == "{" else close)
+        return Guess("RWF0004", message, span, edits, "opened here", other=other, is_confident=True)
 
     def _unclosed(self) -> Iterator[Guess]:
         if not self._open:
             return
-        opening, word = self._open[-1], self._near[0][1]
-        close = _PAIRS[self.quiet[opening]]
-        is_short = self.quiet.count(self.quiet[opening]) > self.quiet.count(close)
+        opening, word = self._open[-1], self._recent[0][1]
+        close = _PAIRS[self.masked[opening]]
+        is_short = self.masked.count(self.masked[opening]) > self.masked.count(close)
         if is_short and word in _PAIRS.values() and word != close:
-            says, other = (
-                f"`{self.quiet[opening]}` is closed by `{close}`",
+            message, other = (
+                f"`{self.masked[opening]}` is closed by `{close}`",
                 Label(Span(opening, opening + 1), "opened here"),
             )
             yield Guess(
                 "RWF0004",
-                says,
+                message,
                 self._span,
                 _edit(*self._span, close),
                 other=other,
-                is_sure=True,
-                is_whole=True,
+                is_confident=True,
+                is_complete=True,
             )
         if is_short:
-            for one in self._tokens[:-30:-1]:
-                if one.start >= opening:
-                    yield self._closed(opening, one.end)
+            for token in self._tokens[:-30:-1]:
+                if token.start >= opening:
+                    yield self._closed(opening, token.end)
 
-    def _unfinished(self, span: Span, behind: Token, accepted: set[str]) -> Iterator[Guess]:
+    def _unfinished(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
         """Yield guesses for a missing name, type or value that the author must supply."""
-        last, at = self._text[behind.start : behind.end], Span(behind.start, behind.end)
+        last, at = self._text[previous.start : previous.end], Span(previous.start, previous.end)
         if not (
             self._is_first(span.start)
-            or self.quiet[span.start] in ")]},{=("
+            or self.masked[span.start] in ")]},{=("
             or self._text[slice(*span)] in CLAUSES
         ):
             return
         if {"let", "}"} <= accepted:  # The statement is complete.
             return
-        for sign, what in (
+        for symbol, what in (
             (" =", "a value"),
             (":", "a type"),
             (" ->", "a type"),
@@ -466,40 +499,44 @@ class UnexpectedToken:
             (" returns", "a value"),
         ):
             if (
-                sign.strip() in accepted
+                symbol.strip() in accepted
                 and len(accepted) < 6
                 and "(" not in accepted
-                and (sign == ":" or not self._is_first(behind.start))
+                and (symbol == ":" or not self._is_first(previous.start))
             ):
-                says = f"`{sign.strip()}` and {what} are missing"
+                message = f"`{symbol.strip()}` and {what} are missing"
                 yield Guess(
-                    "RWF0001", says, at, _edit(at.end, at.end, f"{sign} {GAP}"), is_sure=True
+                    "RWF0001",
+                    message,
+                    at,
+                    _edit(at.end, at.end, f"{symbol} {GAP}"),
+                    is_confident=True,
                 )
-        for kind in [each for each in _GAPS if each in accepted][:1]:
+        for kind in [terminal for terminal in _GAPS if terminal in accepted][:1]:
             what = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}.get(
-                last, HUMAN[kind]
+                last, DESCRIPTIONS[kind]
             )
-            says = f"{'a value' if 'DURATION' in accepted else what} is missing behind `{last}`"
+            message = f"{'a value' if 'DURATION' in accepted else what} is missing behind `{last}`"
             yield Guess(
                 "RWF0001",
-                says,
+                message,
                 at,
                 _edit(at.end, at.end, " " * (last not in ".(<") + _GAPS[kind]),
-                is_sure=self._is_first(span.start),
+                is_confident=self._is_first(span.start),
             )
 
-    def _inserted(self, span: Span, behind: Token, accepted: set[str]) -> Iterator[Guess]:
+    def _inserted(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
         for new in _choices(accepted):
             if new.isalpha() and self._is_first(span.start):
                 at, text = span.start, f"{new} "
             else:
                 is_spaced = new.isalpha() or new in ("=", "==", "->", "{", "}")
                 at, text = (
-                    behind.end,
-                    " " * is_spaced + new + " " * (is_spaced and behind.end == span.start),
+                    previous.end,
+                    " " * is_spaced + new + " " * (is_spaced and previous.end == span.start),
                 )
-            is_sure = span == self._span and (len(accepted) < 5 or new == ",")
-            is_wild = new in ("==", "<", ">", ".") * ("+" in accepted) or (
+            is_confident = span == self._span and (len(accepted) < 5 or new == ",")
+            is_unlikely = new in ("==", "<", ">", ".") * ("+" in accepted) or (
                 new.isalpha() and new not in _OFTEN_MISSING and len(accepted) > 8
             )
             yield Guess(
@@ -508,15 +545,15 @@ class UnexpectedToken:
                 Span(at, at),
                 _edit(at, at, text),
                 "here",
-                is_sure=is_sure,
-                is_whole=True,
-                is_wild=is_wild,
+                is_confident=is_confident,
+                is_complete=True,
+                is_unlikely=is_unlikely,
             )
 
-    def _exchanged(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
+    def _replaced(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
         if not word or "\n" in word or not word.isascii():
             return
-        says = (
+        message = (
             f"this `{word}` closes nothing"
             if word in ")]}"
             else f"`{word:.30}` does not belong here"
@@ -525,7 +562,7 @@ class UnexpectedToken:
         blank = self._text[span.end : span.end + 1] == " " and self._text[span.start - 1].isspace()
         yield Guess(
             "RWF0001",
-            says,
+            message,
             span,
             _edit(
                 span.start,
@@ -533,11 +570,11 @@ class UnexpectedToken:
                 " " * self._text[span.start - 1 : span.end + 1].replace(word, "").isalnum(),
             ),
             _expected(accepted),
-            is_whole=not is_value,
-            is_wild=is_value and word not in keywords() and span != self._span,
+            is_complete=not is_value,
+            is_unlikely=is_value and word not in keywords() and span != self._span,
         )
         for new in (choices := _choices(accepted)):
-            is_alike = likeness(word, new) > 0.6 or {word, new} <= {
+            is_alike = similarity(word, new) > 0.6 or {word, new} <= {
                 ",",
                 ":",
                 "=",
@@ -549,25 +586,30 @@ class UnexpectedToken:
                 "-",
                 "|",
             }
-            is_wild = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
-            says = f"`{new}` belongs here, not `{word:.30}`"
+            is_unlikely = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
+            message = f"`{new}` belongs here, not `{word:.30}`"
             space = " " * (new in ("=", "->") and not self._text[span.start - 1].isspace())
             yield Guess(
-                "RWF0001", says, span, _edit(*span, space + new), is_whole=True, is_wild=is_wild
+                "RWF0001",
+                message,
+                span,
+                _edit(*span, space + new),
+                is_complete=True,
+                is_unlikely=is_unlikely,
             )
 
     # -------------------------------------------------------------- fallbacks
     def unexpected(self) -> Guess:
         """Return a plain diagnosis: the token that the parser found, and what it expected."""
-        span, word, last, accepted = self._near[0]
+        span, word, last, accepted = self._recent[0]
         if (
             self._is_first(self.at)
             and accepted != {"="}
             and not accepted & {"}", "$END"}
-            and (not word or BEGINS.match(self._text, self.at))
+            and (not word or STATEMENT_START.match(self._text, self.at))
         ):
-            says = "this line is not finished" if word else "the text ends too early"
-            return Guess("RWF0001", says, Span(last.start, last.end), label=_expected(accepted))
+            message = "this line is not finished" if word else "the text ends too early"
+            return Guess("RWF0001", message, Span(last.start, last.end), label=_expected(accepted))
         if word == '"':
             return Guess(
                 "RWF0002",
@@ -583,10 +625,10 @@ class UnexpectedToken:
                 label="units are ms s m h d w, or a currency such as EUR",
             )
         if word and (not word[0].isascii() or not word[0].isprintable() or word in "$@`~^&\\'!"):
-            says, label = look_alike(word[0])
-            return Guess("RWF0002", says, Span(self.at, self.at + 1), label=label)
-        if accepted == {"="} and "let" in self._near[1][3]:
-            span, word, _, accepted = self._near[
+            message, label = look_alike(word[0])
+            return Guess("RWF0002", message, Span(self.at, self.at + 1), label=label)
+        if accepted == {"="} and "let" in self._recent[1][3]:
+            span, word, _, accepted = self._recent[
                 1
             ]  # The previous word was parsed as an assignment target.
         return Guess(
@@ -604,20 +646,20 @@ class UnexpectedToken:
         for anchor in dict.fromkeys([self.at, self._last.start]):
             start, deepest = anchor, self._indent(anchor) + 1
             while deepest and start >= 0:
-                start, end = line_at(self.quiet, start)
+                start, end = line_at(self.masked, start)
                 if (
                     start < end
                     and self._indent(start) < deepest
-                    and self.quiet[start] not in ")]}{"
+                    and self.masked[start] not in ")]}{"
                 ):
                     deepest, end = self._indent(start), self._end_of_deeper(start)
                     more = re.compile(
                         rf"\s*\n[ \t]{{{deepest}}}(?=[)\]{{}}]|else\b|catch\b|finally\b)"
                     )
-                    while found := more.match(self.quiet, end):
+                    while found := more.match(self.masked, end):
                         end = self._end_of_deeper(found.end())
                     yield self._blanked(start, end)
-                start = self.quiet.rfind("\n", 0, start)
+                start = self.masked.rfind("\n", 0, start)
 
 
 def _choices(accepted: set[str]) -> list[str]:
@@ -627,7 +669,7 @@ def _choices(accepted: set[str]) -> list[str]:
         if {"let", "workflow"} <= accepted
         else sorted(accepted & keywords() - {"true", "false", "none"})
     )
-    return [each for each in _SIGNS if each.replace("()", "(") in accepted] + sorted(
+    return [terminal for terminal in _SYMBOLS if terminal.replace("()", "(") in accepted] + sorted(
         words, key=lambda word: word != "let"
     )
 
@@ -648,6 +690,9 @@ def _expected(accepted: set[str]) -> str:
     ):  # Any operator may follow a complete value, so list only the tokens that end it.
         accepted = accepted & {"{", "}", ")", "]", ",", "else", "then", "in"}
     names = sorted(
-        {HUMAN.get(each, f"`{each}`") for each in accepted - {"UNAME" * ("NAME" in accepted)}}
+        {
+            DESCRIPTIONS.get(terminal, f"`{terminal}`")
+            for terminal in accepted - {"UNAME" * ("NAME" in accepted)}
+        }
     )
     return f"expected {' or '.join(names[:5])}" if names else "nothing can stand here"

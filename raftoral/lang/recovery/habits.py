@@ -21,74 +21,83 @@ class Habit(NamedTuple):
     """A pattern with its message and rewrite, which may refer to its groups. A ``safe`` rewrite is unambiguous."""
 
     pattern: str
-    says: str
+    message: str
     rewrite: str | Callable[..., str] | None = None
     help: str = ""
     safe: bool = False
 
 
-class Found(NamedTuple):
+class HabitMatch(NamedTuple):
     """A match of a habit from ``start`` to ``end``, with its replacement in ``new``."""
 
     start: int
     end: int
-    says: str
+    message: str
     new: str | None
     help: str = ""
     safe: bool = False
 
 
-def masked(text: str) -> str:
+def mask_strings(text: str) -> str:
     """Replace comments with spaces and the contents of strings with ``_``, keeping all offsets."""
 
     def mask(found: re.Match[str]) -> str:
-        one = found[0]
-        if one[0] == "#":
-            return " " * len(one)
-        return f'"{re.sub(".", "_", one[1:-1])}"' if len(one) > 1 and one[-1] == '"' else one
+        token = found[0]
+        if token[0] == "#":
+            return " " * len(token)
+        return (
+            f'"{re.sub(".", "_", token[1:-1])}"' if len(token) > 1 and token[-1] == '"' else token
+        )
 
     return QUIET.sub(mask, text)
 
 
-def line_at(quiet: str, offset: int) -> tuple[int, int]:
+def line_at(masked: str, offset: int) -> tuple[int, int]:
     """Return the start and end of the code in the line at ``offset``, without surrounding whitespace."""
-    start, end = quiet.rfind("\n", 0, offset) + 1, quiet.find("\n", offset)
-    line = quiet[start : end if end >= 0 else None].rstrip()
+    start, end = masked.rfind("\n", 0, offset) + 1, masked.find("\n", offset)
+    line = masked[start : end if end >= 0 else None].rstrip()
     return start + len(line) - len(line.lstrip()), start + len(line)
 
 
-def found_in(habits: Sequence[Habit], text: str, quiet: str, offset: int) -> Iterator[Found]:
-    """Yield the matches of ``habits``, in order, in the line at ``offset``. ``quiet`` is the `masked` text."""
-    start, end = line_at(quiet, offset)
-    for one in habits if end - start <= LINE_MAX else ():
-        for found in re.finditer(one.pattern, quiet[start:end]):
+def find_habits(
+    habits: Sequence[Habit], text: str, masked: str, offset: int
+) -> Iterator[HabitMatch]:
+    """Yield the matches of ``habits``, in order, in the line at ``offset``. ``masked`` is from `mask_strings`."""
+    start, end = line_at(masked, offset)
+    for habit in habits if end - start <= LINE_MAX else ():
+        for found in re.finditer(habit.pattern, masked[start:end]):
             groups = [text[start + a : start + b] for a, b in found.regs]
             new = (
-                one.rewrite(*groups[1:])
-                if callable(one.rewrite)
-                else one.rewrite and _filled(one.rewrite, groups)
+                habit.rewrite(*groups[1:])
+                if callable(habit.rewrite)
+                else habit.rewrite and _expand_groups(habit.rewrite, groups)
             )
-            says, help_ = _filled(one.says, groups), _filled(one.help, groups)
-            yield Found(start + found.start(), start + found.end(), says, new, help_, one.safe)
+            message, help_ = (
+                _expand_groups(habit.message, groups),
+                _expand_groups(habit.help, groups),
+            )
+            yield HabitMatch(
+                start + found.start(), start + found.end(), message, new, help_, habit.safe
+            )
 
 
-def _filled(template: str, groups: list[str]) -> str:
+def _expand_groups(template: str, groups: list[str]) -> str:
     return re.sub(r"\\(\d)", lambda found: groups[int(found[1])], template)
 
 
-def _word(theirs: str, ours: str, *, safe: bool = False) -> Habit:
-    return Habit(rf"(?<![\w.])(?:{theirs})\b", rf"`\0` is written `{ours}`", ours, safe=safe)
+def _word(foreign: str, native: str, *, safe: bool = False) -> Habit:
+    return Habit(rf"(?<![\w.])(?:{foreign})\b", rf"`\0` is written `{native}`", native, safe=safe)
 
 
-def _sign(theirs: str, ours: str) -> Habit:
-    return Habit(rf" *({theirs}) *", rf"`\1` is written `{ours}`", f" {ours} ", safe=True)
+def _operator(foreign: str, native: str) -> Habit:
+    return Habit(rf" *({foreign}) *", rf"`\1` is written `{native}`", f" {native} ", safe=True)
 
 
-def _advice(pattern: str, says: str, help_: str) -> Habit:
-    return Habit(pattern, says, None, help_)
+def _advice(pattern: str, message: str, help_: str) -> Habit:
+    return Habit(pattern, message, None, help_)
 
 
-def _text(inside: str) -> str:
+def _string(inside: str) -> str:
     return '"{}"'.format(inside.replace("${", "{").replace('"', r"\""))
 
 
@@ -96,7 +105,7 @@ def _unit(number: str, word: str) -> str:
     return number + ("ms" if word.lower().startswith(("milli", "ms")) else word[0].lower())
 
 
-def _with_holes(text: str, values: str) -> str:
+def _interpolated(text: str, values: str) -> str:
     rest = iter(values.strip("()").split(","))
     return re.sub(r"%[sdv]|\{\}", lambda _: f"{{{next(rest, '').strip()}}}", text)
 
@@ -106,8 +115,8 @@ def _with_entry(name: str, fixed: str, computed: str, value: str) -> str:
     return f"{name} = {{...{name}, {key}: {value}}}"
 
 
-def _changed(name: str, sign: str, value: str) -> str:
-    return f"{name} = {name} {sign} {f'({value})' if ' ' in masked(value) else value}"
+def _compound_assignment(name: str, sign: str, value: str) -> str:
+    return f"{name} = {name} {sign} {f'({value})' if ' ' in mask_strings(value) else value}"
 
 
 LINE_MAX: Final = 200
@@ -141,8 +150,8 @@ SYNTAX: Final = (
     Habit(r"(?:^|(?<= ))(?://+|--) ?(.*)", _COMMENT, r"# \1"),
     Habit(r"/\*+ *(.*?) *\*/$", _COMMENT, r"# \1", safe=True),
     Habit(r'\bf(?=")', "every text takes values in braces, without an `f`", "", safe=True),
-    Habit(r"(?:\bf)?(?<![a-eg-z])(['`])(.*?)\1", _QUOTES, lambda _, inside: _text(inside)),
-    Habit(r"[“„‘«](.*?)[”“’»]", _QUOTES, _text, safe=True),
+    Habit(r"(?:\bf)?(?<![a-eg-z])(['`])(.*?)\1", _QUOTES, lambda _, inside: _string(inside)),
+    Habit(r"[“„‘«](.*?)[”“’»]", _QUOTES, _string, safe=True),
     Habit(r"\b(\d+) *(?i:(ms|milli\w*|sec\w*|min(?:utes?|s)?|hours?|hrs?|days?|weeks?)\b|(?-i:([smhdwSHD]))\b)", _DURATION, lambda n, a, b: _unit(n, a or b)),
     _advice(r"\b\d+ *(?:mo|months?|y|years?|M)\b", "a month or a year is no duration: its length varies", "count days, `30d`, or let an activity work out the date"),
     _advice(r"\b\d+\.\d+(?:ms|[smhdw])\b", "a duration has whole numbers", "join two units: `1h30m`"),
@@ -183,7 +192,7 @@ SYNTAX: Final = (
     Habit(r"\b(?i:is (not )?null)\b", "a missing value is tested by `is none`", lambda no: f"is {no.lower()}none", safe=True),
     Habit(r"\$?\{\{ *(.*?) *\}\}|\$\{(.*?)\}|\$\.?([a-z]\w*)", r"outside of a text, `\1\2\3` needs no signs around it", r"\1\2\3"),
     Habit(r"^((?:(?:let|var|const|checkpoint|compute) +)?\w+ *)==", "`==` compares; a value is given by `=`", r"\1="),
-    _sign("&&", "and"), _sign(r"\|\|", "or"), _sign("===", "=="), _sign("!==|<>", "!="),
+    _operator("&&", "and"), _operator(r"\|\|", "or"), _operator("===", "=="), _operator("!==|<>", "!="),
     Habit(r"\|\|", "texts and lists are joined by `+`", "+"),
     Habit(r"\|\||\?:", "a default stands behind `??`", "??"),
     Habit(r"(\b(?:if|while|require|expect) [^{(]*)=([<>])", r"this comparison is written `\2=`", r"\1\2="),
@@ -195,7 +204,7 @@ SYNTAX: Final = (
     Habit("::", "names are joined by a dot", "."),
     Habit(r"(?<![\w)\]])!(?!=) *", "`!` is written `not`", "not "),
     Habit(r" *;+", "statements need no `;`", "", safe=True),
-    Habit(_S + r"(\w+) *([-+*/])= *(.+?)" + _E, r"there is no `\2=`", _changed, safe=True),
+    Habit(_S + r"(\w+) *([-+*/])= *(.+?)" + _E, r"there is no `\2=`", _compound_assignment, safe=True),
     Habit(_S + r"(\w+)([-+])\2", r"there is no `\2\2`", r"\1 = \1 \2 1", safe=True),
     Habit(_S + r"(\w+) *:=", "a new name begins with `let`", r"let \1 ="),
     Habit(_S + r"(\w+: *[\w<>?, ]+ =)", "a new name begins with `let`", r"let \1"),
@@ -315,9 +324,9 @@ _TYPES: Final = {
 
 MEANING: Final = (
     _word("None|null|NULL|nil|undefined", "none", safe=True), _word("True|TRUE", "true", safe=True), _word("False|FALSE", "false", safe=True),
-    *(_word(f"(?i:{theirs})(?![(:])", ours) for ours, theirs in _TYPES.items()),
-    *(_word(rf"(?:{theirs})(?=\()", ours) for ours, theirs in _FUNCTIONS.items()),
-    *(Habit(_PATH + rf"\.(?:{theirs}|{ours})\b(?:\(\))?(?!\()", f"values have no methods; the function is `{ours}`", ours + r"(\1)") for ours, theirs in _FUNCTIONS.items()),
+    *(_word(f"(?i:{foreign})(?![(:])", native) for native, foreign in _TYPES.items()),
+    *(_word(rf"(?:{foreign})(?=\()", native) for native, foreign in _FUNCTIONS.items()),
+    *(Habit(_PATH + rf"\.(?:{foreign}|{native})\b(?:\(\))?(?!\()", f"values have no methods; the function is `{native}`", native + r"(\1)") for native, foreign in _FUNCTIONS.items()),
     Habit(_PATH + r"\.(?:contains|includes|has)\(" + _ARGS + r"\)", "this is asked by `in`", r"\2 in \1"),
     Habit(_PATH + r"\.(\w+)\(" + _ARGS + r"\)", "values have no methods", lambda value, name, rest: f"{name}({value}{rest and ', '}{rest})"),
     Habit(r"\benumerate\(" + _ARGS + r"\)", "a loop with two names counts by itself, without `enumerate`", r"\1"),
@@ -338,7 +347,7 @@ MEANING: Final = (
     Habit(r'\["(_+)"\]|\.get\("(_+)"\)', "a field of a record is read with a dot", r".\1\2"),
     Habit(r"\.get\(([^,()]*)(?:, *([^()]*))?\)", "a map is read with square brackets", lambda key, default: f"[{key}]{default and ' ?? '}{default}"),
     Habit(r"\bappend\((\w+), *" + _ARGS + r"\)", "lists are joined by `+`", r"\1 + [\2]"),
-    Habit(r'("_*")(?: % |\.format(?=\())(\(.*\)|[\w.]+)|fmt\.Sprintf\(("_*"),(.*)\)', "a text takes values in braces", lambda a, b, c, d: _with_holes(a + c, b + d)),
+    Habit(r'("_*")(?: % |\.format(?=\())(\(.*\)|[\w.]+)|fmt\.Sprintf\(("_*"),(.*)\)', "a text takes values in braces", lambda a, b, c, d: _interpolated(a + c, b + d)),
     Habit(r"(\d+) *\* *time\.(\w+)|timedelta\((\w+): *(\d+)\)", _DURATION, lambda n, a, b, m: _unit(n + m, a + b)),
     Habit(r"\bbackoff [a-z]+\b", "a backoff is a duration, or two for pauses that grow", "backoff 1s..1m"),
     Habit(r"^expect *\((.*)\)\.to(?:Be|Equal)\((.*)\)", "an expectation is a comparison with `==`", r"expect \1 == \2"),

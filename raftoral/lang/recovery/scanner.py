@@ -41,7 +41,7 @@ STATEMENTS: Final = (
     "if", "match", "while", "for", "try",
 )  # fmt: skip
 MEMBERS: Final = ("case", "branch", "on", "after", "given", "mock", "at", "expect")
-BEGINS: Final = re.compile(
+STATEMENT_START: Final = re.compile(
     rf'({"|".join(ITEMS + STATEMENTS + MEMBERS)}) +(?!(and|or|in|is|if|for|then|else) )[\w"]'
 )
 _BLANK: Final = re.compile(r"(?:[ \t\r\n]+|#[^\n]*)*+")
@@ -81,30 +81,32 @@ class Scanner:
                 return stack
         return None
 
-    def accepted(self, behind: Token) -> set[str]:
+    def accepted(self, previous: Token) -> set[str]:
         """Return the terminals that may follow a token: keywords and symbols by their text, others by name."""
-        kinds = (kind for kind in self._states[behind.stack[0]] if kind.isupper())
-        return {self.fixed.get(kind, kind) for kind in kinds if self.shifted(behind.stack, kind)}
+        kinds = (kind for kind in self._states[previous.stack[0]] if kind.isupper())
+        return {self.fixed.get(kind, kind) for kind in kinds if self.shifted(previous.stack, kind)}
 
     def read(self, text: str, tokens: list[Token]) -> int | None:
         """Scan on from the last of ``tokens``, appending to them. Returns the offset of the first error, or None."""
-        whole, (_, end, _, stack) = TextSlice.cast_from(text), tokens[-1]
+        text_slice, (_, end, _, stack) = TextSlice.cast_from(text), tokens[-1]
         while True:
             self.work += 1
             at = _BLANK.match(text, end).end()  # type: ignore[union-attr]
             if at == len(text):
                 return None if self.shifted(stack, "$END") else at
             found = (
-                (CLOSE, "RBRACE") if text[at] == CLOSE else self._lexers[stack[0]].match(whole, at)
+                (CLOSE, "RBRACE")
+                if text[at] == CLOSE
+                else self._lexers[stack[0]].match(text_slice, at)
             )
-            if found is None or (then := self.shifted(stack, found[1])) is None:
+            if found is None or (shifted := self.shifted(stack, found[1])) is None:
                 return at
-            if found[1] == "NAME" and "\n" in text[end:at] and BEGINS.match(text, at):
+            if found[1] == "NAME" and "\n" in text[end:at] and STATEMENT_START.match(text, at):
                 return at
-            stack, end = then, at + len(found[0])
+            stack, end = shifted, at + len(found[0])
             tokens.append(Token(at, end, found[1], stack))
 
 
 def before(tokens: list[Token], offset: int) -> int:
     """Return the index of the last token that an edit at ``offset`` cannot affect."""
-    return max(0, bisect_left(tokens, offset, key=lambda one: one.end) - 1)
+    return max(0, bisect_left(tokens, offset, key=lambda token: token.end) - 1)

@@ -11,10 +11,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raftoral.lang.diagnostics import Diagnostic, Edit, Fix, Label, inner_edit
+from raftoral.lang.diagnostics import Diagnostic, Edit, Fix, Label, minimal_edit
 from raftoral.lang.recovery.forms import form_at
 from raftoral.lang.recovery.guesses import GAP, Guess, UnexpectedToken
-from raftoral.lang.recovery.habits import line_at, masked
+from raftoral.lang.recovery.habits import line_at, mask_strings
 from raftoral.lang.recovery.scanner import CLOSE, Scanner, before
 from raftoral.lang.source import Source, Span
 
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
     from lark import Lark
 
-MISTAKES_MAX: Final = 60
+ERRORS_MAX: Final = 60
 WORK_MAX: Final = 150_000
 """The most tokens to scan while testing repairs. After that, the current error is reported without one."""
 JUDGED_MAX: Final = 8
 
 
 @dataclass(slots=True)
-class _Lesson:
+class _LineErrors:
     """The syntax errors in one line: the span of the first in the original source, and the guess for each."""
 
     line: int
@@ -62,133 +62,139 @@ class Explanation:
         self._source, self._judge, self._scanner = source, judge, Scanner(parser)
         self._text = source.text.replace(CLOSE, "\ue001")
         self._tokens = [self._scanner.first]
-        self._lessons: list[_Lesson] = []
-        for _ in range(MISTAKES_MAX):
+        self._errors: list[_LineErrors] = []
+        for _ in range(ERRORS_MAX):
             at = self._scanner.read(self._text, self._tokens)
-            if at is None or not self._mend(
+            if at is None or not self._repair(
                 UnexpectedToken(self._scanner, self._text, self._tokens, at)
             ):
                 break
         self.text = self._text.replace(CLOSE, "}")
-        same: dict[object, list[_Lesson]] = {}
-        for each in self._lessons:
-            first = each.guesses[0]
-            same.setdefault(first.says if first.is_habit else each.span, []).append(each)
+        same: dict[object, list[_LineErrors]] = {}
+        for group in self._errors:
+            first = group.guesses[0]
+            same.setdefault(first.message if first.is_habit else group.span, []).append(group)
         self.reports = [*map(self._report, same.values())]
 
     def guesses(self) -> dict[int, list[Guess]]:
         """Return the chosen guesses by line number."""
-        return {each.line: each.guesses for each in self._lessons}
+        return {group.line: group.guesses for group in self._errors}
 
     # -------------------------------------------------------------- choosing a repair
-    def _mend(self, mistake: UnexpectedToken) -> bool:
+    def _repair(self, error: UnexpectedToken) -> bool:
         """Record the best guess and apply it. Returns whether parsing can continue."""
         self._scanner.work += len(self._text) // 20
-        guess = self._best(mistake)
-        self._note(guess)
-        edits = guess.edits or self._cut(mistake)
-        if not edits or (not guess.edits and self._left(edits) >= len(self._text) - mistake.at > 0):
+        guess = self._best(error)
+        self._record(guess)
+        edits = guess.edits or self._cut(error)
+        if not edits or (
+            not guess.edits and self._remaining(edits) >= len(self._text) - error.at > 0
+        ):
             return False
-        self._text = _changed(self._text, edits)
+        self._text = _apply_edits(self._text, edits)
         del self._tokens[before(self._tokens, edits[0].span.start) + 1 :]
         return self._scanner.work < WORK_MAX
 
-    def _cut(self, mistake: UnexpectedToken) -> tuple[Edit, ...]:
+    def _cut(self, error: UnexpectedToken) -> tuple[Edit, ...]:
         """Return the smallest cut with balanced brackets after which the source is valid or a new statement starts."""
-        size, cuts = len(self._text), [*mistake.cuts()]
-        for each in cuts:
-            gone, at = mistake.quiet[slice(*each[0].span)], size - self._left(each)
-            is_whole = all(gone.count(a) == gone.count(b) for a, b in ("()", "[]", "{}"))
+        size, cuts = len(self._text), [*error.cuts()]
+        for cut in cuts:
+            gone, at = error.masked[slice(*cut[0].span)], size - self._remaining(cut)
+            is_balanced = all(gone.count(a) == gone.count(b) for a, b in ("()", "[]", "{}"))
             if at > size or (
-                is_whole and mistake.at < at < size and at > line_at(mistake.quiet, at)[0]
+                is_balanced and error.at < at < size and at > line_at(error.masked, at)[0]
             ):
-                return each
-        return min(cuts, key=self._left, default=())
+                return cut
+        return min(cuts, key=self._remaining, default=())
 
-    def _left(self, edits: tuple[Edit, ...]) -> int:
+    def _remaining(self, edits: tuple[Edit, ...]) -> int:
         """Return the number of characters after the next error once ``edits`` are applied, or -1 if it parses."""
         if self._scanner.work > WORK_MAX:
             return len(self._text)
-        text = _changed(self._text, edits)
+        text = _apply_edits(self._text, edits)
         at = self._scanner.read(text, [self._tokens[before(self._tokens, edits[0].span.start)]])
         return -1 if at is None else len(text) - at
 
-    def _best(self, mistake: UnexpectedToken) -> Guess:
+    def _best(self, error: UnexpectedToken) -> Guess:
         """Choose the best guess. A habit must let parsing get past the error, any other guess past its line."""
-        size, habits = len(self._text), [*mistake.habits()]
+        size, habits = len(self._text), [*error.habits()]
         known = [
-            (left, each)
-            for each in habits
-            if each.edits
-            and (left := self._left(each.edits)) < size - mistake.at
-            and left <= size - each.edits[0].span.end
+            (left, guess)
+            for guess in habits
+            if guess.edits
+            and (left := self._remaining(guess.edits)) < size - error.at
+            and left <= size - guess.edits[0].span.end
         ]
-        rest = size - line_at(mistake.quiet, mistake.at)[1]
-        tried = [(self._left(each.edits), each) for each in mistake.slips()]
+        rest = size - line_at(error.masked, error.at)[1]
+        tried = [(self._remaining(guess.edits), guess) for guess in error.typos()]
         tried = [
-            (left, each)
-            for left, each in tried
-            if each.code != "RWF0001" or not self._is_refuted(each)
+            (left, guess)
+            for left, guess in tried
+            if guess.code != "RWF0001" or not self._is_refuted(guess)
         ]
-        tried = [each for each in known + tried if each[0] < rest]
-        advice = next((each for each in habits if not each.edits), None)
+        tried = [pair for pair in known + tried if pair[0] < rest]
+        advice = next((guess for guess in habits if not guess.edits), None)
         # Deleting a word often yields a valid program, but not the intended one.
-        whole = [each for left, each in tried if left < 0 and (each.is_sure or advice is None)]
-        whole.sort(key=lambda each: each.is_wild)
-        right = self._judged(whole)
-        if right is not None and not right.is_wild:
-            return right
+        parsing = [
+            guess for left, guess in tried if left < 0 and (guess.is_confident or advice is None)
+        ]
+        parsing.sort(key=lambda guess: guess.is_unlikely)
+        clean = self._first_clean(parsing)
+        if clean is not None and not clean.is_unlikely:
+            return clean
         if known:
-            left, best = min(known, key=lambda each: each[0])
+            left, best = min(known, key=lambda pair: pair[0])
             # If the repaired text parses, the checker must have rejected this line.
             doubted = (
-                best._replace(is_whole=False)
+                best._replace(is_complete=False)
                 if best.safe
-                else advice or best._replace(is_wild=True)
+                else advice or best._replace(is_unlikely=True)
             )
             return best if left >= 0 and not self._is_refuted(best) else doubted
         if advice is not None:
             return advice
-        sure = [each for each in tried if each[1].is_sure and not each[1].is_wild]
-        if right is None and sure:
-            return min(sure, key=lambda each: each[0])[1]
-        plain = mistake.unexpected()
-        if right is None:
-            return plain
-        is_apart = "\n" in self._text[right.span.start : plain.span.start]
-        other = Label(right.span, "or the mistake is here") if is_apart else None
-        return plain._replace(edits=right.edits, other=other, is_wild=True)
+        confident = [pair for pair in tried if pair[1].is_confident and not pair[1].is_unlikely]
+        if clean is None and confident:
+            return min(confident, key=lambda pair: pair[0])[1]
+        fallback = error.unexpected()
+        if clean is None:
+            return fallback
+        is_apart = "\n" in self._text[clean.span.start : fallback.span.start]
+        other = Label(clean.span, "or the mistake is here") if is_apart else None
+        return fallback._replace(edits=clean.edits, other=other, is_unlikely=True)
 
     def _is_refuted(self, guess: Guess) -> bool:
         return (
             bool(self._refuted) and self._text.count("\n", 0, guess.span.start) + 1 in self._refuted
         )
 
-    def _judged(self, guesses: list[Guess]) -> Guess | None:
+    def _first_clean(self, guesses: list[Guess]) -> Guess | None:
         """Return the first guess that leaves no errors, or else the best that leaves none in its own line."""
         fair: list[tuple[int, Guess]] = []
-        for each in guesses[:JUDGED_MAX]:
-            text = _changed(self._text, each.edits).replace(CLOSE, "}")
-            if (wrong := self._judge(text) if self._judge else set()) is None:
+        for guess in guesses[:JUDGED_MAX]:
+            text = _apply_edits(self._text, guess.edits).replace(CLOSE, "}")
+            if (error_lines := self._judge(text) if self._judge else set()) is None:
                 continue
-            wrong -= {number for number, line in enumerate(text.split("\n"), 1) if GAP in line}
-            if not wrong and not (each.is_wild and fair):
-                return each
-            if text.count("\n", 0, each.span.start) + 1 not in wrong:
-                fair.append((len(wrong), each))
-        return min(fair, key=lambda each: each[0])[1] if fair else None
+            error_lines -= {
+                number for number, line in enumerate(text.split("\n"), 1) if GAP in line
+            }
+            if not error_lines and not (guess.is_unlikely and fair):
+                return guess
+            if text.count("\n", 0, guess.span.start) + 1 not in error_lines:
+                fair.append((len(error_lines), guess))
+        return min(fair, key=lambda pair: pair[0])[1] if fair else None
 
     # -------------------------------------------------------------- reporting
-    def _note(self, guess: Guess) -> None:
-        now = Source("", self._text)
+    def _record(self, guess: Guess) -> None:
+        current = Source("", self._text)
 
-        def own(span: Span) -> Span:
-            line, column = now.place(span.start)
+        def in_original(span: Span) -> Span:
+            line, column = current.place(span.start)
             start = self._source.starts[line - 1] + min(column - 1, len(self._source.line(line)))
             return Span(start, min(start + max(1, span.end - span.start), len(self._source.text)))
 
-        line = now.place(guess.span.start)[0]
-        last = self._lessons[-1] if self._lessons else None
+        line = current.place(guess.span.start)[0]
+        last = self._errors[-1] if self._errors else None
         # An unexplained error directly after skipped code is a follow-on error.
         follows = (
             last is not None
@@ -199,56 +205,58 @@ class Explanation:
         if last is not None and (line == last.line or (follows and not guess.edits)):
             last.guesses.append(guess)
         else:
-            other = None if guess.other is None else own(guess.other.span)
-            self._lessons.append(_Lesson(line, own(guess.span), other, [guess]))
-        then = Source("", _changed(self._text, guess.edits))
-        self._lessons[-1].written = then.line(line).replace(f" {CLOSE}", "")
-        for number in {now.place(each.span.start)[0] for each in guess.edits} - {line}:
-            if guess.is_whole and guess.is_habit and len(guess.edits) > 1:
-                self._lessons[-1].others[number] = then.line(number)
+            other = None if guess.other is None else in_original(guess.other.span)
+            self._errors.append(_LineErrors(line, in_original(guess.span), other, [guess]))
+        repaired = Source("", _apply_edits(self._text, guess.edits))
+        self._errors[-1].written = repaired.line(line).replace(f" {CLOSE}", "")
+        for number in {current.place(edit.span.start)[0] for edit in guess.edits} - {line}:
+            if guess.is_complete and guess.is_habit and len(guess.edits) > 1:
+                self._errors[-1].others[number] = repaired.line(number)
 
-    def _report(self, lessons: list[_Lesson]) -> Diagnostic:
+    def _report(self, groups: list[_LineErrors]) -> Diagnostic:
         """Build one diagnostic for lines whose errors have the same cause."""
-        lesson = lessons[0]
-        first, guesses = lesson.guesses[0], [each for one in lessons for each in one.guesses]
+        group = groups[0]
+        first, guesses = group.guesses[0], [guess for other in groups for guess in other.guesses]
         notes = [
             *dict.fromkeys(
-                each.says for each in lesson.guesses if each.is_habit and each.says != first.says
+                guess.message
+                for guess in group.guesses
+                if guess.is_habit and guess.message != first.message
             )
         ]
-        labels = [Label(lesson.other, first.other.text)] if lesson.other and first.other else []
-        labels += [Label(each.span, "and here") for each in lessons[1:4]]
-        lines = {each.line: each.written for each in lessons}
-        lines |= {number: new for each in lessons for number, new in each.others.items()}
+        labels = [Label(group.other, first.other.text)] if group.other and first.other else []
+        labels += [Label(other.span, "and here") for other in groups[1:4]]
+        lines = {other.line: other.written for other in groups}
+        lines |= {number: new for other in groups for number, new in other.others.items()}
         help_, fixes = [*filter(None, [first.help])], []
-        if all(each.edits and not each.is_wild for each in guesses) and lines[
-            lesson.line
-        ] != self._source.line(lesson.line):
-            if all(each.is_whole for each in guesses):
+        if all(guess.edits and not guess.is_unlikely for guess in guesses) and lines[
+            group.line
+        ] != self._source.line(group.line):
+            if all(guess.is_complete for guess in guesses):
                 edits = (
-                    inner_edit(self._source.starts[n - 1], self._source.line(n), new)
+                    minimal_edit(self._source.starts[n - 1], self._source.line(n), new)
                     for n, new in lines.items()
                 )
-                title = f"write `{lines[lesson.line].strip()}`"
-                fixes.append(Fix(title, tuple(edits), all(each.safe for each in guesses)))
-            elif shown := lines[lesson.line].strip():
+                title = f"write `{lines[group.line].strip()}`"
+                fixes.append(Fix(title, tuple(edits), all(guess.safe for guess in guesses)))
+            elif shown := lines[group.line].strip():
                 help_.insert(0, f"write `{first.shown(shown)}`")
         if not (
             fixes
             or first.help
             or first.code in ("RWF0002", "RWF0004")
-            or (first.is_habit and not first.is_wild)
+            or (first.is_habit and not first.is_unlikely)
         ):
             text, at = (
-                (lesson.written, len(lesson.written))
+                (group.written, len(group.written))
                 if first.is_habit
-                else (self._source.text, lesson.span.start)
+                else (self._source.text, group.span.start)
             )
-            help_ += filter(None, [form_at(masked(text), at)])
+            help_ += filter(None, [form_at(mask_strings(text), at)])
         return Diagnostic(
             first.code,
-            first.says,
-            lesson.span,
+            first.message,
+            group.span,
             first.label,
             tuple(labels),
             tuple(help_),
@@ -257,7 +265,7 @@ class Explanation:
         )
 
 
-def _changed(text: str, edits: tuple[Edit, ...]) -> str:
-    for each in reversed(edits):
-        text = text[: each.span.start] + each.text + text[each.span.end :]
+def _apply_edits(text: str, edits: tuple[Edit, ...]) -> str:
+    for edit in reversed(edits):
+        text = text[: edit.span.start] + edit.text + text[edit.span.end :]
     return text

@@ -106,10 +106,10 @@ class Definitions(Statements):
 
     # workflows
     def workflow_def(self, c: list[Any]) -> ast.WorkflowDef:
-        version = None if c[3] is None else literals.whole(c[3])
+        version = None if c[3] is None else literals.integer_value(c[3])
         where = span(c[0], c[1] if c[3] is None else c[3])
-        raises = tuple(name for one in c[9:-1] if type(one) is tuple for name in one)
-        search = tuple(name for one in c[9:-1] if type(one) is list for name in one)
+        raises = tuple(name for option in c[9:-1] if type(option) is tuple for name in option)
+        search = tuple(name for option in c[9:-1] if type(option) is list for name in option)
         return ast.WorkflowDef(where, c[1], version, c[5], c[8], raises, search, block=c[-1])
 
     def search(self, c: list[Any]) -> list[Ident]:
@@ -127,8 +127,8 @@ class Definitions(Statements):
         if len(c) == 1 or c[1] is None:
             return ast.TypeRef(at(name), name.value, (), optional=False)
         if c[1].value == ".":
-            whole = dotted([name, c[2]])
-            return ast.TypeRef(whole.span, whole.text, (), optional=False)
+            qualified = dotted([name, c[2]])
+            return ast.TypeRef(qualified.span, qualified.text, (), optional=False)
         inner = tuple(t for t in c[2:-1] if type(t) is ast.TypeRef)
         return ast.TypeRef(span(name, c[-1]), name.value, inner, optional=False)
 
@@ -136,14 +136,14 @@ class Definitions(Statements):
     def test_def(self, c: list[Any]) -> ast.TestDef:
         where = at(c[1])
         title = literals.plain(where, where.start + 1, where.end - 1)
-        version = None if c[5] is None else literals.whole(c[5])
+        version = None if c[5] is None else literals.integer_value(c[5])
         return ast.TestDef(span(c[0], c[-1]), title, c[3], version, tuple(c[7:-1]))
 
     def given(self, c: list[Any]) -> ast.Given:
         return ast.Given(span(c[0], c[-1]), c[2])
 
     def mock(self, c: list[Any]) -> ast.Mock:
-        times = None if c[7] is None else literals.whole(c[7])
+        times = None if c[7] is None else literals.integer_value(c[7])
         return ast.Mock(span(c[0], last(c)), c[1], c[5], times, c[3] or ())
 
     def mock_takes(self, c: list[Any]) -> ast.MockTakes:

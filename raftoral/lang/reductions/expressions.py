@@ -82,8 +82,8 @@ class Expressions(Transformer[Any, Any]):
         return ast.Arg(span(name or c[1], c[1]), name, c[1])
 
     def comp_arg(self, c: list[Any]) -> ast.Arg:
-        made = self._each(c[0], c[1], c[0], last(c[1]))
-        return ast.Arg(made.span, None, made)
+        comprehension = self._each(c[0], c[1], c[0], last(c[1]))
+        return ast.Arg(comprehension.span, None, comprehension)
 
     # atoms
     def name(self, c: list[Any]) -> ast.Name:
@@ -107,8 +107,8 @@ class Expressions(Transformer[Any, Any]):
     def each(self, c: list[Any]) -> list[Any]:
         return c
 
-    def _each(self, item: Any, each: list[Any], first: Any, end: Any) -> ast.Comprehension:
-        (index, variable), source, condition = each
+    def _each(self, item: Any, clause: list[Any], first: Any, end: Any) -> ast.Comprehension:
+        (index, variable), source, condition = clause
         return ast.Comprehension(span(first, end), item, index, variable, source, condition)
 
     def variables(self, c: list[Any]) -> tuple[Ident | None, Ident]:
@@ -130,10 +130,10 @@ class Expressions(Transformer[Any, Any]):
 
     # literals
     def integer(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), literals.whole(c[0]))
+        return ast.Literal(at(c[0]), literals.integer_value(c[0]))
 
     def decimal(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), literals.exact(c[0].value, at(c[0])))
+        return ast.Literal(at(c[0]), literals.decimal_value(c[0].value, at(c[0])))
 
     def duration(self, c: list[Any]) -> ast.Literal:
         try:
@@ -144,7 +144,7 @@ class Expressions(Transformer[Any, Any]):
 
     def money(self, c: list[Any]) -> ast.Literal:
         text = c[0].value
-        return ast.Literal(at(c[0]), Money(literals.exact(text[:-3], at(c[0])), text[-3:]))
+        return ast.Literal(at(c[0]), Money(literals.decimal_value(text[:-3], at(c[0])), text[-3:]))
 
     def string(self, c: list[Any]) -> ast.Literal | ast.Text:
         where = at(c[0])

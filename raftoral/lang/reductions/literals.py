@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 _ESCAPES: Final = {"n": "\n", "t": "\t", '"': '"', "\\": "\\", "{": "{", "}": "}"}
 _SPECIAL = re.compile(r"\\(u\{[0-9A-Fa-f]{1,6}\}|.)|\{([^{}]*)\}|([{}])", re.DOTALL)
-_SIMPLE_HOLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(?:\.[a-z_][A-Za-z0-9_]*)*\Z")
+_SIMPLE_INTERPOLATION = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(?:\.[a-z_][A-Za-z0-9_]*)*\Z")
 _NOT_VALUES: Final = frozenset({"true", "false", "none", "not", "if", "decode"})
 
 
-def whole(token: Token) -> int:
+def integer_value(token: Token) -> int:
     """Return the value of an integer literal. Reports one that is too large and returns 0."""
     text = token.value.replace("_", "")
     if len(text) > 19 or int(text) > INT_MAX:
@@ -35,7 +35,7 @@ def whole(token: Token) -> int:
     return int(text)
 
 
-def exact(text: str, span: Span) -> Decimal:
+def decimal_value(text: str, span: Span) -> Decimal:
     """Return the value of a decimal literal. Reports one with too many digits and returns 0."""
     text = text.replace("_", "")
     if len(text.replace(".", "").lstrip("0")) > EXACT.prec:
@@ -72,7 +72,7 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
         parts.append(raw[done : found.start()])
         done = found.end()
         here = Span(start + found.start(), start + found.end())
-        escape, hole, brace = found.groups()
+        escape, inner, brace = found.groups()
         if escape is not None:
             parts.append(_escape(escape, here))
         elif brace is not None:
@@ -82,10 +82,10 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
                 here,
                 "a value stands between `{` and `}`; write `\\{` for a brace",
             )
-        elif not hole.strip():
+        elif not inner.strip():
             report("RWF0007", "this hole is empty", here, "write `\\{\\}` for braces")
         else:
-            parts.append(_hole(hole, here.start + 1, here.end - 1))
+            parts.append(_interpolation(inner, here.start + 1, here.end - 1))
     parts.append(raw[done:])
     return _joined(span, parts)
 
@@ -116,15 +116,15 @@ def _escape(escape: str, here: Span) -> str:
     return ""
 
 
-def _hole(hole: str, start: int, end: int) -> ast.Expr:
-    if _SIMPLE_HOLE.match(hole) and hole not in _NOT_VALUES:
-        return _path(hole, start)
-    return reading.get().hole(start, end)
+def _interpolation(inner: str, start: int, end: int) -> ast.Expr:
+    if _SIMPLE_INTERPOLATION.match(inner) and inner not in _NOT_VALUES:
+        return _path(inner, start)
+    return reading.get().parse_interpolation(start, end)
 
 
-def _path(hole: str, start: int) -> ast.Expr:
+def _path(inner: str, start: int) -> ast.Expr:
     """Parse ``a.b.c`` directly, without invoking the parser."""
-    words = hole.split(".")
+    words = inner.split(".")
     end = start + len(words[0])
     value: ast.Expr = ast.Name(Span(start, end), words[0])
     if words[0][0].isupper():

@@ -75,7 +75,7 @@ class Statements(Expressions):
 
     def child_stmt(self, c: list[Any]) -> ast.ChildStmt:
         name, kind = c[1] or (None, None)
-        version = None if c[4] is None else literals.whole(c[4])
+        version = None if c[4] is None else literals.integer_value(c[4])
         detached = c[0].value == "start"
         return ast.ChildStmt(
             span(c[0], last(c)), detached, name, kind, c[2], version, c[6], maybe(c[9]), c[11]
@@ -120,14 +120,14 @@ class Statements(Expressions):
         return ast.RetryPolicy(span(c[0], c[1]), c[1])
 
     def retry_body(self, c: list[Any]) -> _Part:
-        return _Part(span(c[0], c[-1]), "retry", (literals.whole(c[0]), c[1:]))
+        return _Part(span(c[0], c[-1]), "retry", (literals.integer_value(c[0]), c[1:]))
 
     def backoff(self, c: list[Any]) -> _Part:
         where = span(c[0], last(c))
         return _Part(where, "backoff", ast.Backoff(where, c[1], last(c), 200))
 
     def factor(self, c: list[Any]) -> _Part:
-        percent = min(int(literals.exact(c[1].value, at(c[1])) * 100), 1_000_000)
+        percent = min(int(literals.decimal_value(c[1].value, at(c[1])) * 100), 1_000_000)
         return _Part(span(*c), "factor", percent)
 
     def jitter(self, c: list[Any]) -> _Part:
@@ -239,11 +239,11 @@ def _options(c: list[Any]) -> dict[str, Any]:
     found: dict[str, Any] = {}
     rest = iter(c)
     for word in rest:
-        _once(found, word.value, at(word), at(word) if word == "outcomes" else next(rest))
+        _add_option(found, word.value, at(word), at(word) if word == "outcomes" else next(rest))
     return found
 
 
-def _once(found: dict[str, Any], word: str, where: Span, value: object) -> None:
+def _add_option(found: dict[str, Any], word: str, where: Span, value: object) -> None:
     if word in found:
         report("RWF0120", "this clause is there twice", where, "again")
     found[word] = value
@@ -255,11 +255,11 @@ def _bounds(get: Any) -> tuple[Any, Any, Any, Any]:
 
 def _clauses(c: list[Any]) -> tuple[ast.Clause, ...]:
     """Return the clauses of a step, with all retry options merged into its `retry`."""
-    apart = [one for one in c if type(one) is _Part and one.word != "retry"]
+    apart = [part for part in c if type(part) is _Part and part.word != "retry"]
     found = tuple(
-        retry_of(one, apart) if type(one) is _Part else one for one in c if one not in apart
+        retry_of(part, apart) if type(part) is _Part else part for part in c if part not in apart
     )
-    if apart and not any(type(one) is ast.Retry for one in found):
+    if apart and not any(type(part) is ast.Retry for part in found):
         message = f"`{apart[0].word}` needs `retry` with a number of attempts"
         report("RWF0220", message, apart[0].span, "add `retry 3`")
     return found
@@ -269,8 +269,8 @@ def retry_of(retry: _Part, apart: list[_Part]) -> ast.Retry:
     """Build a retry from the options that follow it, and from those written elsewhere (``apart``)."""
     attempts, parts = retry.value
     found: dict[str, Any] = {}
-    for one in (*parts, *apart):
-        _once(found, one.word, one.span, one.value)
+    for part in (*parts, *apart):
+        _add_option(found, part.word, part.span, part.value)
     backoff = found.get("backoff")
     if "factor" in found and (backoff is None or backoff.first is backoff.longest):
         report("RWF0220", "a `factor` needs pauses that grow", retry.span, "write `backoff 1s..1m`")

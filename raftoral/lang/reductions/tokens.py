@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 @node
 class Reading:
-    """The context that reductions need besides their tokens. ``hole`` parses an interpolated expression."""
+    """The context that reductions need besides their tokens."""
 
     text: str
     diagnostics: Diagnostics
-    hole: Callable[[int, int], ast.Expr]
+    parse_interpolation: Callable[[int, int], ast.Expr]
 
 
 reading: Final[ContextVar[Reading]] = ContextVar("reading")
