@@ -11,6 +11,15 @@ if TYPE_CHECKING:
 
 _DECLARATIONS: Final = (ast.SignalDef, ast.QueryDef, ast.UpdateDef)
 
+_DESCRIPTIONS: Final = {
+    "a turn": ("loop body", "the body of the loop in line {}"),
+    "no turn": ("loop with no iterations", "the loop in line {} with no iterations"),
+    "no failure": ("try without an error", "the `try` in line {} without an error"),
+    "in time": ("await without timing out", "the `await` in line {} without timing out"),
+    "as required": ("require passing", "the `require` in line {} passing"),
+}
+"""Display text for the labels that are not keywords. The labels themselves are public, in `Covered.skipped`."""
+
 
 def statements(block: ast.Block) -> list[ast.Stmt]:
     """Return all statements of a body in source order, which is how the IR's side table numbers them."""
@@ -29,6 +38,18 @@ def statements(block: ast.Block) -> list[ast.Stmt]:
             ]
         todo.extend(getattr(node, name) for name in getattr(type(node), "__match_args__", ()))
     return sorted(found, key=lambda statement: statement.span.start)
+
+
+def describe_branch_briefly(label: str) -> str:
+    """Describe a branch that `ways` yields, for a list that shows its line number separately."""
+    return _DESCRIPTIONS[label][0] if label in _DESCRIPTIONS else label
+
+
+def describe_branch(label: str, line: int) -> str:
+    """Describe a branch that `ways` yields, as in "the loop in line 36 with no iterations"."""
+    if label in _DESCRIPTIONS:
+        return _DESCRIPTIONS[label][1].format(line)
+    return f"the `{label}` in line {line}"
 
 
 def ways(node: ast.Stmt) -> Iterator[tuple[str, int]]:

@@ -93,7 +93,7 @@ def _sum(args: list[Type]) -> Resolution:
             return Resolution("sum.decimal", DECIMAL, (Decimal(0),))
         case _ if item == DURATION:
             return Resolution("sum.duration", DURATION, (timedelta(0),))
-    raise ArgumentError(f"`sum` adds numbers, money or durations, not {show(item)}")
+    raise ArgumentError(f"`sum` takes numbers, money or durations, not {show(item)}")
 
 
 def _min_or_max(name: str) -> Rule:
@@ -106,10 +106,10 @@ def _min_or_max(name: str) -> Rule:
             for other in args[1:]:
                 shared = common_type(item, other)
                 if shared is None:
-                    raise ArgumentError(f"`{name}` compares {show(item)} with {show(other)}")
+                    raise ArgumentError(f"`{name}` cannot compare {show(item)} with {show(other)}")
                 item = shared
         if not ordered(item):
-            raise ArgumentError(f"`{name}` needs values with an order, not {show(item)}")
+            raise ArgumentError(f"`{name}` takes values that can be ordered, not {show(item)}")
         return Resolution(name, item, (), packed)
 
     return rule
@@ -164,7 +164,7 @@ def _round(args: list[Type]) -> Resolution:
     if isinstance(kind, MoneyType):
         if len(args) == 2:
             raise ArgumentError(
-                "`round` of money goes to the minor unit of its currency; leave out places"
+                "`round` takes no `places` for money: it rounds to the currency's minor unit"
             )
         return Resolution("round.money", kind)
     if kind in (DECIMAL, INT, UNKNOWN):
@@ -198,7 +198,7 @@ def _merge(args: list[Type]) -> Resolution:
     shared = common_type(MapType(_map(args[0], "merge")), MapType(_map(args[1], "merge")))
     if shared is None:
         raise ArgumentError(
-            f"`merge` of {show(args[0])} and {show(args[1])}: the values differ in type"
+            f"cannot merge {show(args[0])} and {show(args[1])}: their value types differ"
         )
     return Resolution("merge", shared)
 
@@ -216,7 +216,7 @@ def _split(args: list[Type]) -> Resolution:
 
 def _distinct(args: list[Type]) -> Resolution:
     if not storable(_items(args[0], "distinct")):
-        raise ArgumentError("`distinct` compares values, not errors")
+        raise ArgumentError("`distinct` cannot compare errors or callbacks")
     return Resolution("distinct", args[0])
 
 
@@ -246,7 +246,7 @@ def _count(args: list[Type]) -> Resolution:
 def _stored(name: str, primitive: str) -> Rule:
     def rule(args: list[Type]) -> Resolution:
         if not storable(args[0]):
-            raise ArgumentError(f"`{name}` takes a value, not {show(args[0])}")
+            raise ArgumentError(f"`{name}` takes a storable value, not {show(args[0])}")
         return Resolution(primitive, STRING)
 
     return rule

@@ -229,13 +229,15 @@ class Definitions:
         for case in item.cases:
             before = cases.get(case.name.text)
             if before is not None:
-                first = Label(before.name.span, "first here")
-                message = f"case `{case.name.text}` is there twice"
-                self.diagnostics.error("RWF0120", message, case.span, "again", labels=(first,))
+                first = Label(before.name.span, "first defined here")
+                message = f"case `{case.name.text}` is defined twice"
+                self.diagnostics.error(
+                    "RWF0120", message, case.span, "redefined here", labels=(first,)
+                )
                 continue
             cases[case.name.text] = Shape(case.name, self.fields(case.fields))
         if not cases:
-            message = f"enum `{item.name.text}` has no case, so it has no value"
+            message = f"enum `{item.name.text}` has no cases"
             self.diagnostics.error("RWF0203", message, item.name.span)
         self.enums[item.name.text] = Enum(item.name, cases)
         self.known.enums[item.name.text] = self.enums[item.name.text]
@@ -248,7 +250,7 @@ class Definitions:
                 "RWF0111",
                 f"workflow `{name.text}` needs a version",
                 name.span,
-                "write `version 1` behind the name",
+                "write `version 1` after the name",
                 fixes=insert_fix(name.span.end, " version 1"),
             )
         if not self._reserve(name, f"workflow {name.text} {item.version}"):
@@ -261,7 +263,7 @@ class Definitions:
 
     def _check_length(self, name: Ident) -> None:
         if len(name.text) > DOTTED_MAX:
-            message = f"a name with dots has at most {DOTTED_MAX} characters"
+            message = f"this name is longer than {DOTTED_MAX} characters"
             self.diagnostics.error("RWF0404", message, name.span)
 
     def _reserve_type(self, name: Ident) -> bool:
@@ -270,10 +272,12 @@ class Definitions:
         if home is not None and home != self.path:
             self.diagnostics.error(
                 "RWF0120",
-                f"`{name.text}` is defined in {home} too",
+                f"`{name.text}` is already defined in {home}",
                 name.span,
-                "again here",
-                notes=("a program knows each record, enum and error by its name alone",),
+                "redefined here",
+                notes=(
+                    "record, enum and error names must be unique across all files of a program",
+                ),
             )
             return False
         self.known.defined_in[name.text] = self.path
@@ -289,8 +293,8 @@ class Definitions:
         labels = () if before is None else (Label(before.span, "first defined here"),)
         message = f"`{name.text}` is defined twice"
         if built_in:
-            message = f"`{name.text}` is an error of the language; use it without defining it"
-        self.diagnostics.error("RWF0120", message, name.span, "again here", labels=labels)
+            message = f"`{name.text}` is a built-in error; use it without defining it"
+        self.diagnostics.error("RWF0120", message, name.span, "redefined here", labels=labels)
         return False
 
     def fields(self, params: Iterable[ast.Param], *, silent: bool = False) -> dict[str, Field]:
@@ -300,9 +304,11 @@ class Definitions:
             name = param.name
             if name.text in found:
                 if not silent:
-                    first = Label(found[name.text].name.span, "first here")
-                    message = f"`{name.text}` is there twice"
-                    self.diagnostics.error("RWF0120", message, name.span, "again", labels=(first,))
+                    first = Label(found[name.text].name.span, "first defined here")
+                    message = f"`{name.text}` is declared twice"
+                    self.diagnostics.error(
+                        "RWF0120", message, name.span, "redefined here", labels=(first,)
+                    )
                 continue
             found[name.text] = Field(name, self.type_of(param.type), param.default, self)
         return found
@@ -314,9 +320,11 @@ class Definitions:
             if name in found:
                 # `message` can be passed like a field anyway. Keep the others, so that their uses still check.
                 field_ = found.pop(name) if name == "message" else found[name]
-                advice = "leave it out" if name == "message" else "give this field another name"
+                advice = (
+                    "remove this field" if name == "message" else "give this field another name"
+                )
                 self.diagnostics.error(
-                    "RWF0120", f"every error has `.{name}`; {advice}", field_.name.span
+                    "RWF0120", f"every error already has `.{name}`; {advice}", field_.name.span
                 )
         return found
 
@@ -356,7 +364,7 @@ class Definitions:
         if shape is not None:
             return str(shape.name.text)
         label = did_you_mean(name.text, [*self.names("errors"), *ERRORS], "not defined")
-        message = f"there is no error `{name.text}`"
+        message = f"cannot find error `{name.text}`"
         self.diagnostics.error("RWF0203", message, name.span, label)
         return None
 
@@ -381,7 +389,7 @@ class Definitions:
         if name in ("list", "map", "outcome"):
             return self._container(ref, depth)
         if arguments and (name in SIMPLE or name in self._type_names):
-            self.diagnostics.error("RWF0203", f"`{name}` takes no type in < >", ref.span)
+            self.diagnostics.error("RWF0203", f"`{name}` takes no type arguments", ref.span)
             return UNKNOWN
         if name in SIMPLE:
             return SIMPLE[name]
@@ -401,7 +409,7 @@ class Definitions:
         if dot and alias not in self.imports:
             label = f"no file is imported as `{alias}`"
         span = Span(ref.span.start, ref.span.start + len(name))
-        self.diagnostics.error("RWF0203", f"there is no type `{name}`", span, label)
+        self.diagnostics.error("RWF0203", f"cannot find type `{name}`", span, label)
         return UNKNOWN
 
     def _money(self, ref: ast.TypeRef) -> Type:
@@ -411,7 +419,7 @@ class Definitions:
         plain = not code.arguments and not code.optional and len(ref.arguments) == 1
         if plain and len(code.name) == 3 and code.name.isascii() and code.name.isupper():
             return MoneyType(code.name)
-        message = "a currency is three capitals, such as `money<EUR>`"
+        message = "a currency must be three uppercase letters, as in `money<EUR>`"
         self.diagnostics.error("RWF0203", message, code.span)
         return UNKNOWN
 
@@ -424,11 +432,13 @@ class Definitions:
         if ref.name == "map" and len(arguments) == 2:
             key = self.type_of(arguments[0], depth + 1)
             if key not in (STRING, UNKNOWN):
-                message = "the keys of a map are strings: `map<string, T>`"
+                message = "map keys must be strings: `map<string, T>`"
                 self.diagnostics.error("RWF0203", message, arguments[0].span)
             return MapType(self.type_of(arguments[1], depth + 1))
         form = "map<string, T>" if ref.name == "map" else f"{ref.name}<T>"
-        self.diagnostics.error("RWF0203", f"`{ref.name}` is written `{form}`", ref.span)
+        self.diagnostics.error(
+            "RWF0203", f"wrong number of type arguments: write `{form}`", ref.span
+        )
         return UNKNOWN
 
     def outcome(self, item: Type) -> Enum:
@@ -459,8 +469,8 @@ class Definitions:
             uses[name] = {u for f in fields for u in named_types_in(f.type)}
         for cycle in cycles(uses):
             what = "record" if cycle[0] in self.records else "enum"
-            message = f"{what} `{cycle[0]}` holds itself: {' -> '.join((*cycle, cycle[0]))}"
-            help_ = ("keep the id of the other one instead",)
+            message = f"{what} `{cycle[0]}` is recursive: {' -> '.join((*cycle, cycle[0]))}"
+            help_ = ("store an id instead of the nested value",)
             self.diagnostics.error("RWF0302", message, idents[cycle[0]].span, help=help_)
 
 

@@ -61,7 +61,7 @@ def _never_spans(text: str) -> Iterator[Span]:
 def warnings(file: ast.File, source: Source) -> Iterator[Diagnostic]:
     """Yield a warning for each use of deprecated syntax."""
     for span in _never_spans(source.text):
-        advice = "one attempt is written `1`, and is the default"
+        advice = "write `1` for a single attempt, which is the default"
         fixes = replace_fix(span, "1", safe=True)
         yield Diagnostic(
             _CODE, "`never` is deprecated", span, advice, severity="warning", fixes=fixes
@@ -84,7 +84,7 @@ def redundant_none_checks(diagnostics: Iterable[Diagnostic]) -> list[Diagnostic]
     errors = [diagnostic for diagnostic in diagnostics if diagnostic.severity == "error"]
     if not any("never none" in f"{diagnostic.message} {diagnostic.label}" for diagnostic in errors):
         return []
-    note = "handling none again after a variable was tested for it is deprecated"
+    note = "handling none after the variable was already checked for it is deprecated"
     return [
         changed(diagnostic, code=_CODE, severity="warning", notes=(note,), fixes=())
         for diagnostic in errors
@@ -96,7 +96,10 @@ def _contains(call: ast.Call, parent: object, text: str) -> Diagnostic:
     container, item = (arg.value for arg in call.args)
     pieces = _arguments(text[call.callee.span.end : call.span.end])
     if pieces is None or _numbered_kinds(container) & _numbered_kinds(item):
-        note = "`fmt` leaves this call, because swapping its arguments changes the meaning hash; rewrite it in a new version"
+        note = (
+            "`fmt` does not rewrite this call, because swapping its arguments changes the meaning hash; "
+            "rewrite it in a new version"
+        )
         return Diagnostic(_CODE, message, call.span, advice, notes=(note,), severity="warning")
     span, operator = call.span, "in"
     if isinstance(parent, ast.Unary) and text[parent.span.start : span.start].strip() == "not":

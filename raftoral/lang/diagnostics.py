@@ -126,8 +126,8 @@ class Diagnostics:
     def add(self, diagnostic: Diagnostic) -> None:
         """Add a diagnostic, unless one with the same code starts at the same offset.
 
-        Raises `Enough` after adding the last of `DIAGNOSTICS_MAX` errors, to stop the checker. Warnings beyond that
-        limit are dropped.
+        Raises `Enough` after adding the last of `DIAGNOSTICS_MAX` errors, to stop the checker.
+        Warnings beyond that limit are dropped.
         """
         if isinstance(diagnostic.label, Suggestion) and not diagnostic.fixes:
             diagnostic = changed(

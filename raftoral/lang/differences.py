@@ -26,7 +26,7 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
     """Return the interface changes from ``old`` to ``new``, breaking changes first."""
     found = [*_fields("input", old.inputs, new.inputs)]
     if old.output != new.output:
-        text = f"the result was {show(old.output)} and is {show(new.output)}"
+        text = f"the result changed from {show(old.output)} to {show(new.output)}"
         found.append(Difference(text, breaks=True))
     for noun, before, after in (
         ("signal", old.signals, new.signals),
@@ -37,12 +37,12 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
         for name in old_rows.keys() & new_rows.keys():
             found += _fields(f"{noun} {name}", old_rows[name][1], new_rows[name][1])
             if old_rows[name][2:] != new_rows[name][2:]:
-                found.append(Difference(f"{noun} {name} has another answer", breaks=True))
+                found.append(Difference(f"{noun} {name} has a different result type", breaks=True))
     old_queries, new_queries = _by_name(old.queries), _by_name(new.queries)
     found += _names("query", old_queries, new_queries)
     found += [
         Difference(
-            f"query {name} was {show(old_queries[name][1])} and is {show(new_queries[name][1])}",
+            f"query {name} changed from {show(old_queries[name][1])} to {show(new_queries[name][1])}",
             True,
         )
         for name in old_queries.keys() & new_queries.keys()
@@ -72,7 +72,7 @@ def _names(noun: str, old: dict[str, Node], new: dict[str, Node]) -> Iterator[Di
         Difference(f"{noun} {name} is new", breaks=False) for name in new.keys() - old.keys()
     )
     yield from (
-        Difference(f"{noun} {name} is gone", breaks=True) for name in old.keys() - new.keys()
+        Difference(f"{noun} {name} was removed", breaks=True) for name in old.keys() - new.keys()
     )
 
 
@@ -83,10 +83,11 @@ def _fields(owner: str, old: Node, new: Node) -> Iterator[Difference]:
         if name not in old_rows:
             needed = not default and kind[0] != "optional"
             text = f"{owner}: {name} ({show(kind)}) is new"
-            yield Difference(text + (", and callers must give it" if needed else ""), needed)
+            yield Difference(text + (" and required" if needed else ""), needed)
         elif old_rows[name][1] != kind:
             yield Difference(
-                f"{owner}: {name} was {show(old_rows[name][1])} and is {show(kind)}", breaks=True
+                f"{owner}: {name} changed from {show(old_rows[name][1])} to {show(kind)}",
+                breaks=True,
             )
     for name in old_rows.keys() - new_rows.keys():
-        yield Difference(f"{owner}: {name} is gone", breaks=True)
+        yield Difference(f"{owner}: {name} was removed", breaks=True)

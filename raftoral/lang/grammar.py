@@ -30,13 +30,13 @@ RESERVED: Final = frozenset(
 
 DESCRIPTIONS: Final = {
     "NAME": "a name",
-    "UNAME": "a name with a capital",
-    "INT": "a whole number",
+    "UNAME": "a capitalized name",
+    "INT": "an integer",
     "DECIMAL": "a decimal",
     "DURATION": "a duration such as 30s",
     "MONEY": "an amount such as 9.99EUR",
-    "STRING": "a text",
-    "LONG_STRING": "a text",
+    "STRING": "a string",
+    "LONG_STRING": "a string",
     "PERCENT": "a percentage such as 20%",
     "NEVER": "`never`",
     "WHERE": "`where`",

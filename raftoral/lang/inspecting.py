@@ -85,7 +85,7 @@ class Inspector:
         named = [unit for unit in self._program.units if name in ("", unit.name)]
         if not named:
             known = ", ".join(unit.name for unit in self.units) or "none"
-            raise UsageError(f"{source.path} has no workflow {name}; it has {known}")
+            raise UsageError(f"{source.path} has no workflow {name}; it defines {known}")
         self._choose(max(named, key=lambda unit: (unit.version == version, unit.version)))
 
     def _choose(self, unit: Unit) -> None:

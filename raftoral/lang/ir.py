@@ -206,4 +206,4 @@ def errors_read(*blocks: Node) -> set[str]:
 
 def damaged(what: str) -> CorruptionError:
     """Return the error for a malformed part of a stored program."""
-    return CorruptionError(f"{what} is not what a compiler writes")
+    return CorruptionError(f"the stored program is malformed at {what}")

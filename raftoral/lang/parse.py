@@ -71,7 +71,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
     for found in controls:
         diagnostics.error(
             "RWF0002",
-            f"an invisible character (U+{ord(found[0]):04X}) changes the order of what is read",
+            f"invisible character U+{ord(found[0]):04X} changes the text direction",
             Span(found.start(), found.end()),
             "remove it, or write it as an escape such as `\\u{202e}`",
         )
@@ -84,10 +84,13 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
             return cast("ast.Expr", _parser().parse(piece, start="single_expr"))
         except UnexpectedInput:
             help_ = (
-                "the braces of a text hold a value, and no format: `{round(x, 2)}`; write `\\{` for a brace",
+                "interpolation has no format specifiers: use `{round(x, 2)}`; write `\\{` for a literal brace",
             )
             diagnostics.error(
-                "RWF0007", "this hole holds no expression", Span(start, end), help=help_
+                "RWF0007",
+                "invalid expression in string interpolation",
+                Span(start, end),
+                help=help_,
             )
             return ast.Literal(Span(start, end), "")
 
@@ -97,7 +100,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
     except UnexpectedInput as error:
         if rule != "start":
             at = getattr(error, "pos_in_stream", None) or 0
-            message = f"this expression is wrong or unfinished at `{source.text[at:]:.20}`"
+            message = f"invalid or incomplete expression at `{source.text[at:]:.20}`"
             diagnostics.error("RWF0001", message, Span(at, at + 1))
         return None
     finally:
@@ -108,17 +111,17 @@ def bounded(source: Source, diagnostics: Diagnostics) -> bool:
     """Return whether a source is within the size and nesting limits, and report an error if it is not."""
     text = source.text
     if len(text.encode("utf-8", "replace")) > TEXT_BYTES_MAX:
-        message = f"the text is larger than {TEXT_BYTES_MAX // 1024} KiB"
+        message = f"the file is larger than {TEXT_BYTES_MAX // 1024} KiB"
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")
         return False
     masked = code_only(text)
     if len(_WORD.findall(masked)) + text.count("{") + text.count('"') > TOKENS_MAX:
-        message = f"the text has more than {TOKENS_MAX:,} words and signs"
+        message = f"the file has more than {TOKENS_MAX:,} tokens"
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")
         return False
     long = _LONG_NAME.search(masked)
     if long is not None:
-        message = f"a name has at most {NAME_MAX} characters, and this has {len(long[0]):,}"
+        message = f"this name has {len(long[0]):,} characters; the limit is {NAME_MAX}"
         diagnostics.error("RWF0404", message, Span(long.start(), long.start() + NAME_MAX))
         return False
     depth = 0
@@ -127,7 +130,7 @@ def bounded(source: Source, diagnostics: Diagnostics) -> bool:
         if depth > BRACKETS_MAX:
             message = f"brackets are nested deeper than {BRACKETS_MAX} levels"
             at = Span(found.start(), found.end())
-            diagnostics.error("RWF0403", message, at, "name a part of it")
+            diagnostics.error("RWF0403", message, at, "move a part into a `let`")
             return False
     return True
 

@@ -73,7 +73,7 @@ def _corrected(diagnostic: Diagnostic, source: Source) -> list[str]:
         lines = applied(source.text, [Fix("", line_edits)])[0].split("\n")[number - 1 :][:count]
         lines = [line.strip() for line in lines]
         if max(map(len, lines)) <= _LINE_MAX:
-            words = "write " + ", and below it ".join(f"`{line}`" for line in lines)
+            words = "write " + ", and on the next line ".join(f"`{line}`" for line in lines)
             place = f"in line {number}, " * (
                 number != source.place(diagnostic.span.start)[0] and bool(shown)
             )

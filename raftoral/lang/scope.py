@@ -22,14 +22,14 @@ Role: TypeAlias = Literal[
 ]
 
 ROLES: Final = {
-    "let": "a `let`, which keeps its value",
+    "let": "declared with `let`",
     "var": "a variable",
     "checkpoint": "a checkpoint",
     "input": "an input",
-    "compute": "a result, recorded once",
+    "compute": "the result of a step",
     "callback": "a callback",
-    "loop": "given by the loop or pattern",
-    "catch": "the error that was caught",
+    "loop": "bound by a loop or pattern",
+    "catch": "a caught error",
 }
 """A description of each role, for diagnostics."""
 
@@ -84,7 +84,7 @@ class Scope:
         if before is not None:
             self.diagnostics.error(
                 "RWF0121",
-                f"`{name.text}` is declared already",
+                f"`{name.text}` is already declared",
                 name.span,
                 "choose another name",
                 labels=(Label(before.name.span, "declared here"),),
@@ -109,20 +109,20 @@ class Scope:
     def unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
         """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended."""
         if any(name in names for names in self.declared_later):
-            message = f"`{name}` is used before it has a value"
+            message = f"`{name}` is used before it is declared"
             self.diagnostics.error("RWF0202", message, span, "declared further down")
             return
         for expired in [variable for variable in self.everything if variable.name.text == name][
             -1:
         ]:
-            inside = Label(expired.name.span, "it is known only inside of this block")
+            inside = Label(expired.name.span, "declared here, in a block that has ended")
             self.diagnostics.error(
                 "RWF0201",
                 f"cannot find `{name}` in {self.where}",
                 span,
                 labels=(inside,),
                 help=(
-                    "declare a `var` before the block and assign it there; a branch can `give` it",
+                    "declare a `var` before the block and assign to it inside; in a branch, use `give`",
                 ),
             )
             return
@@ -149,8 +149,8 @@ def _check_reserved(name: Ident, diagnostics: Diagnostics, *, assigned: bool) ->
     soft = name.text not in RESERVED
     diagnostics.error(
         "RWF0110",
-        f"`{name.text}` is a word of the language",
+        f"`{name.text}` is a keyword",
         name.span,
-        "cannot be assigned to" if soft else "cannot be the name of a value",
-        help=(f"call it `{name.text}_` or, better, for what it is",),
+        "cannot be assigned to" if soft else "cannot be used as a name",
+        help=(f"use a more specific name, or `{name.text}_`",),
     )

@@ -261,4 +261,4 @@ def to_ir(kind: Type) -> list[Any]:
         case Simple(name):
             return [name]
         case ErrorType() | CallbackType():
-            raise AssertionError(f"{show(kind)} is no stored value")
+            raise AssertionError(f"{show(kind)} is not a storable type")

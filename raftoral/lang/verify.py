@@ -367,7 +367,7 @@ class _Reader:
             ):
                 raise damaged("a child")
             if operation == "await" and statement[2][0] == "signal" and statement[2][3:]:
-                raise damaged("what is waited for")
+                raise damaged("the source of a wait")
             if operation in _NEW_STATEMENTS:
                 self.new_forms.add(_NEW_STATEMENTS[operation])
 
@@ -427,7 +427,7 @@ class _Reader:
 
     def own(self, name: Any) -> None:
         if name not in ("id", "version", "started", "parent", "generation"):
-            raise damaged("what is asked of the run")
+            raise damaged("a field of `self`")
 
     def options(self, options: Any) -> None:
         match options:
@@ -500,7 +500,7 @@ class _Reader:
                 if slot is not None:
                     self.slot(slot)
             case _:
-                raise damaged("what is waited for")
+                raise damaged("the source of a wait")
 
     def limits(self, limits: Any) -> None:
         match limits:

@@ -26,7 +26,7 @@ workflow w version 1 () -> int {
 }
 """
     assert shown(text) == (
-        "error[RWF0003]: `backof` is not a word of the language\n"
+        "error[RWF0003]: unknown keyword `backof`\n"
         " --> order.rwf:4:13\n"
         "  |\n"
         "4 |     retry 5 backof 200ms..10s\n"
@@ -77,8 +77,8 @@ def test_two_currencies_are_shown_side_by_side() -> None:
         "  |                  -------- this side is USD\n"
         "  |          ^^^^^ this side is EUR\n"
         "  |\n"
-        "  = help: convert by an activity and let the result be recorded\n"
-        "  = note: a workflow has no exchange rate; a rate changes, so a replay could not repeat\n"
+        "  = help: convert one of them in an activity, whose result is recorded\n"
+        "  = note: exchange rates change, so an implicit conversion would differ on replay\n"
         "\n"
     )
 
@@ -140,16 +140,16 @@ def test_no_message_speaks_of_a_terminal_of_the_grammar() -> None:
     ("condition", "mends"),
     [
         ("price > 50", 'write `if price > 50EUR { log "x" }`'),
-        ("3.5 <= any_price", "an amount has its currency: `9.99EUR`"),
+        ("3.5 <= any_price", "an amount needs a currency: `9.99EUR`"),
         ("tip + 1 > tip", 'write `if tip + 1CHF > tip { log "x" }`'),
-        ("span < 90", "a duration has its units: `90s`, `1h30m`"),
+        ("span < 90", "a duration needs a unit: `90s`, `1h30m`"),
         (
             "price * price == price",
-            "amounts have `+ -` and comparisons, `* /` by a number, and `money / money`",
+            "amounts support `+ -` and comparisons, `* /` by a number, and `money / money`",
         ),
         (
             "count // span > 1",
-            "durations have `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
+            "durations support `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
         ),
     ],
 )

@@ -7,6 +7,8 @@ import pytest
 from raftoral.errors import WorkflowFailed
 from raftoral.lang import verify
 from raftoral.lang.check import size
+from raftoral.lang.compile import compile_source
+from raftoral.lang.source import Source
 from raftoral.replay import history
 from raftoral.testing import Takes
 from tests.lang.driving import unit
@@ -36,10 +38,10 @@ def largest(text: str) -> str:
         ("if xs == [] { sleep 1s } else { sleep 1s sleep 1s }", "6 events"),
         ("for x in [1, 2, 3] { log text(x) }", "5 events"),
         ("for x in range(10) { compute a.b(x) sleep 1s }", "32 events"),
-        ("for x in xs { compute a.b(x) }", "2 events, and 1 for each turn of `x`"),
+        ("for x in xs { compute a.b(x) }", "2 events, plus 1 per iteration of the loop `x`"),
         (
             "for x in xs parallel { compute a.b(x) sleep 1s }",
-            "4 events, and 3 for each turn of `x`",
+            "4 events, plus 3 per iteration of the loop `x`",
         ),
         ("var n = 0 while n < 9 max 100 { n = n + 1 log text(n) }", "102 events"),
         ("parallel { branch a { log text(1) } branch b { sleep 1s } }", "7 events"),
@@ -55,6 +57,35 @@ def test_what_is_said_of_each_statement(body: str, said: str) -> None:
     """One for each event that the reference names, the beginning and the end included."""
     text = f"{CHILD}workflow w version 1 (xs: list<int> = []) {{ signal s(x: int) {body} }}"
     assert largest(text) == said
+
+
+def test_loops_are_identified_by_line() -> None:
+    """Every kind of nested block is counted, and equal loops in exclusive blocks share one entry."""
+    text = """workflow w version 1 (xs: list<int>) {
+      signal s()
+      try {
+        await s timeout 1h else { log 1 }
+        for a in xs { sleep 1s }
+      } catch Timeout {
+        for b in xs parallel {
+          for c in xs { log c }
+        }
+      } finally { log 2 }
+      race { on s { log 3 } branch r { log 4 } }
+      if xs == [] {
+        while xs == [] max len(xs) { log 5 }
+      } else {
+        while xs == [] max len(xs) { log 5 }
+      }
+    }"""
+    (compiled,) = compile_source(Source("w.rwf", text)).units
+    program = verify.decode(compiled.ir)
+    found = size.largest(program.body, program.spans)
+    assert str(found) == (
+        "13 events, plus 2 per iteration of the loop in line 5, plus 1 per iteration of the loop in line 8, "
+        "plus 1 per iteration of the loop in line 13 or 15"
+    )
+    assert found.turns == (("a", 2), ("c", 1), ("while", 1))
 
 
 def test_a_run_that_does_everything_writes_what_was_said() -> None:

@@ -85,8 +85,8 @@ def test_it_fails_and_says_why(lines, why):
     ("lines", "why"),
     [
         ('mock shelf.count(skew: "tea") returns 1', "has no `skew`"),
-        ("expect calls(shelf.count(sku: 1)) == 1", "is string, not int"),
-        ("at 1m expect result == 1", "only in the end"),
+        ("expect calls(shelf.count(sku: 1)) == 1", "must be string, not int"),
+        ("at 1m expect result == 1", "only available after the run has ended"),
         ("at 1m signal sign(extra: 1)", "did you mean `audit.sign`"),
         ("at 1m signal audlt.sign(extra: 1)", "did you mean `audit`"),
     ],

@@ -10,7 +10,7 @@ import pytest
 from raftoral._assets import asset
 from raftoral.errors import WorkflowFailed
 from raftoral.lang import ast
-from raftoral.lang.branches import statements, ways
+from raftoral.lang.branches import describe_branch, describe_branch_briefly, statements, ways
 from raftoral.lang.compile import compile_source
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.notes import Notes
@@ -90,6 +90,31 @@ def test_what_is_skipped_is_a_way_too(xs: list[int], n: int, taken: set[tuple[in
     with suppress(WorkflowFailed):
         result_of(LOOPS, {"xs": xs, "n": n}, notes)
     assert notes.taken == taken
+
+
+def test_branches_are_described_in_plain_words() -> None:
+    """A branch is named by its keyword, and an implicit one by its statement and what happens there."""
+    (body,) = bodies(
+        """workflow w version 1 (xs: list<int>) {
+          for x in xs {}
+          try {} catch {}
+          await go timeout 1h else {}
+          require true else "no"
+        }"""
+    )
+    labels = [(label, line) for line, node in enumerate(body, 2) for label, _ in ways(node)]
+    assert [
+        (describe_branch_briefly(label), describe_branch(label, line)) for label, line in labels
+    ] == [
+        ("loop body", "the body of the loop in line 2"),
+        ("loop with no iterations", "the loop in line 2 with no iterations"),
+        ("try without an error", "the `try` in line 3 without an error"),
+        ("catch", "the `catch` in line 3"),
+        ("await without timing out", "the `await` in line 4 without timing out"),
+        ("else", "the `else` in line 4"),
+        ("require passing", "the `require` in line 5 passing"),
+        ("else", "the `else` in line 5"),
+    ]
 
 
 def test_noting_uses_no_fuel() -> None:

@@ -39,7 +39,7 @@ def arguments(
         if arg.name is None and position >= len(names):
             c.expr(arg.value)
             message = f"{what} takes {len(names)} argument{'s' if len(names) != 1 else ''}"
-            c.error("RWF0204", message, arg.span, "one too many")
+            c.error("RWF0204", message, arg.span, "unexpected argument")
             continue
         name = names[position] if arg.name is None else arg.name.text
         param = params[name] if arg.name is None else c.definitions.mention(arg.name, params)
@@ -49,7 +49,7 @@ def arguments(
             c.error("RWF0203", f"{what} has no `{name}`", (arg.name or arg).span, label)
             continue
         if name in given:
-            c.error("RWF0120", f"`{name}` is given twice", arg.span, "again")
+            c.error("RWF0120", f"`{name}` is passed twice", arg.span, "duplicate")
         declared = param.name.span if param.home is c.definitions else None
         given[name] = c.value(arg.value, param.type, f"`{name}` of {what}", declared)
     if not partial and (
@@ -74,7 +74,10 @@ def _add_names(
         edits.append(Edit(Span(arg.span.start, arg.span.start), f"{name.text}: "))
     if edits:
         first = next(arg.span for arg in args if arg.name is None)
-        message, fix = f"the fields of {what} are given by name", Fix("name them", tuple(edits))
+        message, fix = (
+            f"the fields of {what} must be passed by name",
+            Fix("add the field names", tuple(edits)),
+        )
         c.diagnostics.error("RWF0203", message, first, f"write `{edits[0].text}...`", fixes=(fix,))
     return found
 
@@ -94,5 +97,5 @@ def _fill_defaults(
             if param.required:
                 missing.append(f"`{name}: {show(param.type)}`")
     if missing:
-        message = f"{what} needs {' and '.join(missing)}"
-        c.error("RWF0204", message, span, "missing here")
+        message = f"{what} is missing {' and '.join(missing)}"
+        c.error("RWF0204", message, span, "in this call")

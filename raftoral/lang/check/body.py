@@ -131,7 +131,12 @@ class Body(Expressions):
         exits = reported = False
         for statement in block.statements:
             if exits and not reported and not isinstance(statement, _DECLARATIONS):
-                self.error("RWF0232", "this is never reached", statement.span, "left before")
+                self.error(
+                    "RWF0232",
+                    "unreachable statement",
+                    statement.span,
+                    "the code above always exits",
+                )
                 reported = True
             node, statement_exits = self.statement(statement)
             if node is not None:
@@ -167,7 +172,7 @@ class Body(Expressions):
     def declare(self, name: Ident, kind: Type, role: Role) -> Variable:
         """Declare a variable that is in scope from the next statement on."""
         if name.text in self.definitions.imports:
-            message = f"`{name.text}` is the name of an imported file"
+            message = f"`{name.text}` is already the name of an import"
             self.error("RWF0121", message, name.span, "choose another name")
         variable = self.scope.declare(name, kind, role)
         variable.first = self.statement_count
@@ -184,8 +189,8 @@ class Body(Expressions):
     def concurrent_branch(self) -> Iterator[GiveTarget]:
         """Enter a concurrent branch, which has its own path scope and allows no jump out of it but `give`."""
         saved = (
-            self.steps, self.loop_counts, self.loop_depth, self.in_finally, self.in_saga, self.in_branch, self.give_target,
-            self.scope.branch,
+            self.steps, self.loop_counts, self.loop_depth, self.in_finally, self.in_saga,
+            self.in_branch, self.give_target, self.scope.branch,
         )  # fmt: skip
         self.branches += 1
         self.path_depth += 1
@@ -197,8 +202,8 @@ class Body(Expressions):
         finally:
             self.path_depth -= 1
             (
-                self.steps, self.loop_counts, self.loop_depth, self.in_finally, self.in_saga, self.in_branch,
-                self.give_target, self.scope.branch,
+                self.steps, self.loop_counts, self.loop_depth, self.in_finally, self.in_saga,
+                self.in_branch, self.give_target, self.scope.branch,
             ) = saved  # fmt: skip
 
     def branch_type(self, target: GiveTarget, *, always: bool) -> Type:
@@ -207,9 +212,7 @@ class Body(Expressions):
         for give_type, span in target.kinds:
             shared = common_type(kind, give_type)
             if shared is None:
-                message = (
-                    f"a `give` before this gives {show(kind)}, and this gives {show(give_type)}"
-                )
+                message = f"this `give` has type {show(give_type)}, but an earlier one has type {show(kind)}"
                 self.error("RWF0213", message, span)
                 return UNKNOWN
             kind = shared
@@ -223,10 +226,10 @@ class Body(Expressions):
             return
         self.diagnostics.error(
             "RWF0310",
-            f"two steps are called `{name.text}` here",
+            f"duplicate step name `{name.text}`",
             name.span,
-            "the second",
-            labels=(Label(first.span, "the first"),),
+            "used again here",
+            labels=(Label(first.span, "first used here"),),
             notes=("the name of a step is its key in the history",),
         )
 
@@ -237,14 +240,12 @@ class Body(Expressions):
             if slot in self.nullable_assignments:
                 self.diagnostics.error(
                     "RWF0211",
-                    "this may be none, and a value is needed here",
+                    "this may be none, but a value is required here",
                     span,
                     labels=(
-                        Label(self.nullable_assignments[slot], "it is assigned what may be none"),
+                        Label(self.nullable_assignments[slot], "assigned a value that may be none"),
                     ),
-                    help=(
-                        "give a value for none: `... ?? value`, or test it with `is none` again",
-                    ),
+                    help=("add a default with `?? value`, or check it with `is none` again",),
                 )
         for variable in self.scope.everything:
             name = variable.name
@@ -257,9 +258,9 @@ class Body(Expressions):
                 fixes = replace_fix(name.span, f"_{name.text}") if variable.role == "let" else ()
                 self.diagnostics.warning("RWF0502", message, name.span, fixes=fixes)
             elif variable.role in ("compute", "callback"):
-                help_ = ("leave the name out if only the step matters: `compute activity(...)`",)
+                help_ = ("remove the name if you do not need the result: `compute activity(...)`",)
                 if variable.role == "callback":
-                    help_ = (f"hand `{name.text}.token` to an activity, then `await` it",)
+                    help_ = (f"pass `{name.text}.token` to an activity, then `await` it",)
                 message = f"the result `{name.text}` is never used"
                 self.diagnostics.warning("RWF0501", message, name.span, help=help_)
 
@@ -268,10 +269,10 @@ class Body(Expressions):
         for name, first, later in self.uninferred.values():
             self.diagnostics.error(
                 "RWF0219",
-                f"what `{name.text}` may hold cannot be told from {show(first)}",
+                f"cannot infer the type of `{name.text}` from {show(first)}",
                 name.span,
-                "write its type",
-                help=() if later else (f"`{name.text}: list<string> = []`, for example",),
+                "add a type annotation",
+                help=() if later else (f"for example `{name.text}: list<string> = []`",),
                 fixes=insert_fix(name.span.end, f": {show(later)}") if later else (),
             )
 
@@ -293,9 +294,9 @@ class Body(Expressions):
         end = block.span.end
         self.diagnostics.error(
             "RWF0233",
-            f"the end is reached, and no {show(self.output)} was returned",
+            f"missing `return`: not every path returns {show(self.output)}",
             Span(end - 1, end),
-            "write `return ...` before this",
+            "add `return ...` before this",
         )
 
     # -------------------------------------------------------------- statements
@@ -317,7 +318,7 @@ class Body(Expressions):
             self.effects += 1
         if isinstance(node, _DECLARATIONS):
             if self.block_depth > 1:
-                message = f"a {word} is declared at the top of a workflow"
+                message = f"`{word}` must be declared at the top level of a workflow"
                 self.error("RWF0122", message, node.span)
             return None, False
         self.statement_count += 1
@@ -348,7 +349,7 @@ class Body(Expressions):
             case ast.CallbackStmt():
                 return waits.callback(self, node), False
             case ast.Sleep(_, value, until):
-                ir = self.value(value, TIMESTAMP if until else DURATION, "what `sleep` waits for")
+                ir = self.value(value, TIMESTAMP if until else DURATION, "the argument of `sleep`")
                 return ["until" if until else "sleep", ir], False
             case ast.Await():
                 return waits.wait(self, node), False
@@ -384,11 +385,11 @@ class Body(Expressions):
             labels = (Label(self.pure_at, "declared as a pure function"),)
         self.diagnostics.error(
             "RWF0301",
-            f"`{self.pure}` may not have effects",
+            f"`{self.pure}` cannot have effects",
             span,
             f"`{word}` is an effect",
             labels=labels,
-            help=("compute the value in the workflow and hand it to the function",),
+            help=("compute the value in the workflow and pass it to the function",),
             notes=("pure functions run again on every replay; only a workflow may have effects",),
         )
 
@@ -398,7 +399,7 @@ class Body(Expressions):
         if kind != STRING and not isinstance(kind, ErrorType) and kind != UNKNOWN:
             self.diagnostics.error(
                 "RWF0210",
-                f"a run fails with an error or a text, not {show(kind)}",
+                f"expected an error or a string to fail with, not {show(kind)}",
                 node.span,
                 help=('`fail OutOfStock(sku: s)` or `fail "why"`',),
             )
@@ -414,7 +415,9 @@ class Body(Expressions):
             self.uninferred[node.name.span] = node.name, kind, None
             kind = UNKNOWN
         if isinstance(kind, CallbackType):
-            self.error("RWF0215", "a callback stays under its own name", node.value.span)
+            self.error(
+                "RWF0215", "a callback cannot be assigned to another variable", node.value.span
+            )
             kind = UNKNOWN
         return kind, ir
 
@@ -446,12 +449,14 @@ class Body(Expressions):
         if variable.role in ("var", "checkpoint") and variable.branch != self.scope.branch:
             self.diagnostics.error(
                 "RWF0320",
-                f"`{name.text}` is declared outside of this branch",
+                f"cannot assign to `{name.text}`, which is declared outside this branch",
                 name.span,
-                "assigned inside it",
+                "assigned here",
                 labels=(Label(variable.name.span, "declared here"),),
                 help=("let the branch `give` its result, and assign that afterwards",),
-                notes=("branches run at once, so which of them assigned last would be chance",),
+                notes=(
+                    "branches run concurrently, so the order of their assignments is not defined",
+                ),
             )
             return None
         if variable.role == "var":
@@ -461,11 +466,11 @@ class Body(Expressions):
             return ["set", variable.slot, ir]
         self.diagnostics.error(
             "RWF0123",
-            f"`{name.text}` cannot be changed",
+            f"cannot assign to immutable `{name.text}`",
             name.span,
             "assigned here",
             labels=(Label(variable.name.span, f"this is {ROLES[variable.role]}"),),
-            help=("declare it with `var`, or with `checkpoint` to have each value recorded",),
+            help=("declare it with `var`, or with `checkpoint` to record each value",),
         )
         return None
 
@@ -487,7 +492,7 @@ class Body(Expressions):
         """Return the IR of a `checkpoint`."""
         kind, ir = self.typed(node, f"`{node.name.text}`", changes=True)
         if isinstance(kind, ErrorType):
-            self.error("RWF0215", "an error cannot be recorded as a value", node.value.span)
+            self.error("RWF0215", "a checkpoint cannot hold an error", node.value.span)
         self.step(node.name)
         variable = self.declare(node.name, kind, "checkpoint")
         if not self.path_depth:

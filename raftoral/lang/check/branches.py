@@ -38,10 +38,10 @@ def limits(b: Body, node: ast.Fan | ast.Parallel) -> list[Any]:
             pass
         case ast.Share(span, percent):
             if percent > 100:
-                b.error("RWF0220", "at most 100% of the branches can fail", span)
+                b.error("RWF0220", "`tolerate` cannot exceed 100%", span)
             tolerate = ["share", percent]
         case expr:
-            tolerate = ["count", b.value(expr, INT, "how many failures are tolerated")]
+            tolerate = ["count", b.value(expr, INT, "the number of tolerated failures")]
     flags = [] if node.outcomes is None else ["outcomes"]
     return [limit, least, tolerate, *flags]
 
@@ -58,7 +58,12 @@ def report_unused_results(
 ) -> None:
     """Report branch results and outcomes that are discarded because the group has no name."""
     if node.outcomes is not None:
-        b.error("RWF0321", "how the branches end goes nowhere", node.outcomes, f"add `{word} name`")
+        b.error(
+            "RWF0321",
+            "the outcomes of the branches are never used",
+            node.outcomes,
+            f"add `{word} name`",
+        )
     for target in targets:
         _report_unused_give(b, target, word)
 
@@ -67,9 +72,9 @@ def _check_unique(b: Body, names: list[Ident], what: str) -> None:
     seen: dict[str, Ident] = {}
     for name in names:
         if name.text in seen:
-            first = Label(seen[name.text].span, "the first")
-            message = f"two {what} are called `{name.text}` here"
-            b.diagnostics.error("RWF0310", message, name.span, "the second", labels=(first,))
+            first = Label(seen[name.text].span, "first used here")
+            message = f"duplicate {what} name `{name.text}`"
+            b.diagnostics.error("RWF0310", message, name.span, "used again here", labels=(first,))
         seen.setdefault(name.text, name)
 
 
@@ -83,16 +88,21 @@ def _branch(b: Body, node: ast.Branch, *, races: bool) -> tuple[Node, Type, Give
 def _report_unused_give(b: Body, target: GiveTarget, word: str = "as") -> None:
     for kind, span in target.kinds:
         if kind != NOTHING:
-            b.error("RWF0321", "what is given here goes nowhere", span, f"add `{word} name`")
+            b.error("RWF0321", "the value of this `give` is never used", span, f"add `{word} name`")
             return
 
 
 def parallel(b: Body, node: ast.Parallel) -> Node:
     """Return the IR of a `parallel`. Its name is bound to a record of the branch results."""
     bounds = limits(b, node)
-    _check_unique(b, [branch.name for branch in node.branches], "branches")
+    _check_unique(b, [branch.name for branch in node.branches], "branch")
     if not node.branches:
-        b.error("RWF0001", "`parallel` has no branch", node.span, "write `branch name { ... }`")
+        b.error(
+            "RWF0001",
+            "`parallel` needs at least one branch",
+            node.span,
+            "write `branch name { ... }`",
+        )
     arms: Node = []
     fields: dict[str, Field] = {}
     given: list[GiveTarget] = []
@@ -119,13 +129,20 @@ def race(b: Body, node: ast.Race) -> Checked:
     race is decided, in the enclosing scope, like a case of a `match`.
     """
     if not node.arms:
-        b.error("RWF0001", "`race` has no arm", node.span, "write `on`, `after` or `branch`")
+        b.error(
+            "RWF0001", "`race` needs at least one arm", node.span, "write `on`, `after` or `branch`"
+        )
     names = [arm.source if isinstance(arm, ast.OnArm) else arm.name for arm in node.arms
              if not isinstance(arm, ast.AfterArm)]  # fmt: skip
-    _check_unique(b, names, "arms")
+    _check_unique(b, names, "arm")
     timers = [arm for arm in node.arms if isinstance(arm, ast.AfterArm)]
     for timer in timers[1:]:
-        b.error("RWF0310", "a race has one `after`", timer.span, "the shorter one always wins")
+        b.error(
+            "RWF0310",
+            "a `race` can have only one `after`",
+            timer.span,
+            "the shorter one always wins",
+        )
     outer = b.give_target
     race_target = GiveTarget() if node.name is not None else None
     if race_target is not None:
@@ -164,7 +181,7 @@ def _arm(
                 race_target.kinds.append((kind, arm.name.span))
             return ir, False
         case ast.AfterArm(_, value, block):
-            delay = b.value(value, TIMESTAMP if arm.until else DURATION, "what `after` waits for")
+            delay = b.value(value, TIMESTAMP if arm.until else DURATION, "the argument of `after`")
             body, exits = b.branch(block, before, after)
             return ["until" if arm.until else "after", delay, body], exits
         case ast.OnArm():
@@ -186,5 +203,5 @@ def saga(b: Body, node: ast.Saga) -> Checked:
 def undo(b: Body, node: ast.Undo) -> Node:
     """Return the IR of an `undo`, which must be inside a saga."""
     if not b.in_saga:
-        b.error("RWF0332", "`undo` takes back what a saga has done", node.span, "no saga around")
+        b.error("RWF0332", "`undo` outside of a saga", node.span, "no enclosing `saga { ... }`")
     return ["undo"]

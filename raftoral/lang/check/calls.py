@@ -49,7 +49,7 @@ def call(c: Expressions, node: ast.Call) -> Typed:
             return call_member(c, node, callee)
         case _:
             visit_args(c, node)
-            return c.error("RWF0210", "only functions are called", node.callee.span)
+            return c.error("RWF0210", "this expression is not callable", node.callee.span)
 
 
 def visit_args(c: Expressions, node: ast.Call) -> None:
@@ -83,7 +83,7 @@ def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
         return effect_in_expression(c, span, name)
     if name == "now":
         message, label = (
-            "reading the clock is a step, and expressions have none",
+            "reading the clock is a step, which cannot be part of an expression",
             "`compute t = now()`",
         )
         return TIMESTAMP, c.error("RWF0301", message, span, label)[1]
@@ -131,10 +131,10 @@ def effect_in_expression(c: Expressions, span: Span, name: str) -> Typed:
     """Report an activity that is called in an expression."""
     c.diagnostics.error(
         "RWF0301",
-        f"activity `{name}` is an effect, and expressions have none",
+        f"activity `{name}` is an effect, which cannot be part of an expression",
         span,
         "called in an expression",
-        help=(f"make it a step of its own: `compute x = {name}(...)`",),
+        help=(f"make it a separate step: `compute x = {name}(...)`",),
         notes=("an expression runs again on every replay; a step is recorded once",),
     )
     return UNKNOWN, const(None)
@@ -146,7 +146,7 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
     types, nodes = [], []
     for arg in node.args:
         if arg.name is not None:
-            c.error("RWF0203", f"`{name}` takes its arguments by position", arg.name.span)
+            c.error("RWF0203", f"`{name}` takes only positional arguments", arg.name.span)
         kind, ir = c.expr(arg.value)
         types.append(kind)
         nodes.append(ir)
@@ -171,7 +171,7 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
             "RWF0210",
             str(error),
             node.span,
-            "it may be none: test it before, or give a default with `??`" * has_optional,
+            "it may be none: check it first, or add a default with `??`" * has_optional,
         )
     if resolution.packed:
         nodes = [["list", nodes]]
@@ -195,7 +195,7 @@ def sort(c: Expressions, node: ast.Call) -> Typed:
         elif name == "descending":
             descending = c.value(arg.value, BOOL, "`descending`")
         else:
-            message = '`sort` takes `by: "field"` and `descending: true`'
+            message = 'the options of `sort` are `by: "field"` and `descending: true`'
             return c.error("RWF0203", message, arg.span)
     if kind == UNKNOWN or (isinstance(kind, ListType) and kind.item == UNKNOWN):
         return kind, items
@@ -204,14 +204,14 @@ def sort(c: Expressions, node: ast.Call) -> Typed:
     shape = c.shape(kind.item)
     if by is None:
         if not ordered(kind.item):
-            message = f"{show(kind.item)} has no order of its own"
-            label = 'name a field: `by: "..."`' if shape else ""
+            message = f"cannot sort values of type {show(kind.item)}"
+            label = 'sort by a field: `by: "..."`' if shape else ""
             return c.error("RWF0210", message, node.span, label)
         return kind, do("sort", items, descending)
     field = shape.fields.get(by) if shape else None
     if field is None or not ordered(field.type):
         label = did_you_mean(by, shape.fields) if shape else ""
-        message = f"{show(kind.item)} has no field `{by}` with an order"
+        message = f"{show(kind.item)} has no sortable field `{by}`"
         return c.error("RWF0203", message, node.span, label)
     return kind, do("sort.by", items, const(by), descending)
 
@@ -246,7 +246,7 @@ def construct(c: Expressions, node: ast.Call, home: Definitions, name: str) -> T
 
 
 _HINTS: Final = {
-    "format": 'a text takes values in braces: `"order {id}"`',
+    "format": 'use string interpolation: `"order {id}"`',
     "map": "write `[f(x) for x in xs]`",
     "filter": "write `[x for x in xs if c]`",
     "zip": "write `[... ys[i] for i, x in xs]`",
@@ -256,6 +256,6 @@ _HINTS: Final = {
     ),
     **dict.fromkeys(
         ("uuid", "uuid4", "random", "randint", "randomUUID"),
-        "a replay could not repeat chance: use `self.id`, or an activity: `compute id = ids.new()`",
+        "random values would differ on replay: use `self.id`, or an activity: `compute id = ids.new()`",
     ),
 }

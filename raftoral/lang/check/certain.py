@@ -65,7 +65,7 @@ def limit(c: Expressions, node: ast.Expr, what: str) -> Node:
     """Return the IR of a time limit, and warn if it is a literal that is zero or negative."""
     ir = c.value(node, DURATION, what)
     if ir == const(timedelta(0)) or (ir[:2] == ["do", "neg.duration"] and ir[2][0][0] == "const"):
-        _warn(c, node, "OutOfRange", f"{what} is longer than zero")
+        _warn(c, node, "OutOfRange", f"{what} must be longer than zero")
     return ir
 
 
@@ -80,7 +80,7 @@ def idempotency_key(c: Expressions, node: ast.Expr) -> None:
 def iteration_key(c: Expressions, node: ast.Expr) -> None:
     """Warn about an iteration key that is invalid whatever values are interpolated."""
     if "]" in (key := _shortest(node)) or not is_key(key):
-        _warn(c, node, "BadKey", "the key of a turn is short and printable, without `/` and `]`")
+        _warn(c, node, "BadKey", "an iteration key must be short and printable, without `/` or `]`")
 
 
 def _shortest(node: ast.Expr) -> str:

@@ -37,7 +37,7 @@ def child(b: Body, node: ast.ChildStmt) -> Node | None:
         kind = b.type_of(node.type)
         if not is_assignable(STRING if node.detached else found.result, kind):
             shown = "the id of the child, a string" if node.detached else show(found.result)
-            message = f"`{'start' if node.detached else 'call'}` gives {shown}, not {show(kind)}"
+            message = f"`{'start' if node.detached else 'call'}` returns {shown}, not {show(kind)}"
             b.error("RWF0210", message, node.type.span)
     timeout = None if node.timeout is None else certain.limit(b, node.timeout, "a timeout")
     if node.timeout is not None and node.detached:
@@ -46,14 +46,14 @@ def child(b: Body, node: ast.ChildStmt) -> Node | None:
     slot = key = None
     if node.name is not None:
         if kind == NOTHING:
-            message = f"workflow `{name}` gives no result"
-            b.error("RWF0210", message, node.name.span, "leave the name out")
+            message = f"workflow `{name}` returns no value"
+            b.error("RWF0210", message, node.name.span, "remove the name")
         b.step(node.name)
         slot, key = b.declare(node.name, kind, "compute").slot, node.name.text
     if node.detached:
         return ["start", slot, key, name, found.version, pairs, _close(b, node)]
     if node.close is not None:
-        message = "a child that is waited for is cancelled with its parent"
+        message = "`call` has no `close`: its child is always cancelled with the parent"
         b.error("RWF0220", message, node.close.span, "`close` belongs to `start`")
     if timeout is not None:
         return ["call_within", slot, key, name, found.version, pairs, timeout]
@@ -64,8 +64,10 @@ def _close(b: Body, node: ast.ChildStmt) -> str:
     if node.close is None:
         return "abandon"
     if node.close.text not in CLOSE_POLICIES:
-        label = did_you_mean(node.close.text, CLOSE_POLICIES, "not one of them")
-        message = f"`close` is followed by {', '.join(CLOSE_POLICIES[:-1])} or {CLOSE_POLICIES[-1]}"
+        label = did_you_mean(node.close.text, CLOSE_POLICIES, "unknown option")
+        message = (
+            f"`close` must be followed by {', '.join(CLOSE_POLICIES[:-1])} or {CLOSE_POLICIES[-1]}"
+        )
         b.error("RWF0203", message, node.close.span, label)
         return "abandon"
     return node.close.text
@@ -80,19 +82,19 @@ def _find(b: Body, node: ast.ChildStmt) -> Child | None:
         help_ = () if label.startswith("did") else (
             f"declare it: `workflow {name.text} version 1 (...) -> ...`, without a block",
         )  # fmt: skip
-        message = f"there is no workflow `{name.text}`"
+        message = f"cannot find workflow `{name.text}`"
         b.diagnostics.error("RWF0203", message, name.span, label, help=help_)
         return None
     versions = ", ".join(str(candidate.version) for candidate in candidates)
     if node.version is None:
         if len(candidates) > 1:
-            message = f"`{name.text}` is there in several versions: {versions}"
-            b.error("RWF0203", message, name.span, "say which: `version n`")
+            message = f"`{name.text}` is ambiguous: it has versions {versions}"
+            b.error("RWF0203", message, name.span, "add `version n`")
         return candidates[-1]
     for candidate in candidates:
         if candidate.version == node.version:
             return candidate
-    message = f"`{name.text}` has no version {node.version} here"
+    message = f"cannot find version {node.version} of `{name.text}`"
     b.error("RWF0203", message, name.span, f"declared: {versions}")
     return None
 
@@ -100,16 +102,19 @@ def _find(b: Body, node: ast.ChildStmt) -> Child | None:
 def restart(b: Body, node: ast.Restart) -> Any:
     """Return the IR of a `restart with`, which continues the run as new."""
     if node.version is not None and node.version.text != "newest":
-        message = (
-            f"a run begins anew with its own version, or `on newest`, not on `{node.version.text}`"
+        message = f"expected `newest` after `on`, not `{node.version.text}`"
+        b.error(
+            "RWF0203",
+            message,
+            node.version.span,
+            "write `on newest`, or remove it to keep the run's version",
         )
-        b.error("RWF0203", message, node.version.span, "write `newest`, or leave it out")
     given = arguments(b, node.args, b.inputs, b.scope.where, node.span)
     if b.in_finally:
-        message = "`restart` inside `finally` would hide what happened before"
-        b.error("RWF0330", message, node.span, "not here")
+        message = "`restart` is not allowed inside `finally`"
+        b.error("RWF0330", message, node.span, "it would discard a pending error or result")
     elif b.in_branch:
-        message = "`restart` ends the workflow, and this is one of its branches"
+        message = "`restart` is not allowed inside a branch"
         b.error("RWF0322", message, node.span, "a branch ends with `give`")
     operation = "restart" if node.version is None else "renew"
     return [operation, [[name, ir] for name, ir in zip(b.inputs, given, strict=False)]]

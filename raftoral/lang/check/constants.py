@@ -35,7 +35,7 @@ def named(c: Expressions, home: Definitions, name: str, span: Span) -> tuple[Typ
         return evaluated
     if name in home.constant_stack:
         cycle = " -> ".join((*home.constant_stack[home.constant_stack.index(name) :], name))
-        c.error("RWF0302", f"the constant needs itself: {cycle}", span)
+        c.error("RWF0302", f"the constant depends on itself: {cycle}", span)
         c.saw_invalid = True
         return UNKNOWN, None
     definition = home.constants[name]
@@ -60,7 +60,7 @@ def cached(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what
     """Evaluate a constant expression in the file ``home``. The result is cached."""
     if node.span not in home.computed:
         if node.span in home.computing:
-            c.error("RWF0302", f"{what} needs itself", node.span)
+            c.error("RWF0302", f"{what} depends on itself", node.span)
             c.saw_invalid = True
             return None
         home.computing.add(node.span)
@@ -90,18 +90,18 @@ def constant(
         raise
     if inner.calls:
         inner.error(
-            "RWF0218", f"{what} is constant, so it calls no function of the file", node.span
+            "RWF0218", f"{what} is evaluated at compile time, so it cannot call a `fn`", node.span
         )
     value: Value = None
     if not local.has_errors and not inner.saw_invalid:
         try:
             value = _value_of(ir, len(inner.scope.everything))
             if parts(value) > PARTS_MAX:
-                message = f"{what} has more than {PARTS_MAX:,} parts"
+                message = f"{what} has more than {PARTS_MAX:,} elements"
                 inner.error("RWF0218", message, node.span, f"this {show(kind)} is too large")
                 value = None
         except RaftoralError as failure:
-            inner.error("RWF0218", f"{what} cannot be computed: {failure}", node.span)
+            inner.error("RWF0218", f"{what} cannot be evaluated: {failure}", node.span)
     if home is c.definitions:
         c.diagnostics.extend(local)
     failed = local.has_errors or inner.saw_invalid
@@ -139,6 +139,6 @@ def inlined(c: Expressions, value: Value, span: Span) -> Node:
     if known.inlined_size <= INLINED_MAX:
         return const(value)
     if not reported:
-        message = f"constants and defaults are used for more than {INLINED_MAX:,} parts in all"
-        c.error("RWF0404", message, span, "hand large values over as an input")
+        message = f"inlined constants and defaults exceed {INLINED_MAX:,} elements in total"
+        c.error("RWF0404", message, span, "pass large values as an input")
     return const(None)

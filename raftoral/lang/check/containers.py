@@ -42,7 +42,7 @@ def list_of(c: Expressions, items: Sequence[ast.Expr], wanted: Type | None) -> T
         nodes.append(ir)
         shared = common_type(kind, item_type)
         if shared is None:
-            message = f"a list holds values of one type, and this is {show(item_type)}"
+            message = f"all items of a list must have the same type, but this is {show(item_type)}"
             c.error("RWF0213", message, item.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
@@ -60,8 +60,8 @@ def map_of(c: Expressions, entries: Sequence[ast.Entry], wanted: Type | None) ->
         result = _with_entry(c, result, entry, ir)
         shared = common_type(kind, item_type)
         if shared is None:
-            help_ = "declare a record for values of several types"
-            message = f"a map holds values of one type, and this is {show(item_type)}; {help_}"
+            help_ = "use a record for mixed types"
+            message = f"all values of a map must have the same type, but this is {show(item_type)}; {help_}"
             c.error("RWF0213", message, entry.value.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
@@ -84,8 +84,8 @@ def _checked_entries(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[a
     for entry in entries:
         if isinstance(entry.key, ast.Ident):
             if entry.key.text in seen:
-                message = f"`{entry.key.text}` is there twice"
-                c.error("RWF0120", message, entry.key.span, "again")
+                message = f"duplicate key `{entry.key.text}`"
+                c.error("RWF0120", message, entry.key.span, "used again here")
             seen.add(entry.key.text)
         yield entry
 
@@ -106,12 +106,12 @@ def update(c: Expressions, node: ast.Update) -> Typed:
             _, ir = c.expr(entry.value)
         result = _with_entry(c, result, entry, ir)
     if isinstance(kind, OptionalType):
-        help_ = ("give a value for none: `{...x ?? other, ...}`, or test it with `is none` before",)
-        message = f"this may be none, and `{{...}}` copies a value: it is {show(kind)}"
+        help_ = ("add a default: `{...x ?? other, ...}`, or check it with `is none` first",)
+        message = f"`{{...}}` cannot copy a value that may be none: this is {show(kind)}"
         c.diagnostics.error("RWF0211", message, node.base.span, help=help_)
         return UNKNOWN, result
     if shape is None and not isinstance(kind, MapType) and kind != UNKNOWN:
-        message = f"`{{...}}` copies a record or a map, not {show(kind)}"
+        message = f"`{{...}}` can only copy a record or a map, not {show(kind)}"
         return c.error("RWF0210", message, node.base.span)
     return kind, result
 
@@ -120,7 +120,7 @@ def _field(c: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node |
     """Return the IR of a field that a record copy replaces, or None if an error was reported."""
     if isinstance(entry.key, ast.Text):
         c.expr(entry.value)
-        message = "the fields of a record are known by their names"
+        message = "a record field must be a fixed name"
         c.error("RWF0203", message, entry.key.span, "this key is computed")
         return None
     field = c.definitions.mention(entry.key, shape.fields)
@@ -138,14 +138,18 @@ def sliced(c: Expressions, node: ast.Slice) -> Typed:
     """Return the type and IR of ``xs[start:end]``."""
     kind, base = c.expr(node.base)
     ends = [
-        const(None) if end is None else c.value(end, INT, "an end of a slice")
+        const(None) if end is None else c.value(end, INT, "a slice bound")
         for end in (node.start, node.end)
     ]
     kind = c.assume_present(node.base, kind)
     if isinstance(kind, OptionalType):
-        return c.error("RWF0211", "this may be none", node.base.span, "test it before")
+        return c.error(
+            "RWF0211", "this may be none", node.base.span, "check it with `is none` first"
+        )
     if not isinstance(kind, ListType) and kind not in (STRING, UNKNOWN):
-        return c.error("RWF0210", f"lists and texts have slices, {show(kind)} has none", node.span)
+        return c.error(
+            "RWF0210", f"only lists and strings can be sliced, not {show(kind)}", node.span
+        )
     return kind, do("slice", base, *ends)
 
 
@@ -182,12 +186,12 @@ def iterable(c: Expressions, index: ast.Ident | None, node: ast.Expr) -> tuple[T
     if isinstance(kind, MapType):
         if index is not None:
             return STRING, kind.item, ir
-        message = "a map is gone through with two names"
+        message = "iterating over a map needs two variables"
         c.error("RWF0210", message, node.span, "`for key, value in m`, `keys(m)` or `values(m)`")
     elif isinstance(kind, OptionalType):
-        help_ = ("give a list for none: `xs ?? []`",)
-        message = f"this may be none, and `for` goes through a list: it is {show(kind)}"
+        help_ = ("add a default: `xs ?? []`",)
+        message = f"cannot iterate over a value that may be none: this is {show(kind)}"
         c.diagnostics.error("RWF0211", message, node.span, help=help_)
     elif kind != UNKNOWN:
-        c.error("RWF0210", f"`for` goes through a list, not {show(kind)}", node.span)
+        c.error("RWF0210", f"`for` iterates over a list or a map, not {show(kind)}", node.span)
     return UNKNOWN, UNKNOWN, ir

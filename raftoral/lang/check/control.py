@@ -28,7 +28,7 @@ def jump(b: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) -> Nod
             if b.in_finally:
                 _report_jump_in_finally(b, span, word)
             elif b.in_branch:
-                message = "`return` ends the workflow, and this is one of its branches"
+                message = "`return` is not allowed inside a branch"
                 b.error("RWF0322", message, span, "a branch ends with `give`")
             return ["return", ir]
         case ast.Give(span, value):
@@ -36,8 +36,8 @@ def jump(b: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) -> Nod
             if b.in_finally:
                 _report_jump_in_finally(b, span, word)
             elif b.give_target is None:
-                message = "`give` ends a branch with its result"
-                label = "no branch around this" if not b.pure else "a function ends with `return`"
+                message = "`give` outside of a branch"
+                label = "no enclosing branch" if not b.pure else "a function ends with `return`"
                 b.error("RWF0321", message, span, label)
             else:
                 b.give_target.kinds.append((kind, value.span))
@@ -46,14 +46,14 @@ def jump(b: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) -> Nod
             if not b.loop_depth and b.in_finally:
                 _report_jump_in_finally(b, span, word)
             elif not b.loop_depth:
-                label = "no loop in this branch" if b.in_branch else "no loop around this"
-                b.error("RWF0322", f"`{word}` stands inside a loop", span, label)
+                label = "no loop in this branch" if b.in_branch else "no enclosing loop"
+                b.error("RWF0322", f"`{word}` outside of a loop", span, label)
             return [word]
 
 
 def _report_jump_in_finally(b: Body, span: Span, word: str) -> None:
-    message = f"`{word}` inside `finally` would hide what happened before"
-    b.error("RWF0330", message, span, "not here")
+    message = f"`{word}` is not allowed inside `finally`"
+    b.error("RWF0330", message, span, "it would discard a pending error or result")
 
 
 # ------------------------------------------------------------------ conditionals
@@ -149,10 +149,10 @@ def _check_reachable(
     """Report an unreachable case. Returns False if the patterns are too complex to analyze."""
     try:
         if not cover.useful(rows, (checked.space,), [kind]):
-            message, label = "this case is never reached", "all of its values are taken before"
+            message, label = "unreachable case", "earlier cases match all of its values"
             b.error("RWF0231", message, case.pattern.span, label)
     except TooComplex:
-        b.error("RWF0403", "these patterns are too many to be worked out", case.span)
+        b.error("RWF0403", "these patterns are too complex to check", case.span)
         return False
     return True
 
@@ -164,7 +164,7 @@ def _check_exhaustive(
     try:
         missing = cover.missing(rows, [kind])
     except TooComplex:
-        b.error("RWF0403", "these patterns are too many to be worked out", node.span)
+        b.error("RWF0403", "these patterns are too complex to check", node.span)
         return
     if missing is None:
         return
@@ -172,10 +172,10 @@ def _check_exhaustive(
     example = missing[0]
     b.diagnostics.error(
         "RWF0230",
-        f"not every {show(kind)} has a case" if example != "_" else "not every value has a case",
+        f"`match` does not cover every {'value' if example == '_' else show(kind)}",
         keyword,
         f"add `case {example} {{ ... }}`",
-        help=() if example == "_" else ("or `case _ { ... }` for all that are left",),
+        help=() if example == "_" else ("or `case _ { ... }` for all remaining values",),
     )
 
 
@@ -206,7 +206,7 @@ def catch(b: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
     earlier = [c for c in parent.catches if c.span.start < node.span.start]
     for name in node.names:
         if any(not c.names or name.text in {n.text for n in c.names} for c in earlier):
-            b.error("RWF0231", f"`{name.text}` is caught before", name.span, "never reached")
+            b.error("RWF0231", f"`{name.text}` is already caught above", name.span, "unreachable")
     b.scope.open()
     slot = None
     if node.variable is not None:
@@ -220,7 +220,7 @@ def catch(b: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
             "RWF0331",
             "a cancelled run must end",
             Span(node.span.start, node.span.start + 5),
-            "`Cancelled` is caught and forgotten",
+            "this catches `Cancelled` and continues",
             help=("end the block with `fail e` or `return ...`",),
         )
     return [names, slot, block], exits

@@ -17,7 +17,7 @@ def contains(c: Expressions, node: ast.Call) -> Typed:
     """Return the type and IR of ``contains(xs, x)``. Its arguments are checked in source order."""
     checked = [c.expr(arg.value) for arg in node.args]
     if len(checked) != 2 or any(arg.name for arg in node.args):
-        message = "`contains` takes 2 arguments, by position"
+        message = "`contains` takes 2 positional arguments"
         return c.error("RWF0204", message, node.span, "write `x in xs`")
     (container, xs), (item, x) = checked
     if UNKNOWN in (container, item):

@@ -42,8 +42,8 @@ def is_outcome(c: Expressions, node: ast.Member) -> bool:
 
 def report_outcome_construction(c: Expressions, node: ast.Member) -> Typed:
     """Report an attempt to construct an outcome."""
-    label = "`parallel outcomes` and `for ... parallel outcomes` tell it"
-    return c.error("RWF0201", "how a branch ended is told, never made", node.span, label)
+    label = "only `parallel outcomes` and `for ... parallel outcomes` produce one"
+    return c.error("RWF0201", "cannot construct an `outcome`", node.span, label)
 
 
 def case(
@@ -61,12 +61,12 @@ def case(
     if not shape.fields:
         if args:
             message = f"case `{name.text}` has no fields"
-            c.error("RWF0204", message, args[0].span, "one too many")
+            c.error("RWF0204", message, args[0].span, "unexpected argument")
         return kind, const(name.text)
     what = f"case {enum.name.text}.{name.text}"
     if args is None and any(field.required for field in shape.fields.values()):
         wanted = ", ".join(f"{n}: {show(f.type)}" for n, f in shape.fields.items())
-        message = f"{what} is made with its fields: `{name.text}({wanted})`"
+        message = f"{what} is missing its fields: `{name.text}({wanted})`"
         c.error("RWF0204", message, span)
         return kind, const(None)
     given = arguments(c, args or (), shape.fields, what, span, named=True)

@@ -96,7 +96,7 @@ class Expressions:
         try:
             if self.depth > DEPTH_MAX:
                 message = f"the expression is nested deeper than {DEPTH_MAX} levels"
-                self.error("RWF0403", message, node.span, "name a part of it with `let`")
+                self.error("RWF0403", message, node.span, "move a part into a `let`")
                 return UNKNOWN, const(None)
             kind, ir = self._expr(node, wanted)
             if not self.is_constant:  # Constants are evaluated, so their failures are errors.
@@ -148,15 +148,15 @@ class Expressions:
             kind := self.assume_present(node, kind), target
         ):
             return
-        code, message, notes = "RWF0210", f"{what} is {show(target)}, not {show(kind)}", ()
+        code, message, notes = "RWF0210", f"{what} must be {show(target)}, not {show(kind)}", ()
         help_: tuple[str, ...] = ()
         fixes: tuple[Fix, ...] = ()
         if isinstance(kind, OptionalType) and is_assignable(kind.item, target):
             code = "RWF0211"
-            message = f"{what} is {show(target)}, and this may be none"
-            help_ = ("give a value for none: `... ?? value`, or test it with `is none` before",)
+            message = f"{what} must be {show(target)}, but this may be none"
+            help_ = ("add a default with `?? value`, or check it with `is none` first",)
         elif isinstance(kind, MoneyType) and isinstance(target, MoneyType):
-            code, message = "RWF0214", f"{what} is {show(target)}, not {show(kind)}"
+            code, message = "RWF0214", f"{what} must be {show(target)}, not {show(kind)}"
         elif isinstance(target, Simple) and (kind, target) == (INT, DECIMAL):
             if isinstance(node, ast.Literal):
                 help_ = (f"write it as a decimal: `{node.value!r}.0`",)
@@ -164,9 +164,9 @@ class Expressions:
             else:
                 help_ = ("add `* 1.0` to make it a decimal",)
         elif what == RESULT and target == NOTHING:
-            help_ = (f"declare the result behind the parameters: `-> {show(kind)}`",)
+            help_ = (f"declare the result type after the parameters: `-> {show(kind)}`",)
         elif isinstance(target, ErrorType):
-            help_ = ("`fail` and `else` take an error or a text: `OutOfStock(sku: s)`",)
+            help_ = ("`fail` and `else` take an error or a string: `OutOfStock(sku: s)`",)
         labels = () if declared is None else (Label(declared, f"declared as {show(target)}"),)
         label = f"this is {show(kind)}"
         self.diagnostics.error(
@@ -298,7 +298,7 @@ class Expressions:
             case ast.Decode(_, ref, value):
                 kind = self.type_of(ref)
                 self.decoded.append(kind)
-                operand_ir = self.value(value, JSON, "what is decoded")
+                operand_ir = self.value(value, JSON, "the value to decode")
                 return kind, ["decode", to_ir(kind), operand_ir]
             case _:
                 assert_never(node)
@@ -310,7 +310,9 @@ class Expressions:
         """Return the IR of an expression converted to a string."""
         kind, ir = self.expr(node)
         if isinstance(kind, CallbackType):
-            self.error("RWF0215", "a callback has a `.token`, and no text", node.span)
+            self.error(
+                "RWF0215", "cannot convert a callback to a string; use its `.token`", node.span
+            )
         if kind == STRING:
             return ir
         return do("text.case" if isinstance(required(kind), EnumType | OutcomeType) else "text", ir)
@@ -328,9 +330,13 @@ class Expressions:
             op = "cell" if variable.role == "checkpoint" else "local"
             return variable.type, [op, variable.slot]
         if node.name == "self":
-            return self.error("RWF0201", "`self` is read by its fields: `self.id`", node.span)
+            return self.error(
+                "RWF0201",
+                "`self` is not a value; use one of its fields, such as `self.id`",
+                node.span,
+            )
         if node.name in self.definitions.imports:
-            message = f"`{node.name}` is an imported file; its names stand behind a dot"
+            message = f"`{node.name}` is an import, not a value; write `{node.name}.name`"
             return self.error("RWF0201", message, node.span)
         if node.name in self.definitions.functions or node.name in NAMES:
             message = f"`{node.name}` is a function; call it: `{node.name}(...)`"
@@ -364,11 +370,11 @@ class Expressions:
             kind, value = constants.named(self, home, name, node.span)
             return kind, constants.inlined(self, value, node.span)
         if name in home.records or name in home.errors:
-            message = f"`{name}` is made with its fields: `{name}(...)`"
+            message = f"`{name}` is a type; construct a value with `{name}(...)`"
             return self.error("RWF0210", message, node.span)
         if name in home.enums:
             case = next(iter(home.enums[name].cases), "Case")
-            message = f"`{name}` is a type; its values are its cases: `{name}.{case}`"
+            message = f"`{name}` is an enum; use one of its cases, such as `{name}.{case}`"
             return self.error("RWF0210", message, node.span)
         known = [*home.constants, *home.records, *home.enums, *home.errors]
         label = did_you_mean(name, [*known, "none", "true", "false"], "not defined")
@@ -409,10 +415,10 @@ class Expressions:
         if is_optional and not node.optional:
             self.diagnostics.error(
                 "RWF0211",
-                f"this may be none, so it may have no `.{name}`",
+                f"cannot read `.{name}` of a value that may be none",
                 node.base.span,
                 f"this is {show(kind)}",
-                help=(f"write `?.{name}`, or test it with `is none` before",),
+                help=(f"write `?.{name}`, or check it with `is none` first",),
             )
         inner = required(kind)
         if isinstance(inner, ErrorType):
@@ -434,12 +440,12 @@ class Expressions:
     def _self(self, node: ast.Member) -> Typed:
         name = node.name.text
         if self.self_fields is None:
-            message = "`self` is the run, and there is none here"
-            return self.error("RWF0201", message, node.base.span, "hand the value over instead")
+            message = "`self` is only available in the body of a workflow"
+            return self.error("RWF0201", message, node.base.span, "pass the value in instead")
         kind = self.definitions.mention(node.name, self.self_fields)
         if kind is None:
             label = did_you_mean(name, self.self_fields, f"it has {', '.join(self.self_fields)}")
-            return self.error("RWF0203", f"`self` has no `.{name}`", node.name.span, label)
+            return self.error("RWF0203", f"`self` has no field `{name}`", node.name.span, label)
         return kind, ["self", name]
 
     def _imported_member(self, node: ast.Member, home: Definitions) -> Typed:
@@ -457,7 +463,7 @@ class Expressions:
     def _no_fields(self, node: ast.Member, kind: Type) -> Typed:
         name = node.name.text
         if isinstance(kind, EnumType | OutcomeType):
-            message = f"which fields {show(kind)} has depends on its case"
+            message = f"the fields of {show(kind)} depend on its case"
             return self.error("RWF0203", message, node.name.span, "read them in a `match`")
         if (
             isinstance(kind, CallbackType)
@@ -466,10 +472,10 @@ class Expressions:
             _, base = self.expr(node.base)
             return STRING, ["token", base]
         if isinstance(kind, MapType):
-            message = f'a map is read with brackets: `["{name}"]`'
+            message = f'a map has no fields; use brackets: `["{name}"]`'
             return self.error("RWF0203", message, node.name.span)
         if kind == JSON:
-            message = "the fields of `json` are not known; declare a record for them"
+            message = "`json` has no known fields; `decode` it to a record first"
             return self.error("RWF0216", message, node.name.span)
         return self.error("RWF0203", f"{show(kind)} has no field `{name}`", node.name.span)
 
@@ -491,7 +497,7 @@ class Expressions:
         why = (
             "not a field of this error"
             if kind.name
-            else "not all errors that are caught here have it, with one type"
+            else "every error caught here must have it, with the same type"
         )
         label = did_you_mean(name, [*shared, *_ERROR_FIELDS], why)
         return self.error("RWF0203", f"the error has no field `{name}`", node.name.span, label)
@@ -508,12 +514,14 @@ class Expressions:
                 self.expr(node.at)
                 return UNKNOWN, const(None)
             case OptionalType():
-                return self.error("RWF0211", "this may be none", node.base.span, "test it before")
+                return self.error(
+                    "RWF0211", "this may be none", node.base.span, "check it with `is none` first"
+                )
             case _:
-                label = "a part of a text is a slice: `s[0:1]`" * (kind == STRING)
+                label = "use a slice for part of a string: `s[0:1]`" * (kind == STRING)
                 return self.error(
                     "RWF0210",
-                    f"{show(kind)} is read whole; lists and maps have items",
+                    f"only lists and maps can be indexed, not {show(kind)}",
                     node.span,
                     label,
                 )
@@ -537,6 +545,6 @@ class Expressions:
             right, otherwise = self.expr(node.otherwise, wanted)
         kind = common_type(left, right)
         if kind is None:
-            message = f"the two sides differ: {show(left)} and {show(right)}"
+            message = f"`then` and `else` have incompatible types: {show(left)} and {show(right)}"
             return self.error("RWF0213", message, node.span)
         return kind, ["if", condition, then, otherwise]

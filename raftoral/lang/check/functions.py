@@ -53,9 +53,9 @@ def check_function(
     if function.definition.result is None:
         diagnostics.error(
             "RWF0233",
-            f"`fn {name.text}` gives no value, so it does nothing",
+            f"`fn {name.text}` has no result type",
             name.span,
-            "write `-> type` behind the parameters",
+            "add `-> type` after the parameters",
         )
         body.output = UNKNOWN
     for param in function.params.values():
@@ -89,7 +89,7 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
         at = functions[cycle[0]].function.name.span
         chain = " -> ".join(name for _, name in (*cycle, cycle[0]))
         help_ = ("use a loop: `for x in xs` or `while c max n`",)
-        message = f"functions may not call themselves: {chain}"
+        message = f"functions cannot be recursive: {chain}"
         diagnostics.error("RWF0302", message, at, help=help_)
     if diagnostics.has_errors:
         return
@@ -99,7 +99,7 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
         heights[key] = functions[key].height + inner
         if heights[key] > STACK_MAX and key[0] == path:
             at = functions[key].function.name.span
-            message = f"functions call each other deeper than {STACK_MAX} levels in all"
+            message = f"function calls are nested deeper than {STACK_MAX} levels in total"
             diagnostics.error("RWF0403", message, at)
             return
 

@@ -51,11 +51,11 @@ def loop_while(b: Body, node: ast.While) -> Node:
             Span(node.span.start, node.span.start + 5),
             "`while` needs `max`",
             labels=(Label(Span(end, end + 1), "write it here: `max 100`"),),
-            notes=("every loop is bounded, so every run has a largest possible history",),
+            notes=("every loop is bounded, so that the size of a run's history is bounded too",),
             fixes=insert_fix(node.block.span.start, "max 100 "),
         )
     else:
-        limit = b.value(node.limit, INT, "a bound")
+        limit = b.value(node.limit, INT, "a loop bound")
     with b.narrowing(b.facts(node.condition)[0]):
         body, number = loop_body(b, node.block, "while")
     return ["while", condition, limit, number, body]
@@ -80,8 +80,8 @@ def loop_for(b: Body, node: ast.For) -> Node:
 def _key(b: Body, node: ast.Expr) -> Node:
     kind, ir = b.expr(node)
     if kind not in (INT, STRING, UNKNOWN):
-        message = f"the key of a turn is a string or an int, not {show(kind)}"
-        b.error("RWF0311", message, node.span, "its steps are found under it in the history")
+        message = f"an iteration key must be a string or an int, not {show(kind)}"
+        b.error("RWF0311", message, node.span, "it identifies the iteration's steps in the history")
     certain.iteration_key(b, node)
     return ir
 

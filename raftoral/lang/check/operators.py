@@ -54,7 +54,7 @@ def negative(c: Expressions, node: ast.Unary) -> Typed:
         case _ if kind == UNKNOWN:
             return kind, ir
         case _:
-            return c.error("RWF0213", f"{show(kind)} has no negative", node.span)
+            return c.error("RWF0213", f"cannot negate {show(kind)}", node.span)
 
 
 def binary(c: Expressions, node: ast.Binary) -> Typed:
@@ -92,7 +92,7 @@ def _ranks(c: Expressions, kind: Type) -> Node | None:
 
 def logic(c: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of `and` and `or`."""
-    what = f"each side of `{node.operator}`"
+    what = f"each operand of `{node.operator}`"
     left = c.value(node.left, BOOL, what)
     yes, no = c.facts(node.left)
     with c.narrowing(yes if node.operator == "and" else no):
@@ -105,11 +105,11 @@ def coalesce(c: Expressions, node: ast.Binary) -> Typed:
     left, a = c.unnarrowed(node.left)
     right, b = c.expr(node.right, required(left))
     if left not in (UNKNOWN, JSON, NOTHING) and not isinstance(left, OptionalType):
-        message = f"{show(left)} is never none, so `??` has nothing to do"
+        message = f"{show(left)} is never none, so `??` has no effect"
         return c.error("RWF0217", message, node.left.span)
     kind = common_type(right if left == NOTHING else required(left), right)
     if kind is None:
-        message = f"the two sides of `??` differ: {show(required(left))} and {show(right)}"
+        message = f"the operands of `??` have incompatible types: {show(required(left))} and {show(right)}"
         return c.error("RWF0213", message, node.span)
     return kind, ["otherwise", a, b]
 
@@ -118,7 +118,7 @@ def equal(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b:
     """Return the type and IR of ``==`` and ``!=``."""
     if NOTHING in (left, right):
         negated = " not" if node.operator == "!=" else ""
-        message = f"whether a value is none is asked with `is{negated} none`"
+        message = f"use `is{negated} none` to compare with none"
         return BOOL, c.error("RWF0213", message, node.span)[1]
     if check_currencies(c, node, left, right):
         return BOOL, const(None)
@@ -144,7 +144,7 @@ def membership(
         case Simple("string") if left == STRING:
             return BOOL, do("in.string", a, b)
         case _:
-            message = f"{show(left)} is never in {show(right)}"
+            message = f"`in` is not supported for {show(left)} and {show(right)}"
             return c.error("RWF0213", message, node.span)
 
 
@@ -160,8 +160,8 @@ def check_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) 
         node.left.span,
         f"this side is {left.currency}",
         labels=(Label(node.right.span, f"this side is {right.currency}"),),
-        help=("convert by an activity and let the result be recorded",),
-        notes=("a workflow has no exchange rate; a rate changes, so a replay could not repeat",),
+        help=("convert one of them in an activity, whose result is recorded",),
+        notes=("exchange rates change, so an implicit conversion would differ on replay",),
     )
     return True
 
@@ -175,13 +175,13 @@ def unsupported(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Ty
         if isinstance(kind, OptionalType):
             c.diagnostics.error(
                 "RWF0211",
-                f"this may be none, and `{operator}` needs a value",
+                f"this may be none, but `{operator}` needs a value",
                 side.span,
                 f"this is {show(kind)}",
-                help=("give a value for none: `... ?? value`",),
+                help=("add a default with `?? value`",),
             )
             return UNKNOWN, const(None)
-    message = f"`{operator}` has no meaning for {show(left)} and {show(right)}"
+    message = f"`{operator}` is not supported for {show(left)} and {show(right)}"
     label = f"{show(left)} {operator} {show(right)}"
     help_ = (
         _likely_fix(operator, left, right)
@@ -196,13 +196,15 @@ def _supported_operators(kind: Type) -> tuple[str, ...]:
     """Return help that lists the operators of a type, or what to use instead."""
     match kind:
         case EnumType():
-            return ("an enum has an order only if no case has fields; else use `is` or `match`",)
+            return ("an enum is ordered only if no case has fields; otherwise use `is` or `match`",)
         case MoneyType():
-            return ("amounts have `+ -` and comparisons, `* /` by a number, and `money / money`",)
+            return (
+                "amounts support `+ -` and comparisons, `* /` by a number, and `money / money`",
+            )
         case ListType():
             return ("`+` joins two lists of one type: `xs + [x]`; `[x for x in xs if c]` filters",)
         case MapType():
-            return ('maps are joined by `merge(a, b)`, and changed by `{...m, "key": value}`',)
+            return ('combine maps with `merge(a, b)`, and set a key with `{...m, "key": value}`',)
         case Simple(name) if name in _OPERATOR_HELP:
             return (_OPERATOR_HELP[name],)
         case _:
@@ -212,15 +214,15 @@ def _supported_operators(kind: Type) -> tuple[str, ...]:
 def _likely_fix(operator: str, left: Type, right: Type) -> tuple[str, ...]:
     """Return help with the most likely correction for mismatched operands, if there is one."""
     if operator == "+" and STRING in (left, right):
-        return ('write a text with a hole: "... {value}"',)
+        return ('use string interpolation: "... {value}"',)
     number = INT in (left, right) or DECIMAL in (left, right)
     if not number or operator in ("*", "/", "//", "%"):
         return ()
     if DURATION in (left, right):
-        return ("a duration has its units: `90s`, `1h30m`",)
+        return ("a duration needs a unit: `90s`, `1h30m`",)
     for kind in (left, right):
         if isinstance(kind, MoneyType):
-            return (f"an amount has its currency: `9.99{kind.currency or 'EUR'}`",)
+            return (f"an amount needs a currency: `9.99{kind.currency or 'EUR'}`",)
     return ()
 
 
@@ -234,12 +236,12 @@ _LITERALS: Final[dict[type, Type]] = {
     Decimal: DECIMAL,
 }
 _OPERATOR_HELP: Final = {
-    "duration": "durations have `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
-    "timestamp": "a timestamp has `+ -` a duration, and `-` another timestamp",
-    "decimal": "`//` and `%` are for ints; `whole(d)` makes one",
-    "string": "`+` joins two texts; `number(s)` and `decode(type, s)` read a value from one",
-    "bool": "truth values have `and`, `or` and `not`; `count(bs)` counts them",
-    "json": "`decode(type, x)` gives a json a type",
+    "duration": "durations support `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
+    "timestamp": "a timestamp supports `+ -` a duration, and `-` another timestamp",
+    "decimal": "`//` and `%` are for ints; `whole(d)` rounds to an int",
+    "string": "`+` joins two strings; `number(s)` and `decode(type, s)` parse one",
+    "bool": "bools support `and`, `or` and `not`; `count(bs)` counts the true ones",
+    "json": "`decode(type, x)` converts json to a typed value",
 }
 _COMPARISONS: Final = frozenset({"==", "!=", "<", "<=", ">", ">=", "in"})
 

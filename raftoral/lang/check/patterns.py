@@ -59,8 +59,8 @@ def is_shape(c: Expressions, node: ast.IsShape) -> Typed:
     checked = pattern(c, node.shape, kind)
     for name, _, _ in checked.bound:
         if name.text != "_":
-            message = f"`is` only asks; `{name.text}` would be a new name"
-            c.error("RWF0234", message, name.span, "use `match` to take a value apart")
+            message = f"cannot bind `{name.text}` in an `is` test"
+            c.error("RWF0234", message, name.span, "use `match` to extract fields")
             break
     test: Node = ["is", ir, checked.ir]
     return BOOL, ["not", test] if node.negated else test
@@ -95,7 +95,11 @@ def _literal(c: Expressions, node: ast.LiteralPattern, kind: Type) -> CheckedPat
             and literal_type != NOTHING
         )
     ):
-        c.error("RWF0210", f"{show(kind)} is never {show(literal_type)}", node.span)
+        c.error(
+            "RWF0210",
+            f"this pattern cannot match: {show(kind)} is never {show(literal_type)}",
+            node.span,
+        )
     plain = encode_value(node.literal.value)
     space: Space = Con("none" if literal_type == NOTHING else repr((type(plain).__name__, plain)))
     if literal_type == BOOL:
@@ -111,7 +115,7 @@ def _alternatives(
     checked = [pattern(c, option, kind, depth + 1) for option in options]
     for alternative in checked:
         for name, _, _ in alternative.bound:
-            message = f"`{name.text}` would have a value in one of the patterns only"
+            message = f"cannot bind `{name.text}` in a pattern with `|`"
             c.error("RWF0234", message, name.span, "write two cases, or `_`")
     if all(alternative.ir[0] == "is" for alternative in checked):
         values = [value for alternative in checked for value in alternative.ir[1]]
@@ -151,7 +155,7 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Ch
     if enum is not None:
         _check_type(c, node, kind, named)
         if len(parts) == 1:
-            message = f"a pattern names a case: `{parts[0]}.{next(iter(enum.cases), 'Case')}`"
+            message = f"an enum pattern must name a case, such as `{parts[0]}.{next(iter(enum.cases), 'Case')}`"
             c.error("RWF0203", message, node.name.span)
             return _invalid(c, node, depth)
         end = node.name.span.end
@@ -182,7 +186,7 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Ch
             label = Suggestion(f"{inner.name}.{parts[0]}")
         if isinstance(inner, OutcomeType) and parts[0] in outcome_cases(inner.item):
             label = Suggestion(f"outcome.{parts[0]}")
-        c.error("RWF0203", f"there is no record or enum `{parts[0]}`", node.name.span, label)
+        c.error("RWF0203", f"cannot find record or enum `{parts[0]}`", node.name.span, label)
         return _invalid(c, node, depth)
     if isinstance(kind, OptionalType):
         return CheckedPattern(checked.ir, Con("some", (checked.space,)), checked.bound)
@@ -191,9 +195,13 @@ def _shape(c: Expressions, node: ast.ShapePattern, kind: Type, depth: int) -> Ch
 
 def _check_type(c: Expressions, node: ast.ShapePattern, kind: Type, named: Type) -> None:
     if required(kind) not in (named, UNKNOWN, JSON):
-        c.error("RWF0210", f"{show(kind)} is never {show(named)}", node.name.span)
+        c.error(
+            "RWF0210",
+            f"this pattern cannot match: {show(kind)} is never {show(named)}",
+            node.name.span,
+        )
     elif kind == JSON:
-        message = f"what a json holds is not known; write `decode({show(named)}, ...)` first"
+        message = f"cannot match the fields of json; write `decode({show(named)}, ...)` first"
         c.error("RWF0216", message, node.name.span)
 
 
@@ -238,7 +246,7 @@ def _fields(
             bound += pattern(c, sub.pattern, UNKNOWN, depth + 1).bound
             continue
         if name in seen:
-            c.error("RWF0120", f"`{name}` is there twice", sub.name.span, "again")
+            c.error("RWF0120", f"field `{name}` is matched twice", sub.name.span, "duplicate")
         seen.add(name)
         checked = pattern(c, sub.pattern, field.type, depth + 1)
         spaces[name] = checked.space

@@ -73,7 +73,7 @@ class Program:
         }
         for alias, item in _imports(tree).items():
             if alias not in definitions.used:
-                message = f"nothing of `{alias}` is used"
+                message = f"import `{alias}` is never used"
                 diagnostics.warning("RWF0502", message, item.name.span)
         if diagnostics.has_errors:
             return
@@ -121,7 +121,7 @@ class Program:
         path = path_of(importer, item.path)
         if path in chain:
             cycle = " -> ".join((*chain[chain.index(path) :], path))
-            diagnostics.error("RWF0131", f"the file imports itself: {cycle}", item.path_span)
+            diagnostics.error("RWF0131", f"circular import: {cycle}", item.path_span)
             return None
         if path not in self._files:
             self._files[path] = self._read(item, path, diagnostics, chain)
@@ -132,14 +132,16 @@ class Program:
     ) -> Definitions | None:
         source = None if posixpath.isabs(path) else self._load(path)
         if source is None:
-            message = f"there is no file `{path}`" if item.path else "this names no file"
-            label = "looked for beside the file that imports it"
+            message = f"cannot find file `{path}`" if item.path else "the import path is empty"
+            label = "the path is relative to the importing file"
             diagnostics.error("RWF0130", message, item.path_span, label)
             return None
         self._bytes += len(source.text.encode("utf-8", "replace"))
         source = source.clean()
         if len(self._files) >= FILES_MAX or self._bytes > TEXT_BYTES_MAX:
-            message = f"a program has at most {FILES_MAX} files and {TEXT_BYTES_MAX // 1024} KiB"
+            message = (
+                f"a program can have at most {FILES_MAX} files and {TEXT_BYTES_MAX // 1024} KiB"
+            )
             diagnostics.error("RWF0404", message, item.path_span)
             return None
         local = Diagnostics()
@@ -153,8 +155,10 @@ class Program:
             line, column = source.place(first.span.start)
             note = f"{path}:{line}:{column}: {first.code}: {first.message}"
             note = first.notes[0] if first.code == "RWF0132" else note
-            message = f"`{path}` has mistakes of its own"
-            diagnostics.error("RWF0132", message, item.path_span, "mend it first", notes=(note,))
+            message = f"`{path}` has errors"
+            diagnostics.error(
+                "RWF0132", message, item.path_span, "fix that file first", notes=(note,)
+            )
             return None
         self.sources[path] = source
         return definitions

@@ -11,9 +11,11 @@ discards, and the repeated attempts of a compensation that is retried until it s
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
     from raftoral.lang.check.nodes import Node
     from raftoral.lang.check.workflows import Workflow
     from raftoral.lang.diagnostics import Diagnostics
@@ -25,37 +27,70 @@ _ENDS: Final = 2
 """`RunStarted` and `RunEnded`."""
 
 
+class Loop(NamedTuple):
+    """A loop with an unknown number of iterations, each of which writes at most ``events`` events.
+
+    ``lines`` has several entries if equal loops in mutually exclusive blocks were merged.
+    """
+
+    name: str
+    events: int
+    lines: tuple[int, ...] = ()
+
+    def __str__(self) -> str:
+        """Identify the loop by its line, or by its name if the line is unknown."""
+        if not self.lines:
+            return f"the loop `{self.name}`"
+        return f"the loop in line {' or '.join(map(str, sorted({*self.lines})))}"
+
+
 @dataclass(frozen=True, slots=True)
 class Size:
-    """An upper bound: ``events``, plus a count per iteration for each (loop, count) in ``turns``."""
+    """An upper bound: ``events``, plus a count per iteration of each of ``loops``."""
 
     events: int = 0
-    turns: tuple[tuple[str, int], ...] = ()
+    loops: tuple[Loop, ...] = ()
+
+    @property
+    def turns(self) -> tuple[tuple[str, int], ...]:
+        """The name and the events per iteration of each loop."""
+        return tuple((loop.name, loop.events) for loop in self.loops)
 
     def __add__(self, other: Size) -> Size:
         """Return the size of two parts that run in sequence."""
-        return Size(self.events + other.events, self.turns + other.turns)
+        return Size(self.events + other.events, self.loops + other.loops)
 
     def __or__(self, other: Size) -> Size:
         """Return the size of two alternatives, which is the larger of the two."""
-        extra = tuple(turn for turn in other.turns if turn not in self.turns)
-        return Size(max(self.events, other.events), self.turns + extra)
+        loops, known = list(self.loops), self.turns
+        for loop in other.loops:
+            if (loop.name, loop.events) in known:
+                index = known.index((loop.name, loop.events))
+                loops[index] = loop._replace(lines=loops[index].lines + loop.lines)
+            else:
+                loops.append(loop)
+        return Size(max(self.events, other.events), tuple(loops))
 
-    def times(self, count: int | None, name: str) -> Size:
-        """Return the size of ``count`` iterations. None means an unknown number."""
+    def times(self, count: int | None, name: str, line: int | None) -> Size:
+        """Return the size of ``count`` iterations of the loop in ``line``. None means an unknown number."""
         if count is not None:
-            return Size(self.events * count, tuple((n, e * count) for n, e in self.turns))
-        return Size(0, ((name, self.events), *self.turns)) if self.events else Size(0, self.turns)
+            inner = tuple(loop._replace(events=loop.events * count) for loop in self.loops)
+            return Size(self.events * count, inner)
+        outer = Loop(name, self.events, () if line is None else (line,))
+        return Size(0, (outer, *self.loops) if self.events else self.loops)
 
     def __str__(self) -> str:
         """Format the bound for `raftoral check`."""
-        more = [f"{events:,} for each turn of `{name}`" for name, events in self.turns]
-        return ", and ".join([f"{self.events:,} events", *more])
+        extra = [f"{loop.events:,} per iteration of {loop}" for loop in self.loops]
+        return ", plus ".join([f"{self.events:,} events", *extra])
 
 
-def largest(body: Node) -> Size:
-    """Return the size of a body's largest history, including its start and end events."""
-    return Size(_ENDS) + _block(body)
+def largest(body: Node, spans: Sequence[int] = ()) -> Size:
+    """Return the size of a body's largest history, including its start and end events.
+
+    With ``spans`` (see `Unit.spans`), the result identifies loops by line.
+    """
+    return Size(_ENDS) + _block(body, iter(spans[::2]))
 
 
 def check_size(workflow: Workflow, diagnostics: Diagnostics) -> None:
@@ -64,27 +99,29 @@ def check_size(workflow: Workflow, diagnostics: Diagnostics) -> None:
     if size.events > HISTORY_EVENTS_MAX:
         diagnostics.warning(
             "RWF0402",
-            f"a run may write {size.events:,} events, and a history holds {HISTORY_EVENTS_MAX:,}",
+            f"a run may write {size.events:,} events, but a history holds at most {HISTORY_EVENTS_MAX:,}",
             workflow.node.name.span,
-            help=("lower a `max`, or begin anew in time: `restart with (...)`",),
+            help=("lower a `max`, or start a new history with `restart with (...)`",),
         )
 
 
-def _block(block: Node | None) -> Size:
+def _block(block: Node | None, lines: Iterator[int]) -> Size:
+    """Return the size of a block. Each statement consumes one of ``lines``, so visit them in source order."""
     total = Size()
     for node in block or ():
-        total += _statement(node)
+        total += _statement(node, lines)
     return total
 
 
-def _either(blocks: list[Node | None]) -> Size:
+def _either(blocks: list[Node | None], lines: Iterator[int]) -> Size:
     total = Size()
     for block in blocks:
-        total |= _block(block)
+        total |= _block(block, lines)
     return total
 
 
-def _statement(node: Node) -> Size:
+def _statement(node: Node, lines: Iterator[int]) -> Size:
+    line = next(lines, None)
     match node:
         case ["checkpoint" | "set" | "log" | "start" | "restart" | "renew" | "now", *_]:
             return Size(1)
@@ -95,42 +132,42 @@ def _statement(node: Node) -> Size:
         case ["await", _, source]:
             return _source(source)
         case ["receive", _, _, _, block]:
-            return Size(2) + _block(block)
+            return Size(2) + _block(block, lines)
         case ["receive_where", _, _, _, timeout, block]:
-            return Size(1 if timeout is None else 5) + _block(block)
+            return Size(1 if timeout is None else 5) + _block(block, lines)
         case ["call_within", *_]:
             return Size(7)
         case ["if", arms, otherwise]:
-            return _either([*(block for _, block in arms), otherwise])
+            return _either([*(block for _, block in arms), otherwise], lines)
         case ["match", _, _, cases]:
-            return _either([block for _, _, block in cases])
+            return _either([block for _, _, block in cases], lines)
         case ["for", name, _, _, source, _, block]:
-            return _block(block).times(_length(source), name)
+            return _block(block, lines).times(_length(source), name, line)
         case ["while", _, limit, _, block]:
-            return _block(block).times(_constant(limit), "while")
+            return _block(block, lines).times(_constant(limit), "while", line)
         case ["try", body, catches, final]:
-            handlers = _either([block for *_, block in catches])
-            return _block(body) + handlers + _block(final)
+            handlers = [block for *_, block in catches]
+            return _block(body, lines) + _either(handlers, lines) + _block(final, lines)
         case ["saga", block]:
-            return _block(block)
+            return _block(block, lines)
         case ["parallel", _, _, _, arms]:
-            return sum((_block(block) for _, _, block in arms), Size(2))
+            return sum((_block(block, lines) for _, _, block in arms), Size(2))
         case ["fan", _, name, _, _, source, _, _, block]:
-            return Size(2) + _block(block).times(_length(source), name)
-        case ["race", _, _, ways]:
-            return Size(2) + _race(ways)
+            return Size(2) + _block(block, lines).times(_length(source), name, line)
+        case ["race", _, _, arms]:
+            return Size(2) + _race(arms, lines)
         case _:
             return Size()
 
 
-def _race(arms: Node) -> Size:
+def _race(arms: Node, lines: Iterator[int]) -> Size:
     concurrent, winner = Size(), Size()
     for arm in arms:
         if arm[0] == "branch":
-            concurrent += _block(arm[2])
+            concurrent += _block(arm[2], lines)
         else:
             concurrent += Size(2) if arm[0] != "on" else _source(arm[2])
-            winner |= _block(arm[-1])
+            winner |= _block(arm[-1], lines)
     return concurrent + winner
 
 

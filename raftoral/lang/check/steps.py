@@ -55,13 +55,13 @@ def compute(b: Body, node: ast.ComputeStmt) -> Node | None:
     if node.type is not None:
         kind = b.type_of(node.type)
         if not is_assignable(activity.result, kind):
-            message = f"`{activity.name.text}` gives {show(activity.result)}, not {show(kind)}"
+            message = f"`{activity.name.text}` returns {show(activity.result)}, not {show(kind)}"
             b.error("RWF0210", message, node.type.span)
     slot = key = None
     if node.name is not None:
         if activity.result == NOTHING:
-            message = f"`{activity.name.text}` gives no result"
-            b.error("RWF0210", message, node.name.span, "leave the name out")
+            message = f"`{activity.name.text}` returns no value"
+            b.error("RWF0210", message, node.name.span, "remove the name")
         b.step(node.name)
         slot, key = b.declare(node.name, kind, "compute").slot, node.name.text
     undo = None
@@ -73,9 +73,9 @@ def compute(b: Body, node: ast.ComputeStmt) -> Node | None:
 def _now(b: Body, node: ast.ComputeStmt) -> Node:
     """Return the IR of ``compute t = now()``, which needs no activity."""
     for extra in (*node.args, *node.clauses, *filter(None, [node.compensate]))[:1]:
-        b.error("RWF0220", "`now()` has no arguments and no clauses", extra.span)
+        b.error("RWF0220", "`now()` takes no arguments or clauses", extra.span)
     if node.type is not None and not is_assignable(TIMESTAMP, kind := b.type_of(node.type)):
-        b.error("RWF0210", f"`now` gives timestamp, not {show(kind)}", node.type.span)
+        b.error("RWF0210", f"`now` returns timestamp, not {show(kind)}", node.type.span)
     if node.name is None:
         return ["now", None, None]
     b.step(node.name)
@@ -90,8 +90,8 @@ def _activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> Activity | N
         return None
     known = b.activities.setdefault(found.name.text, found)
     if known is not found and _signature(known) != _signature(found):
-        message = f"activity `{found.name.text}` is declared in two ways in this program"
-        b.error("RWF0120", message, name.span, f"differs from that in {known.home.path}")
+        message = f"activity `{found.name.text}` has conflicting declarations in this program"
+        b.error("RWF0120", message, name.span, f"differs from the one in {known.home.path}")
     return found
 
 
@@ -106,7 +106,7 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
     if b.definitions.find("functions", name.text) is not None:
         b.diagnostics.error(
             "RWF0203",
-            f"`{name.text}` is a function, and `compute` is for activities",
+            f"`{name.text}` is a function, but `compute` calls activities",
             name.span,
             help=(f"`let x = {name.text}(...)`",),
         )
@@ -114,7 +114,7 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
     if b.definitions.find("children", name.text) is not None:
         b.diagnostics.error(
             "RWF0203",
-            f"`{name.text}` is a workflow, and `compute` is for activities",
+            f"`{name.text}` is a workflow, but `compute` calls activities",
             name.span,
             help=(f"`call x = {name.text}(...)`",),
         )
@@ -123,15 +123,15 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
     help_ = () if label.startswith("did") else (
         f"declare it above: `activity {name.text}(...) -> ...`",
     )  # fmt: skip
-    message = f"there is no activity `{name.text}`"
+    message = f"cannot find activity `{name.text}`"
     b.diagnostics.error("RWF0203", message, name.span, label, help=help_)
 
 
 def _compensate(b: Body, node: ast.Compensate) -> Node | None:
     """Return the IR of a step's compensation."""
     if not b.in_saga:
-        message = "`compensate` is for a step of a saga"
-        b.error("RWF0332", message, node.activity.span, "no `saga { ... }` around this")
+        message = "`compensate` outside of a saga"
+        b.error("RWF0332", message, node.activity.span, "no enclosing `saga { ... }`")
     clauses = options(b, node.clauses, "a compensation", _ALL)
     activity = _activity(b, node.activity, node.args)
     if activity is None:
@@ -151,7 +151,7 @@ def _defaults(b: Body, activity: Activity, clauses: list[Any], at: ast.Ident) ->
         b.warned_no_timeout.add(activity.name.text)
         b.diagnostics.warning(
             "RWF0505",
-            f"`{activity.name.text}` may take for ever",
+            f"`{activity.name.text}` has no timeout and may wait forever",
             at.span,
             help=("add `timeout 10s` here or to the activity",),
         )
@@ -168,10 +168,10 @@ def _warn_not_idempotent(
         "RWF0503",
         f"`{activity.name.text}` may do its work twice",
         node.activity.span,
-        "retried, and not declared `idempotent`",
+        "retried, but not declared `idempotent`",
         help=(
-            "have it use the idempotency key that it is handed, and declare it `idempotent`",
-            'or give it a key of your own: `key "charge-{order.id}"`',
+            "make it use the idempotency key that it receives, and declare it `idempotent`",
+            'or pass your own key: `key "charge-{order.id}"`',
         ),
     )
 
@@ -188,10 +188,10 @@ def options(
     for clause in clauses:
         word = _WORDS[type(clause)]
         if word in found:
-            b.error("RWF0120", "this clause is there twice", clause.span, "again")
+            b.error("RWF0120", "duplicate clause", clause.span, "already specified")
         if word not in allowed:
-            message = f"{what} has no `{word}`"
-            b.error("RWF0220", message, clause.span, f"it has {' and '.join(sorted(allowed))}")
+            message = f"{what} does not support `{word}`"
+            b.error("RWF0220", message, clause.span, f"it supports {' and '.join(sorted(allowed))}")
         match clause:
             case ast.Retry():
                 found[word] = retry(b, clause)
@@ -204,19 +204,17 @@ def options(
                 found[word] = True
             case ast.Limit(_, queue, by):
                 if not is_key(queue):
-                    message = (
-                        f"a queue has a name of 1 to {KEY_LENGTH_MAX} printable characters, no `/`"
-                    )
-                    b.error("RWF0220", message, clause.span, "not this one")
-                key = None if by is None else b.value(by, STRING, "what a queue counts by")
+                    message = f"a queue name must be 1 to {KEY_LENGTH_MAX} printable characters without `/`"
+                    b.error("RWF0220", message, clause.span, "invalid name")
+                key = None if by is None else b.value(by, STRING, "the `by` key of a queue")
                 found[word] = [queue, key]
             case ast.Timeout(_, value) | ast.Deadline(_, value) | ast.Heartbeat(_, value):
                 found[word] = certain.limit(b, value, f"a {word}")
     policy = found.get("retry")
     if found.get("at_most_once") and policy is not None and "Interrupted" not in policy[5]:
         span = next(c.span for c in clauses if isinstance(c, ast.AtMostOnce))
-        message = "`at_most_once` goes with a `retry` only if that names `Interrupted`"
-        b.error("RWF0220", message, span, "leave one out, or write `retry 3 on Interrupted`")
+        message = "`at_most_once` conflicts with a `retry` that does not list `Interrupted`"
+        b.error("RWF0220", message, span, "remove one of them, or write `retry 3 on Interrupted`")
     words = ("retry", "timeout", "deadline", "heartbeat", "key")
     limit = [found["limit"]] if "limit" in found else []
     return [*(found.get(word) for word in words), bool(found.get("at_most_once")), *limit]
@@ -226,7 +224,7 @@ def _named_policy(b: Body, name: ast.Ident) -> Node | None:
     policy: ast.PolicyDef | None = b.definitions.find("policies", name.text)
     if policy is None:
         label = did_you_mean(name.text, b.definitions.names("policies"), "not defined")
-        b.error("RWF0203", f"there is no policy `{name.text}`", name.span, label)
+        b.error("RWF0203", f"cannot find policy `{name.text}`", name.span, label)
         return None
     alias, _, _ = name.text.rpartition(".")
     home = b.definitions.imports[alias] if alias else b.definitions
@@ -239,7 +237,9 @@ def policy_of(b: Any, home: Definitions, policy: ast.PolicyDef) -> Node | None:
     delays: list[Node | None] = [None, None]
     if retry_.backoff is not None:
         for place, node in enumerate((retry_.backoff.first, retry_.backoff.longest)):
-            delays[place] = const(constants.cached(b, home, node, DURATION, "a pause of a policy"))
+            delays[place] = const(
+                constants.cached(b, home, node, DURATION, "the backoff of a policy")
+            )
     reporter = b if home is b.definitions else None
     return _policy(reporter, home, retry_, delays)
 
@@ -249,8 +249,8 @@ def retry(b: Body, clause: ast.Retry) -> Node | None:
     delays: list[Node | None] = [None, None]
     if clause.backoff is not None:
         delays = [
-            b.value(clause.backoff.first, DURATION, "a pause"),
-            b.value(clause.backoff.longest, DURATION, "a pause"),
+            b.value(clause.backoff.first, DURATION, "a backoff"),
+            b.value(clause.backoff.longest, DURATION, "a backoff"),
         ]
     return _policy(b, b.definitions, clause, delays)
 
@@ -260,12 +260,12 @@ def _policy(b: Any, home: Definitions, clause: ast.Retry, delays: list[Node | No
     factor = 200 if clause.backoff is None else clause.backoff.factor_percent
     if b is not None:
         if not 1 <= clause.attempts <= ATTEMPTS_MAX:
-            message = f"an activity is attempted 1 to {ATTEMPTS_MAX:,} times in all"
+            message = f"the number of attempts must be between 1 and {ATTEMPTS_MAX:,}"
             b.error("RWF0220", message, clause.span)
         if clause.jitter_percent > 100:
-            b.error("RWF0220", "jitter is at most 100%", clause.span)
+            b.error("RWF0220", "`jitter` cannot exceed 100%", clause.span)
         if factor < 100 and clause.backoff is not None:
-            b.error("RWF0220", "a factor is at least 1", clause.backoff.span)
+            b.error("RWF0220", "`factor` must be at least 1", clause.backoff.span)
     only, never = home.error_names(clause.only), home.error_names(clause.never)
     if clause.attempts == 1:
         return None

@@ -142,12 +142,12 @@ def check_test(
         known = [w.node.name.text for w in workflows]
         what = name.text if test.version is None else f"{name.text} version {test.version}"
         label = did_you_mean(name.text, known, "not defined in this file")
-        diagnostics.error("RWF0203", f"there is no workflow `{what}`", name.span, label)
+        diagnostics.error("RWF0203", f"cannot find workflow `{what}`", name.span, label)
         return None
     if len(found) > 1:
         versions = ", ".join(str(w.node.version) for w in found)
-        message = f"`{name.text}` is there in several versions: {versions}"
-        diagnostics.error("RWF0203", message, name.span, "say which: `version n`")
+        message = f"`{name.text}` is ambiguous: it has versions {versions}"
+        diagnostics.error("RWF0203", message, name.span, "add `version n`")
     return _Test(test, definitions, diagnostics, found[-1], workflows).trial()
 
 
@@ -228,10 +228,10 @@ class _Test(Expressions):
                 self.mocks.append(Mocked(self.unqualified(name), fails, value, times, wanted))
             case ast.MockTakes(_, name, value, args):
                 _, wanted = self.mocked(name, args)
-                duration = self.value(value, DURATION, "how long it takes")
+                duration = self.value(value, DURATION, "the argument of `takes`")
                 self.takes.append((self.unqualified(name), duration, wanted))
             case ast.At(_, when, event):
-                offset = self.value(when, DURATION, "when it happens, from the start")
+                offset = self.value(when, DURATION, "the time after `at`")
                 if isinstance(event, ast.Expect):
                     self.expectations.append(self.outcome.expectation(step.span, event, offset))
                 else:
@@ -271,7 +271,7 @@ class _Test(Expressions):
             return found.result, self.wanted(args, found.params, name)
         known = [*self.definitions.names("activities"), *self.definitions.names("children")]
         label = did_you_mean(name.text, known, "not declared")
-        message = f"there is no activity or workflow `{name.text}`"
+        message = f"cannot find activity or workflow `{name.text}`"
         self.error("RWF0203", message, name.span, label)
         return UNKNOWN, ()
 
@@ -289,13 +289,13 @@ class _Test(Expressions):
             if kind == NOTHING:
                 found, ir = self.expr(node.value)
                 if found not in (NOTHING, UNKNOWN):
-                    message = f"it gives no result, so it returns none, not {show(found)}"
+                    message = f"there is no result type, so `returns` takes none, not {show(found)}"
                     self.error("RWF0210", message, node.value.span)
                 return False, ir
-            return False, self.value(node.value, kind, "what it returns")
+            return False, self.value(node.value, kind, "the value after `returns`")
         found, ir = self.expr(node.value)
         if not isinstance(found, ErrorType) and found not in (STRING, UNKNOWN):
-            message = f"it fails with an error or a text, not {show(found)}"
+            message = f"`fails` takes an error or a string, not {show(found)}"
             self.error("RWF0210", message, node.value.span)
         return True, ir
 
@@ -336,9 +336,11 @@ class _Test(Expressions):
         ]
         if not found:
             known = [workflow.node.name.text for workflow in self.workflows]
-            label = did_you_mean(child, known, "only a child with a block in this file runs")
+            label = did_you_mean(
+                child, known, "only children with a body in this file run in a test"
+            )
             at = path.span._replace(end=path.span.start + len(child))
-            self.error("RWF0203", f"there is no workflow `{child}` that runs here", at, label)
+            self.error("RWF0203", f"cannot find child workflow `{child}`", at, label)
             return None, child, name
         return (called or found)[-1], child, name
 
@@ -372,7 +374,7 @@ class _Outcome(Expressions):
 
     def expectation(self, span: Span, node: ast.Expect, when: Node | None) -> Expectation:
         self.is_early, self.counted, self.queries = when is not None, [], []
-        ir = self.value(node.value, BOOL, "what is expected")
+        ir = self.value(node.value, BOOL, "an expectation")
         return Expectation(span, ir, "", (), when, tuple(self.counted), tuple(self.queries))
 
     def _expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
@@ -380,8 +382,10 @@ class _Outcome(Expressions):
             case ast.Call(span, ast.Name(_, "calls"), args):
                 return INT, self.counter(span, args)
             case ast.Name(span, "result" | "failure" as name) if self.is_early:
-                label = "expect it without `at`"
-                return self.error("RWF0202", f"`{name}` is known only in the end", span, label)
+                label = "use `expect` without `at`"
+                return self.error(
+                    "RWF0202", f"`{name}` is only available after the run has ended", span, label
+                )
             case ast.Name(_, name) if name in self.kinds and self.scope.find(name) is None:
                 self.queries.append((self.scope.hidden(self.kinds[name]), name))
                 return self.kinds[name], ["local", self.queries[-1][0]]

@@ -57,7 +57,7 @@ def wait(b: Body, node: ast.Await) -> Node:
     help_: tuple[str, ...] = (
         f"`race {{ on {node.source.text} as x {{ ... }} after 1h {{ ... }} }}`",
     )
-    message = "only the wait for a signal has a timeout of its own"
+    message = "`await ... timeout` is only supported for signals"
     if source_ir[0] == "callback":
         help_ = (f"`callback {node.source.text}: type timeout 1h`", *help_)
     b.diagnostics.error("RWF0220", message, node.timeout.span, help=help_)
@@ -98,15 +98,15 @@ def source(b: Body, node: ast.Await | ast.OnArm, *, may_time_out: bool = False) 
 
 def _reject_where(b: Body, node: ast.Await | ast.OnArm) -> None:
     if node.where is not None:
-        label = "an update is refused by an `answer` that fails"
-        b.error("RWF0220", "only signals are chosen by `where`", node.where.span, label)
+        label = "to reject an update, let its `answer` fail"
+        b.error("RWF0220", "`where` is only supported for signals", node.where.span, label)
 
 
 def _declare(b: Body, node: ast.Await | ast.OnArm, kind: Type) -> int | None:
     if node.name is None:
         return None
     if kind == NOTHING:
-        b.error("RWF0210", "nothing comes with this", node.name.span, "leave the name out")
+        b.error("RWF0210", "there is no value to bind", node.name.span, "remove the name")
     variable = b.declare(node.name, kind, "compute")
     variable.used = True
     return variable.slot
@@ -115,8 +115,8 @@ def _declare(b: Body, node: ast.Await | ast.OnArm, kind: Type) -> int | None:
 def _reject_answer(b: Body, node: ast.Await | ast.OnArm) -> None:
     if node.answer is not None:
         b.expr(node.answer)
-        message = "only an update is answered"
-        label = f"`{node.source.text}` is no update"
+        message = "`answer` is only supported for updates"
+        label = f"`{node.source.text}` is not an update"
         b.error("RWF0203", message, node.answer.span, label)
 
 
@@ -130,12 +130,12 @@ def _update(b: Body, node: ast.Await | ast.OnArm) -> Node:
     result = b.updates[name]
     if node.answer is None:
         if result != NOTHING:
-            message = f"update `{name}` is answered with {show(result)}"
+            message = f"update `{name}` needs an `answer` of type {show(result)}"
             b.error("RWF0204", message, node.span, "add `answer ...`")
         return ["update", name, slot, None]
     if result == NOTHING:
         b.expr(node.answer)
-        message = f"update `{name}` has no answer"
+        message = f"update `{name}` has no result type, so it takes no `answer`"
         b.error("RWF0210", message, node.answer.span, "declare its type: `update ...() -> T`")
         return ["update", name, slot, None]
     return ["update", name, slot, b.value(node.answer, result, f"the answer to `{name}`")]
@@ -153,7 +153,7 @@ def _unknown(b: Body, node: ast.Await | ast.OnArm) -> None:
     if b.scope.find(name.text) is not None:
         label, help_ = (
             "this is a value",
-            ("`compute` and `call` wait by themselves; `start` does not wait",),
+            ("`compute` and `call` already wait for their result; `start` cannot be awaited",),
         )
-    message = f"there is no signal `{name.text}`"
+    message = f"cannot find signal `{name.text}`"
     b.diagnostics.error("RWF0203", message, name.span, label, help=help_)

@@ -58,7 +58,7 @@ class Workflow(Body):
         self.finish()
         for key, shape in self.shapes.items():
             if key.startswith(("signal ", "update ")) and key not in self.awaited:
-                diagnostics.warning("RWF0506", f"nothing awaits {key}", shape.name.span)
+                diagnostics.warning("RWF0506", f"{key} is never awaited", shape.name.span)
 
     # -------------------------------------------------------------- signals and updates
     def declare_mailboxes(self, statements: Sequence[ast.Stmt]) -> None:
@@ -83,7 +83,9 @@ class Workflow(Body):
             if key in self.shapes:
                 first = Label(self.shapes[key].name.span, "first declared here")
                 message = f"{word} `{name.text}` is declared twice"
-                self.diagnostics.error("RWF0120", message, name.span, "again", labels=(first,))
+                self.diagnostics.error(
+                    "RWF0120", message, name.span, "declared again here", labels=(first,)
+                )
         fields = self.definitions.fields(params)
         self.shapes[f"{word} {name.text}"] = Shape(name, fields)
         for field in fields.values():
@@ -95,8 +97,10 @@ class Workflow(Body):
         if (shape := self.shape(kind)) is not None:
             self.shapes[f"signal {signal.text}"] = Shape(signal, shape.fields)
         elif kind != UNKNOWN:
-            label = f"or has fields of its own: `signal {signal.text}(value: {show(kind)})`"
-            kind, _ = self.error("RWF0210", "a signal carries a record", record.span, label)
+            label = f"or declare fields: `signal {signal.text}(value: {show(kind)})`"
+            kind, _ = self.error(
+                "RWF0210", "the payload of a signal must be a record", record.span, label
+            )
         self.signal_records[signal.text] = kind
 
     def default(self, field: Field) -> list[Any]:
@@ -108,8 +112,8 @@ class Workflow(Body):
         """Return whether a name is a checkpoint outside loops and branches, and report an error if not."""
         if name.text in self.cells:
             return True
-        label = did_you_mean(name.text, self.cells, "not a checkpoint outside of loops")
-        message = f"`{what}` names checkpoints, and `{name.text}` is none"
+        label = did_you_mean(name.text, self.cells, "not a checkpoint outside loops and branches")
+        message = f"`{what}` takes checkpoints, but `{name.text}` is not one"
         self.error("RWF0203", message, name.span, label)
         return False
 
@@ -123,7 +127,9 @@ class Workflow(Body):
             if name.text in seen:
                 first = Label(seen[name.text].span, "first declared here")
                 message = f"query `{name.text}` is declared twice"
-                self.diagnostics.error("RWF0120", message, name.span, "again", labels=(first,))
+                self.diagnostics.error(
+                    "RWF0120", message, name.span, "declared again here", labels=(first,)
+                )
             seen.setdefault(name.text, name)
             kind = self.type_of(query.type)
             used: list[str] = []
@@ -142,13 +148,13 @@ class Workflow(Body):
     ) -> tuple[list[str], Node]:
         """Check a query in a frame of ``names``. Returns the names that it reads, and its IR."""
         what = f"query {query.name.text}"
-        hint = "a query reads the input, and checkpoints that stand outside of loops and branches"
+        hint = "a query can read only the input, and checkpoints outside loops and branches"
         scope = Scope(diagnostics, what, hint)
         inner = Expressions(self.definitions, diagnostics, scope, pure=what)
         for name in names:
             declared = self.cells.get(name) or self.inputs[name.removeprefix(INPUT)]
             inner.scope.declare(declared.name, declared.type, "input")
-        ir = inner.value(query.value, kind, f"the answer of {what}")
+        ir = inner.value(query.value, kind, f"the result of {what}")
         if diagnostics is self.diagnostics:
             self.calls += inner.calls
             self.decoded += inner.decoded

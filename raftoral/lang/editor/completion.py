@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 
 _EVENTS: Final = {
     "checkpoint": "each value is one event: `CellSet`",
-    "result": "recorded once; all nodes read what was recorded",
-    "callback": "opening it and its end are events: `CallbackOpened`, `CallbackEnded`",
-    "signal": "taking one is an event: `SignalReceived`",
-    "update": "taking and answering one is an event: `UpdateAnswered`",
+    "result": "recorded once; all nodes read the recorded value",
+    "callback": "opening and completing it are events: `CallbackOpened`, `CallbackEnded`",
+    "signal": "receiving one is an event: `SignalReceived`",
+    "update": "responding to one is an event: `UpdateAnswered`",
 }
 _STEPS: Final[dict[type, str]] = {
-    ast.ComputeStmt: "`ActivityEnded`, and one `AttemptFailed` for each attempt that fails and is repeated",
-    ast.ChildStmt: "`ChildRequested`, and `ChildEnded` where it is waited for",
+    ast.ComputeStmt: "`ActivityEnded`, and one `AttemptFailed` for each attempt that fails and is retried",
+    ast.ChildStmt: "`ChildRequested`, and `ChildEnded` if the run waits for it",
     ast.Await: "`SignalReceived`, or `TimerStarted` and `TimerFired`",
 }
 

@@ -8,18 +8,18 @@ from typing import Final
 
 def look_alike(character: str) -> tuple[str, str]:
     """Return the message and label for a character that cannot start a token."""
-    message = f"unreadable character {character!r}"
+    message = f"unexpected character {character!r}"
     if character.isascii():
-        return message, "no word or sign begins here"
-    name = unicodedata.name(character, "no character")
+        return message, "no token starts with it"
+    name = unicodedata.name(character, "unnamed character")
     intended = next((plain for plain, others in _ALIKE.items() if character in others), "")
     intended = intended or unicodedata.normalize("NFKC", character)
     message = f"{message}: U+{ord(character):04X} {name}"
     if not intended.strip():
-        return message, "it looks like a blank, and is none"
+        return message, "it looks like a space, but is a different character"
     if intended.isascii():
-        return message, f"it looks like `{intended}`, and is another one"
-    return message, "names have letters a to z, digits and `_`"
+        return message, f"it looks like `{intended}`, but is a different character"
+    return message, "names may contain only ASCII letters, digits and `_`"
 
 
 _ALIKE: Final = {

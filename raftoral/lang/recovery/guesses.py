@@ -56,34 +56,35 @@ _OFTEN_MISSING: Final = (
     "expect",
 )
 _HEAD: Final = re.compile(
-    r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after|fn|workflow|record|enum|error|test|await)\b"
+    r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after"
+    r"|fn|workflow|record|enum|error|test|await)\b"
 )
 _CONTEXTS: Final = {
-    "else": "follows an `if`, or an `await` with a timeout; errors go to `try` and `catch`",
-    "catch finally": "follows the block of a `try`",
-    "case": "stands in a `match`",
-    "branch": "stands in a `parallel` or a `race`",
-    "on": "stands in a `race`; one signal alone is taken by `await`",
-    "after": "stands in a `race`; a plain wait is `sleep`",
-    "given mock expect": "stands in a `test`",
+    "else": "must follow an `if`, or an `await` with a timeout; handle errors with `try` and `catch`",
+    "catch finally": "must follow the block of a `try`",
+    "case": "must be inside a `match`",
+    "branch": "must be inside a `parallel` or a `race`",
+    "on": "must be inside a `race`; to wait for a single signal, use `await`",
+    "after": "must be inside a `race`; for a plain wait, use `sleep`",
+    "given mock expect": "must be inside a `test`",
     "retry backoff jitter deadline compensate at_most_once": "is a clause of `compute`",
-    "collect tolerate": "stands behind `for ... parallel`",
+    "collect tolerate": "must follow `for ... parallel`",
 }
 _CONTENTS: Final = {
     "after": (
-        "a `race` holds arms",
+        "a `race` can contain only arms",
         "`on name as x { ... }`, `after 1h { ... }` or `branch a { ... }`",
     ),
     "branch": (
-        "each part of a `parallel` is a branch",
+        "a `parallel` can contain only branches",
         "`parallel { branch a { ... } branch b { ... } }`",
     ),
-    "case": ("a `match` holds cases", '`case "a" { ... }`'),
+    "case": ("a `match` can contain only cases", '`case "a" { ... }`'),
     "expect": (
-        "a test has only `given`, `mock`, `at` and `expect`",
-        "name values by `const`, outside of it",
+        "a test can contain only `given`, `mock`, `at` and `expect`",
+        "define values with `const`, outside the test",
     ),
-    "workflow": ("statements stand inside a workflow", "`workflow name version 1 () { ... }`"),
+    "workflow": ("statements must be inside a workflow", "`workflow name version 1 () { ... }`"),
 }
 
 
@@ -168,17 +169,17 @@ class UnexpectedToken:
             )
             yield Guess(
                 "RWF0002",
-                "this text is not closed",
+                "unterminated string",
                 span,
                 edits,
                 'end it with `"""`',
                 is_confident=True,
             )
         if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
-            help_ = "a file begins like `workflow order version 1 (id: string) { ... }`"
+            help_ = "a file starts like `workflow order version 1 (id: string) { ... }`"
             yield Guess(
                 "RWF0005",
-                "this is no YAML, JSON or XML",
+                "a `.rwf` file is not YAML, JSON or XML",
                 self._span,
                 self._blanked(0, len(self.masked)),
                 help=help_,
@@ -186,7 +187,7 @@ class UnexpectedToken:
         if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").match(
             self.masked, self.at - self.masked.startswith("*", self.at), self.at + 5_000
         ):
-            message = "each line of a comment begins with `#`"
+            message = "each line of a comment must start with `#`"
             yield Guess(
                 "RWF0005",
                 message,
@@ -238,7 +239,7 @@ class UnexpectedToken:
             edits = _edit(start, end, " {") + _edit(last, last, " }")
             yield Guess(
                 "RWF0005",
-                "a block stands in braces",
+                "a block needs braces",
                 Span(start, end),
                 edits,
                 is_confident=True,
@@ -264,7 +265,7 @@ class UnexpectedToken:
             )
             yield Guess(
                 "RWF0005",
-                "a block stands in braces",
+                "a block needs braces",
                 Span(start, end),
                 edits,
                 help="and end the block with `}`",
@@ -282,7 +283,7 @@ class UnexpectedToken:
         edits = _edit(*head.span(1), "")
         for case in cases.finditer(self.masked, head.end(), self._end_of_deeper(line)):
             edits += _edit(case.end(), case.end(), head[1])
-        message = f"`match` is a statement, and has no value: `{head[1]}...` stands in each case"
+        message = f"`match` is a statement, not an expression: move `{head[1]}...` into each case"
         yield Guess(
             "RWF0005", message, Span(*head.span(1)), edits, is_confident=True, is_complete=True
         )
@@ -296,8 +297,8 @@ class UnexpectedToken:
                 and re.match(r" *=(?!=)", rest)
             ):
                 message, help_ = (
-                    f"`{word}` is a word of the language",
-                    f"call it `{word}_` or, better, for what it is",
+                    f"`{word}` is a keyword",
+                    f"use a more specific name, or `{word}_`",
                 )
                 yield Guess("RWF0110", message, span, label="cannot be assigned to", help=help_)
             if word in accepted or "}" not in accepted | {"}" * ("workflow" in accepted)}:
@@ -309,11 +310,11 @@ class UnexpectedToken:
             if word in ("catch", "finally") and above[-1:] in (["saga"], ["parallel"], ["race"]):
                 help_ = f"wrap it in `try`: `try {{ {above[-1]} {{ ... }} }} {word} ...`"
                 yield Guess(
-                    "RWF0005", f"a `{above[-1]}` has no `{word}` of its own", span, help=help_
+                    "RWF0005", f"a `{above[-1]}` cannot have its own `{word}`", span, help=help_
                 )
             for words, context in _CONTEXTS.items():
                 if word in words.split():
-                    yield Guess("RWF0005", f"`{word}` {context}", span, label="there is none here")
+                    yield Guess("RWF0005", f"`{word}` {context}", span, label="not allowed here")
             if (
                 word in ITEMS
                 and "let" in accepted
@@ -322,9 +323,9 @@ class UnexpectedToken:
             ):
                 yield Guess(
                     "RWF0005",
-                    f"`{word}` stands outside of workflows and functions",
+                    f"`{word}` must be outside of workflows and functions",
                     span,
-                    help="move it above",
+                    help="move it to the top level",
                 )
             for kind, (message, help_) in _CONTENTS.items():
                 if word in STATEMENTS and kind in accepted:
@@ -342,7 +343,7 @@ class UnexpectedToken:
             )
             if keyword:
                 message, label = (
-                    f"`{word}` is not a word of the language",
+                    f"unknown keyword `{word}`",
                     f"did you mean `{keyword}`?",
                 )
                 yield Guess(
@@ -364,7 +365,7 @@ class UnexpectedToken:
             ):
                 yield Guess(
                     "RWF0001",
-                    f"`{word}` is there twice",
+                    f"`{word}` is repeated",
                     span,
                     _edit(previous.end, span.end, ""),
                     is_confident=True,
@@ -393,10 +394,10 @@ class UnexpectedToken:
                     span = Span(quote, quote + 1)
                     yield Guess(
                         "RWF0002",
-                        "this text is not closed",
+                        "unterminated string",
                         span,
                         _edit(at, at, '"'),
-                        "it begins here",
+                        "it starts here",
                         is_confident=True,
                         is_complete=True,
                     )
@@ -429,10 +430,10 @@ class UnexpectedToken:
                     span = Span(current.start, current.end)
                     yield Guess(
                         "RWF0004",
-                        "this `}` closes nothing",
+                        "unmatched `}`",
                         span,
                         _edit(*span, ""),
-                        "remove it, or add the `{` that it belongs to",
+                        "remove it, or add the matching `{`",
                         is_confident=True,
                     )
                 del opened[-1:]
@@ -462,7 +463,7 @@ class UnexpectedToken:
         is_short = self.masked.count(self.masked[opening]) > self.masked.count(close)
         if is_short and word in _PAIRS.values() and word != close:
             message, other = (
-                f"`{self.masked[opening]}` is closed by `{close}`",
+                f"`{self.masked[opening]}` must be closed by `{close}`",
                 Label(Span(opening, opening + 1), "opened here"),
             )
             yield Guess(
@@ -516,7 +517,7 @@ class UnexpectedToken:
             what = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}.get(
                 last, DESCRIPTIONS[kind]
             )
-            message = f"{'a value' if 'DURATION' in accepted else what} is missing behind `{last}`"
+            message = f"{'a value' if 'DURATION' in accepted else what} is missing after `{last}`"
             yield Guess(
                 "RWF0001",
                 message,
@@ -553,11 +554,7 @@ class UnexpectedToken:
     def _replaced(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
         if not word or "\n" in word or not word.isascii():
             return
-        message = (
-            f"this `{word}` closes nothing"
-            if word in ")]}"
-            else f"`{word:.30}` does not belong here"
-        )
+        message = f"unmatched `{word}`" if word in ")]}" else f"`{word:.30}` is not allowed here"
         is_value = word[0].isalnum() or word[0] == '"'
         blank = self._text[span.end : span.end + 1] == " " and self._text[span.start - 1].isspace()
         yield Guess(
@@ -587,7 +584,7 @@ class UnexpectedToken:
                 "|",
             }
             is_unlikely = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
-            message = f"`{new}` belongs here, not `{word:.30}`"
+            message = f"expected `{new}`, found `{word:.30}`"
             space = " " * (new in ("=", "->") and not self._text[span.start - 1].isspace())
             yield Guess(
                 "RWF0001",
@@ -608,19 +605,19 @@ class UnexpectedToken:
             and not accepted & {"}", "$END"}
             and (not word or STATEMENT_START.match(self._text, self.at))
         ):
-            message = "this line is not finished" if word else "the text ends too early"
+            message = "this line is incomplete" if word else "unexpected end of file"
             return Guess("RWF0001", message, Span(last.start, last.end), label=_expected(accepted))
         if word == '"':
             return Guess(
                 "RWF0002",
-                "this text is not closed",
+                "unterminated string",
                 span,
-                label='add `"`, or use `"""` for a text over several lines',
+                label='add `"`, or use `"""` for a multi-line string',
             )
         if word[:1].isdigit() and "INT" in accepted and "DURATION" in accepted:
             return Guess(
                 "RWF0002",
-                "this number has letters that are no unit",
+                "this number has an invalid suffix",
                 span,
                 label="units are ms s m h d w, or a currency such as EUR",
             )
@@ -633,7 +630,7 @@ class UnexpectedToken:
             ]  # The previous word was parsed as an assignment target.
         return Guess(
             "RWF0001",
-            f"unexpected `{word:.30}`" if word else "the text ends too early",
+            f"unexpected `{word:.30}`" if word else "unexpected end of file",
             span,
             label=_expected(accepted),
         )
@@ -679,7 +676,7 @@ def _expected(accepted: set[str]) -> str:
         ({"NAME", "STRING", "INT"}, "a value"),
         ({"let", "if"}, "a statement"),
         ({"let"}, "a field"),
-        ({"expect"}, "a step of the test"),
+        ({"expect"}, "a test step"),
         ({"workflow", "{"}, "`{`"),
         ({"workflow"}, "a definition"),
     ):
@@ -695,4 +692,4 @@ def _expected(accepted: set[str]) -> str:
             for terminal in accepted - {"UNAME" * ("NAME" in accepted)}
         }
     )
-    return f"expected {' or '.join(names[:5])}" if names else "nothing can stand here"
+    return f"expected {' or '.join(names[:5])}" if names else "nothing is allowed here"

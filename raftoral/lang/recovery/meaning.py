@@ -148,7 +148,7 @@ class _FixTester:
 
 def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     """Yield fixes that convert a value to the expected type."""
-    types = re.search(r" is ([\w<>, ]+)\??, not ([\w<>, ]+)$", diagnostic.message)
+    types = re.search(r" must be ([\w<>, ]+)\??, not ([\w<>, ]+)$", diagnostic.message)
     value = source.text[slice(*diagnostic.span)]
     if diagnostic.code != "RWF0210" or types is None or value.count("(") != value.count(")"):
         return
@@ -193,9 +193,9 @@ def _literals(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Hab
     """Yield rewrites that give a literal the type that the diagnostic mentions."""
     wording = f"{diagnostic.message} {diagnostic.label}"
     for code in re.findall(r"money<(\w+)>", wording)[:1]:
-        yield Habit(r"(?<![\w.])\d[\d.]*+(?!\w)", "an amount ends in its currency", rf"\0{code}")
+        yield Habit(r"(?<![\w.])\d[\d.]*+(?!\w)", "an amount needs a currency", rf"\0{code}")
     if "decimal" in wording:
-        yield Habit(r"(?<![\w.])\d+(?![\w.])", "a decimal has a point", r"\0.0")
+        yield Habit(r"(?<![\w.])\d+(?![\w.])", "a decimal needs a decimal point", r"\0.0")
     for name in (
         candidate.name
         for candidate in symbols
@@ -203,7 +203,7 @@ def _literals(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Hab
     ):
         yield Habit(
             r"\{ *(\w+:[^{}]*?) *\}",
-            "braces make a map; a record is made by its name",
+            "braces create a map; construct a record with its name",
             rf"{name}(\1)",
         )
     for name in (
@@ -213,7 +213,7 @@ def _literals(diagnostic: Diagnostic, symbols: Sequence[Symbol]) -> Iterator[Hab
     ):
         yield Habit(
             '"(_+)"',
-            "a case is no text",
+            "an enum case is not a string",
             lambda case, name=name: f"{name}.{case[0].upper()}{case[1:]}",
         )
 
@@ -228,7 +228,7 @@ def _candidate_fixes(
     for candidate in symbols if "another name" in diagnostic.message else ():
         if candidate.span == diagnostic.span:
             edits = tuple(Edit(use, f"{candidate.name}_") for use in sorted({*candidate.uses}))
-            fix = Fix(f"call it `{candidate.name}_`", edits)
+            fix = Fix(f"rename it to `{candidate.name}_`", edits)
             yield changed(diagnostic, fixes=(fix,)), fix
     habits = []
     if (
@@ -289,8 +289,8 @@ def _candidate_fixes(
             fix = Fix(f"write `{candidate.name}`", (Edit(diagnostic.span, candidate.name),))
             label = Label(candidate.span, "this one is declared")
             yield changed(diagnostic, labels=(label,), fixes=(fix,)), fix
-        fix = Fix(f"call it `{name}`", (Edit(candidate.span, name),))
-        label = Label(candidate.span, f"nothing uses this; is it meant to be `{name}`?")
+        fix = Fix(f"rename it to `{name}`", (Edit(candidate.span, name),))
+        label = Label(candidate.span, f"this is never used; should it be `{name}`?")
         yield (
             changed(
                 diagnostic,

@@ -160,7 +160,7 @@ class Explanation:
         if clean is None:
             return fallback
         is_apart = "\n" in self._text[clean.span.start : fallback.span.start]
-        other = Label(clean.span, "or the mistake is here") if is_apart else None
+        other = Label(clean.span, "or the error is here") if is_apart else None
         return fallback._replace(edits=clean.edits, other=other, is_unlikely=True)
 
     def _is_refuted(self, guess: Guess) -> bool:

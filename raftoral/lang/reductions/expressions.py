@@ -175,13 +175,18 @@ class Expressions(Transformer[Any, Any]):
         literal = c[-1]
         where = span(c[0], literal)
         if not isinstance(literal, ast.Literal):
-            report("RWF0001", "a pattern is a fixed text", literal.span, "has a hole")
+            report(
+                "RWF0001",
+                "a string pattern must be constant",
+                literal.span,
+                "interpolation is not allowed",
+            )
             return ast.LiteralPattern(where, ast.Literal(where, ""))
         if len(c) == 1:
             return ast.LiteralPattern(where, literal)
         match literal.value:
             case bool() | None | str():
-                report("RWF0001", "only a number has a minus sign", where)
+                report("RWF0001", "only a number can be negative", where)
                 return ast.LiteralPattern(where, ast.Literal(where, 0))
             case Money(amount, currency):
                 return ast.LiteralPattern(where, ast.Literal(where, Money(-amount, currency)))

@@ -30,7 +30,7 @@ def integer_value(token: Token) -> int:
     """Return the value of an integer literal. Reports one that is too large and returns 0."""
     text = token.value.replace("_", "")
     if len(text) > 19 or int(text) > INT_MAX:
-        report("RWF0008", "this number does not fit into 64 bit", at(token), "too large")
+        report("RWF0008", "this integer does not fit in 64 bits", at(token), "too large")
         return 0
     return int(text)
 
@@ -39,7 +39,7 @@ def decimal_value(text: str, span: Span) -> Decimal:
     """Return the value of a decimal literal. Reports one with too many digits and returns 0."""
     text = text.replace("_", "")
     if len(text.replace(".", "").lstrip("0")) > EXACT.prec:
-        report("RWF0008", f"a decimal has at most {EXACT.prec} digits", span, "too long")
+        report("RWF0008", f"a decimal can have at most {EXACT.prec} digits", span, "too long")
         return Decimal(0)
     return Decimal(text)
 
@@ -54,7 +54,7 @@ def plain(span: Span, start: int, end: int) -> str:
     found = text(span, start, end)
     if isinstance(found, ast.Literal):
         return str(found.value)
-    report("RWF0001", "this text is fixed", span, "has a hole")
+    report("RWF0001", "this string must be constant", span, "interpolation is not allowed")
     return ""
 
 
@@ -62,8 +62,8 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
     """Parse the string contents between two source offsets, resolving escapes and interpolations."""
     raw = reading.get().text[start:end]
     if not raw.isascii() and not unicodedata.is_normalized("NFC", raw):
-        message = "this text has characters that are not in their composed form (NFC)"
-        report("RWF0002", message, span, "looks like another text, and is not equal to it")
+        message = "this string is not in Unicode normal form NFC"
+        report("RWF0002", message, span, "it will not equal the same text in composed form")
     if "{" not in raw and "\\" not in raw and "}" not in raw:
         return ast.Literal(span, raw)
     parts: list[str | ast.Expr] = []
@@ -78,12 +78,14 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
         elif brace is not None:
             report(
                 "RWF0007",
-                "this brace has no partner",
+                "unmatched brace in a string",
                 here,
-                "a value stands between `{` and `}`; write `\\{` for a brace",
+                "interpolate a value with `{` and `}`; write `\\{` for a literal brace",
             )
         elif not inner.strip():
-            report("RWF0007", "this hole is empty", here, "write `\\{\\}` for braces")
+            report(
+                "RWF0007", "empty string interpolation", here, "write `\\{\\}` for literal braces"
+            )
         else:
             parts.append(_interpolation(inner, here.start + 1, here.end - 1))
     parts.append(raw[done:])
@@ -111,7 +113,7 @@ def _escape(escape: str, here: Span) -> str:
         number = int(escape[2:-1], 16)
         if number <= 0x10FFFF and not 0xD800 <= number <= 0xDFFF:
             return chr(number)
-    known = 'known are \\n \\t \\" \\\\ \\{ \\} \\u{..}'
+    known = 'valid escapes are \\n \\t \\" \\\\ \\{ \\} \\u{..}'
     report("RWF0007", f"unknown escape `\\{escape}`", here, known)
     return ""
 

@@ -91,7 +91,10 @@ class Statements(Expressions):
         get = _options(c[2:-2]).get
         if c[-1] is not None and get("timeout") is None:
             report(
-                "RWF0220", "this `else` needs a `timeout`", at(c[-2]), "it runs when the time is up"
+                "RWF0220",
+                "this `else` needs a `timeout`",
+                at(c[-2]),
+                "it runs when the timeout expires",
             )
         return ast.Await(
             span(c[0], last(c)),
@@ -245,7 +248,7 @@ def _options(c: list[Any]) -> dict[str, Any]:
 
 def _add_option(found: dict[str, Any], word: str, where: Span, value: object) -> None:
     if word in found:
-        report("RWF0120", "this clause is there twice", where, "again")
+        report("RWF0120", "duplicate clause", where, "already specified")
     found[word] = value
 
 
@@ -273,7 +276,7 @@ def retry_of(retry: _Part, apart: list[_Part]) -> ast.Retry:
         _add_option(found, part.word, part.span, part.value)
     backoff = found.get("backoff")
     if "factor" in found and (backoff is None or backoff.first is backoff.longest):
-        report("RWF0220", "a `factor` needs pauses that grow", retry.span, "write `backoff 1s..1m`")
+        report("RWF0220", "`factor` needs a `backoff` range", retry.span, "write `backoff 1s..1m`")
     elif "factor" in found:
         backoff = changed(backoff, factor_percent=found["factor"])
     return ast.Retry(
