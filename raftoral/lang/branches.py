@@ -1,4 +1,4 @@
-"""The ways that a run can go at each statement of a workflow: what branch coverage counts."""
+"""Enumerates the statements and branches of a workflow, for coverage reports."""
 
 from __future__ import annotations
 
@@ -11,26 +11,51 @@ if TYPE_CHECKING:
 
 _DECLARATIONS: Final = (ast.SignalDef, ast.QueryDef, ast.UpdateDef)
 
+_DESCRIPTIONS: Final = {
+    "a turn": ("loop body", "the body of the loop in line {}"),
+    "no turn": ("loop with no iterations", "the loop in line {} with no iterations"),
+    "no failure": ("try without an error", "the `try` in line {} without an error"),
+    "in time": ("await without timing out", "the `await` in line {} without timing out"),
+    "as required": ("require passing", "the `require` in line {} passing"),
+}
+"""Display text for the labels that are not keywords. The labels themselves are public, in `Covered.skipped`."""
+
 
 def statements(block: ast.Block) -> list[ast.Stmt]:
-    """Return the statements of a body in the order of the text, as the side table numbers them."""
+    """Return all statements of a body in source order, which is how the IR's side table numbers them."""
     found: list[ast.Stmt] = []
     todo: list[Any] = [block]
     while todo:
-        one = todo.pop()
-        if isinstance(one, tuple):
-            todo.extend(one)
+        node = todo.pop()
+        if isinstance(node, tuple):
+            todo.extend(node)
             continue
-        if isinstance(one, ast.Block):
-            found += [each for each in one.statements if not isinstance(each, _DECLARATIONS)]
-        todo.extend(getattr(one, name) for name in getattr(type(one), "__match_args__", ()))
-    return sorted(found, key=lambda each: each.span.start)
+        if isinstance(node, ast.Block):
+            found += [
+                statement
+                for statement in node.statements
+                if not isinstance(statement, _DECLARATIONS)
+            ]
+        todo.extend(getattr(node, name) for name in getattr(type(node), "__match_args__", ()))
+    return sorted(found, key=lambda statement: statement.span.start)
+
+
+def describe_branch_briefly(label: str) -> str:
+    """Describe a branch that `ways` yields, for a list that shows its line number separately."""
+    return _DESCRIPTIONS[label][0] if label in _DESCRIPTIONS else label
+
+
+def describe_branch(label: str, line: int) -> str:
+    """Describe a branch that `ways` yields, as in "the loop in line 36 with no iterations"."""
+    if label in _DESCRIPTIONS:
+        return _DESCRIPTIONS[label][1].format(line)
+    return f"the `{label}` in line {line}"
 
 
 def ways(node: ast.Stmt) -> Iterator[tuple[str, int]]:
-    """Yield the ways from a statement: the word of each, and where it begins in the text.
+    """Yield the label and the source offset of each branch that a run can take at a statement.
 
-    What is not written, such as the way past an `if` without `else`, begins with the statement.
+    An implicit branch, such as the missing `else` of an `if`, has the offset of the statement.
     """
     start = node.span.start
     match node:

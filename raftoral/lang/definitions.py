@@ -1,8 +1,8 @@
-"""What a file defines and what it imports, with types resolved, doubles and cycles reported.
+"""Collects the definitions of a file, resolves their types, and reports duplicates and cycles.
 
-A program is closed over its imports and knows each record, enum and error by its plain name, which
-is also how histories and activities know an error. So two files of one program may not define the
-same name, and under which name a file was imported means nothing.
+Histories and activities identify an error by its unqualified name, and a program does the same for all records,
+enums and errors. Two files of one program therefore cannot define the same name, and the alias of an import does
+not affect the compiled program.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftoral.lang import ast
-from raftoral.lang.diagnostics import Label, did_you_mean, inserting
+from raftoral.lang.diagnostics import Label, did_you_mean, insert_fix
 from raftoral.lang.node import node
 from raftoral.lang.source import Span
 from raftoral.lang.types import (
@@ -47,7 +47,7 @@ ERRORS: Final = frozenset(
         "LoopLimit", "OutOfRange", "Overflow", "Timeout", "TooLarge", "Unavailable",
     }
 )  # fmt: skip
-"""Errors that need no definition: what the engine and the built-ins fail with."""
+"""Built-in errors, raised by the engine and the built-in functions. They need no definition."""
 
 TYPE_DEPTH_MAX: Final = 16
 DOTTED_MAX: Final = 200
@@ -57,7 +57,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A field of a record or error, or a parameter; ``home`` reads its default."""
+    """A parameter, or a field of a record or error. Its default is evaluated in the file ``home``."""
 
     name: Ident
     type: Type
@@ -66,13 +66,13 @@ class Field:
 
     @property
     def required(self) -> bool:
-        """Return whether it must be given."""
+        """Whether a caller must pass it."""
         return self.default is None and not isinstance(self.type, OptionalType)
 
 
 @node
 class Shape:
-    """A record, an error, the payload of a signal: named fields."""
+    """The named fields of a record, an error, an enum case or a signal's payload."""
 
     name: Ident
     fields: dict[str, Field]
@@ -80,7 +80,7 @@ class Shape:
 
 @node
 class Enum:
-    """An enum: the fields of each of its cases."""
+    """An enum, with the fields of each case."""
 
     name: Ident
     cases: dict[str, Shape]
@@ -88,7 +88,7 @@ class Enum:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """The contract of an activity."""
+    """The declared signature of an activity."""
 
     name: Ident
     params: dict[str, Field]
@@ -109,13 +109,13 @@ class Function:
 
     @property
     def key(self) -> tuple[str, str]:
-        """What distinguishes it from all other functions of the program: its file and its name."""
+        """The file and name of the function, which are unique in the program."""
         return self.home.path, self.name.text
 
 
 @node
 class Child:
-    """A workflow as its callers see it."""
+    """The signature of a workflow that can be called as a child."""
 
     name: Ident
     version: int
@@ -124,29 +124,29 @@ class Child:
 
 
 @dataclass(slots=True)
-class Known:
-    """The types of a whole program, by their plain names; shared by all its files."""
+class ProgramTypes:
+    """The types of a program by unqualified name, and other state that all its files share."""
 
     records: dict[str, Shape] = field(default_factory=dict)
     enums: dict[str, Enum] = field(default_factory=dict)
     errors: dict[str, Shape] = field(default_factory=dict)
-    homes: dict[str, str] = field(default_factory=dict)
-    copied: int = 0
-    """How much of constants was copied to where it is used; see `check.constants`."""
+    defined_in: dict[str, str] = field(default_factory=dict)
+    inlined_size: int = 0
+    """Total size of the constants inlined so far; see `check.constants`."""
     narrows_variables: bool = True
-    """Whether a test for none is remembered for a `var` and a checkpoint; see `raftoral.lang.deprecated`."""
+    """Whether a none check narrows the type of a `var` or checkpoint; see `raftoral.lang.deprecated`."""
 
 
 @node
 class Mention:
-    """A name that was looked up ``among`` fields, cases or the like. Only types say among which."""
+    """A name and the fields or cases ``among`` which it was looked up. Only the type checker can determine those."""
 
     name: Ident
     among: Mapping[str, Any]
 
 
 class Definitions:
-    """What one file defines. ``imports`` are the definitions of the files it imports, by name."""
+    """The definitions of one file. ``imports`` maps each import alias to the definitions of that file."""
 
     def __init__(
         self,
@@ -155,18 +155,18 @@ class Definitions:
         *,
         path: str = "",
         imports: Mapping[str, Definitions] | None = None,
-        known: Known | None = None,
+        known: ProgramTypes | None = None,
     ) -> None:
         self.diagnostics = diagnostics
         self.path = path
         self.imports = dict(imports or {})
-        self.known = known or Known()
+        self.known = known or ProgramTypes()
         self.records: dict[str, Shape] = {}
         self.enums: dict[str, Enum] = {}
         self.errors: dict[str, Shape] = {}
         self.constants: dict[str, ast.ConstDef] = {}
         self.evaluated: dict[str, tuple[Type, Value]] = {}
-        self.opened: list[str] = []
+        self.constant_stack: list[str] = []
         self.computed: dict[Span, Value] = {}
         self.computing: set[Span] = set()
         self.policies: dict[str, ast.PolicyDef] = {}
@@ -177,48 +177,48 @@ class Definitions:
         self.tests: list[ast.TestDef] = []
         self._type_names = _type_names(file, self.known)
         self.used: set[str] = set()
-        """The names of imports that were asked for something."""
+        """The import aliases that the file uses."""
         self.mentions: list[Mention] = []
         self.scopes: list[Scope] = []
-        """Both are for editors."""
+        """`mentions` and `scopes` are recorded for editor features."""
         self._seen: dict[str, Ident] = {}
         for item in file.items:
             self._add(item)
         self._check_cycles()
 
-    # -------------------------------------------------------------- one definition after the other
+    # -------------------------------------------------------------- adding definitions
     def _add(self, item: ast.Item) -> None:
         match item:
             case ast.Import(_, _, _, name):
-                self._new(name, name.text)
+                self._reserve(name, name.text)
             case ast.ConstDef(_, name):
-                if self._new(name, name.text):
+                if self._reserve(name, name.text):
                     self.constants[name.text] = item
             case ast.RecordDef(_, name, fields):
-                if self._new_type(name):
+                if self._reserve_type(name):
                     self.records[name.text] = Shape(name, self.fields(fields))
                     self.known.records[name.text] = self.records[name.text]
             case ast.EnumDef():
-                if self._new_type(item.name):
+                if self._reserve_type(item.name):
                     self._add_enum(item)
             case ast.ErrorDef(_, name, fields):
-                if self._new_type(name):
+                if self._reserve_type(name):
                     self.errors[name.text] = Shape(name, self.error_fields(fields))
                     self.known.errors[name.text] = self.errors[name.text]
             case ast.PolicyDef(_, name):
-                if self._new(name, f"policy {name.text}"):
+                if self._reserve(name, f"policy {name.text}"):
                     self.policies[name.text] = item
             case ast.ActivityDef(_, name, params, result):
-                self._bounded(name)
-                if self._new(name, f"activity {name.text}"):
+                self._check_length(name)
+                if self._reserve(name, f"activity {name.text}"):
                     kind = NOTHING if result is None else self.type_of(result)
-                    made = Activity(name, self.fields(params), kind, item, self)
-                    self.activities[name.text] = made
+                    activity = Activity(name, self.fields(params), kind, item, self)
+                    self.activities[name.text] = activity
             case ast.FnDef(_, name, params, result):
-                if self._new(name, f"fn {name.text}"):
+                if self._reserve(name, f"fn {name.text}"):
                     kind = UNKNOWN if result is None else self.type_of(result)
-                    made_fn = Function(name, self.fields(params), kind, item, self)
-                    self.functions[name.text] = made_fn
+                    function = Function(name, self.fields(params), kind, item, self)
+                    self.functions[name.text] = function
             case ast.WorkflowDef():
                 self._add_workflow(item)
             case ast.TestDef():
@@ -229,29 +229,31 @@ class Definitions:
         for case in item.cases:
             before = cases.get(case.name.text)
             if before is not None:
-                first = Label(before.name.span, "first here")
-                message = f"case `{case.name.text}` is there twice"
-                self.diagnostics.error("RWF0120", message, case.span, "again", labels=(first,))
+                first = Label(before.name.span, "first defined here")
+                message = f"case `{case.name.text}` is defined twice"
+                self.diagnostics.error(
+                    "RWF0120", message, case.span, "redefined here", labels=(first,)
+                )
                 continue
             cases[case.name.text] = Shape(case.name, self.fields(case.fields))
         if not cases:
-            message = f"enum `{item.name.text}` has no case, so it has no value"
+            message = f"enum `{item.name.text}` has no cases"
             self.diagnostics.error("RWF0203", message, item.name.span)
         self.enums[item.name.text] = Enum(item.name, cases)
         self.known.enums[item.name.text] = self.enums[item.name.text]
 
     def _add_workflow(self, item: ast.WorkflowDef) -> None:
         name = item.name
-        self._bounded(name)
+        self._check_length(name)
         if not item.version:
             self.diagnostics.error(
                 "RWF0111",
                 f"workflow `{name.text}` needs a version",
                 name.span,
-                "write `version 1` behind the name",
-                fixes=inserting(name.span.end, " version 1"),
+                "write `version 1` after the name",
+                fixes=insert_fix(name.span.end, " version 1"),
             )
-        if not self._new(name, f"workflow {name.text} {item.version}"):
+        if not self._reserve(name, f"workflow {name.text} {item.version}"):
             return
         if item.block is not None:
             self.workflows.append(item)
@@ -259,28 +261,30 @@ class Definitions:
         child = Child(name, item.version or 1, self.fields(item.params, silent=True), kind)
         self.children.setdefault(name.text, []).append(child)
 
-    def _bounded(self, name: Ident) -> None:
+    def _check_length(self, name: Ident) -> None:
         if len(name.text) > DOTTED_MAX:
-            message = f"a name with dots has at most {DOTTED_MAX} characters"
+            message = f"this name is longer than {DOTTED_MAX} characters"
             self.diagnostics.error("RWF0404", message, name.span)
 
-    def _new_type(self, name: Ident) -> bool:
-        """Return whether a name is free in the whole program, and take it; report it otherwise."""
-        home = self.known.homes.get(name.text)
+    def _reserve_type(self, name: Ident) -> bool:
+        """Reserve a type name in the whole program. If it is taken, report an error and return False."""
+        home = self.known.defined_in.get(name.text)
         if home is not None and home != self.path:
             self.diagnostics.error(
                 "RWF0120",
-                f"`{name.text}` is defined in {home} too",
+                f"`{name.text}` is already defined in {home}",
                 name.span,
-                "again here",
-                notes=("a program knows each record, enum and error by its name alone",),
+                "redefined here",
+                notes=(
+                    "record, enum and error names must be unique across all files of a program",
+                ),
             )
             return False
-        self.known.homes[name.text] = self.path
-        return self._new(name, name.text)
+        self.known.defined_in[name.text] = self.path
+        return self._reserve(name, name.text)
 
-    def _new(self, name: Ident, key: str) -> bool:
-        """Return whether ``key`` is free, and take it; report it otherwise."""
+    def _reserve(self, name: Ident, key: str) -> bool:
+        """Reserve ``key`` in this file. If it is taken, report an error and return False."""
         before = self._seen.get(key)
         built_in = key in ERRORS
         if before is None and not built_in:
@@ -289,46 +293,50 @@ class Definitions:
         labels = () if before is None else (Label(before.span, "first defined here"),)
         message = f"`{name.text}` is defined twice"
         if built_in:
-            message = f"`{name.text}` is an error of the language; use it without defining it"
-        self.diagnostics.error("RWF0120", message, name.span, "again here", labels=labels)
+            message = f"`{name.text}` is a built-in error; use it without defining it"
+        self.diagnostics.error("RWF0120", message, name.span, "redefined here", labels=labels)
         return False
 
     def fields(self, params: Iterable[ast.Param], *, silent: bool = False) -> dict[str, Field]:
-        """Return resolved fields by name, in their order."""
+        """Resolve the types of fields and return the fields by name, in declaration order."""
         found: dict[str, Field] = {}
         for param in params:
             name = param.name
             if name.text in found:
                 if not silent:
-                    first = Label(found[name.text].name.span, "first here")
-                    message = f"`{name.text}` is there twice"
-                    self.diagnostics.error("RWF0120", message, name.span, "again", labels=(first,))
+                    first = Label(found[name.text].name.span, "first defined here")
+                    message = f"`{name.text}` is declared twice"
+                    self.diagnostics.error(
+                        "RWF0120", message, name.span, "redefined here", labels=(first,)
+                    )
                 continue
             found[name.text] = Field(name, self.type_of(param.type), param.default, self)
         return found
 
     def error_fields(self, params: Iterable[ast.Param]) -> dict[str, Field]:
-        """Return the fields of an error; its name, message and attempts are there anyway."""
+        """Resolve the fields of an error, and report any that clash with `name`, `message` or `attempts`."""
         found = self.fields(params)
         for name in ("name", "attempts", "message"):
             if name in found:
-                # A message is given like a field anyway. The others stay, so that their uses are right.
+                # `message` can be passed like a field anyway. Keep the others, so that their uses still check.
                 field_ = found.pop(name) if name == "message" else found[name]
-                way = "leave it out" if name == "message" else "give this field another name"
+                advice = (
+                    "remove this field" if name == "message" else "give this field another name"
+                )
                 self.diagnostics.error(
-                    "RWF0120", f"every error has `.{name}`; {way}", field_.name.span
+                    "RWF0120", f"every error already has `.{name}`; {advice}", field_.name.span
                 )
         return found
 
-    # -------------------------------------------------------------- looking up
+    # -------------------------------------------------------------- lookup
     def find(self, table: str, name: str) -> Any:
-        """Return what a name means, here or behind the name of an import; None if nothing.
+        """Look up a plain name in this file, or ``alias.name`` in an import. Returns None if it is undefined.
 
-        ``table`` is the attribute that holds definitions of the kind.
+        ``table`` names the attribute to search, such as ``"records"``.
         """
-        own = getattr(self, table).get(name)
-        if own is not None:
-            return own
+        local = getattr(self, table).get(name)
+        if local is not None:
+            return local
         alias, _, rest = name.partition(".")
         other = self.imports.get(alias)
         if other is None:
@@ -337,51 +345,51 @@ class Definitions:
         return getattr(other, table).get(rest)
 
     def mention(self, name: Ident, among: Mapping[str, T]) -> T | None:
-        """Return what a name stands for, and note where it was looked up."""
+        """Look up a name in ``among``, and record the lookup for editor features."""
         self.mentions.append(Mention(name, among))
         return among.get(name.text)
 
     def names(self, table: str) -> list[str]:
-        """Return all names that `find` knows."""
+        """Return all names that `find` can resolve in ``table``."""
         found = list(getattr(self, table))
         for alias, other in self.imports.items():
             found += [f"{alias}.{name}" for name in getattr(other, table)]
         return found
 
     def error_name(self, name: Ident) -> str | None:
-        """Return the plain name of an error; None after a report."""
+        """Return the unqualified name of an error, or report that it is undefined and return None."""
         if name.text in ERRORS:
             return name.text
         shape = self.find("errors", name.text)
         if shape is not None:
             return str(shape.name.text)
         label = did_you_mean(name.text, [*self.names("errors"), *ERRORS], "not defined")
-        message = f"there is no error `{name.text}`"
+        message = f"cannot find error `{name.text}`"
         self.diagnostics.error("RWF0203", message, name.span, label)
         return None
 
     def error_names(self, names: Iterable[Ident]) -> list[str]:
-        """Return the plain names of errors; those that are not defined are reported."""
+        """Return the unqualified names of errors. Undefined names are reported and omitted."""
         return [plain for name in names if (plain := self.error_name(name)) is not None]
 
     # -------------------------------------------------------------- types
     def type_of(self, ref: ast.TypeRef, depth: int = 0) -> Type:
-        """Return the type that is written there; `UNKNOWN` after a report."""
+        """Resolve a type annotation. Returns `UNKNOWN` if an error was reported."""
         if depth > TYPE_DEPTH_MAX:
             message = f"types are nested deeper than {TYPE_DEPTH_MAX} levels"
             self.diagnostics.error("RWF0403", message, ref.span)
             return UNKNOWN
-        kind = self._named(ref, depth)
+        kind = self._resolve(ref, depth)
         return optional(kind) if ref.optional else kind
 
-    def _named(self, ref: ast.TypeRef, depth: int) -> Type:
+    def _resolve(self, ref: ast.TypeRef, depth: int) -> Type:
         name, arguments = ref.name, ref.arguments
         if name == "money":
             return self._money(ref)
         if name in ("list", "map", "outcome"):
             return self._container(ref, depth)
         if arguments and (name in SIMPLE or name in self._type_names):
-            self.diagnostics.error("RWF0203", f"`{name}` takes no type in < >", ref.span)
+            self.diagnostics.error("RWF0203", f"`{name}` takes no type arguments", ref.span)
             return UNKNOWN
         if name in SIMPLE:
             return SIMPLE[name]
@@ -401,7 +409,7 @@ class Definitions:
         if dot and alias not in self.imports:
             label = f"no file is imported as `{alias}`"
         span = Span(ref.span.start, ref.span.start + len(name))
-        self.diagnostics.error("RWF0203", f"there is no type `{name}`", span, label)
+        self.diagnostics.error("RWF0203", f"cannot find type `{name}`", span, label)
         return UNKNOWN
 
     def _money(self, ref: ast.TypeRef) -> Type:
@@ -411,7 +419,7 @@ class Definitions:
         plain = not code.arguments and not code.optional and len(ref.arguments) == 1
         if plain and len(code.name) == 3 and code.name.isascii() and code.name.isupper():
             return MoneyType(code.name)
-        message = "a currency is three capitals, such as `money<EUR>`"
+        message = "a currency must be three uppercase letters, as in `money<EUR>`"
         self.diagnostics.error("RWF0203", message, code.span)
         return UNKNOWN
 
@@ -424,15 +432,17 @@ class Definitions:
         if ref.name == "map" and len(arguments) == 2:
             key = self.type_of(arguments[0], depth + 1)
             if key not in (STRING, UNKNOWN):
-                message = "the keys of a map are strings: `map<string, T>`"
+                message = "map keys must be strings: `map<string, T>`"
                 self.diagnostics.error("RWF0203", message, arguments[0].span)
             return MapType(self.type_of(arguments[1], depth + 1))
         form = "map<string, T>" if ref.name == "map" else f"{ref.name}<T>"
-        self.diagnostics.error("RWF0203", f"`{ref.name}` is written `{form}`", ref.span)
+        self.diagnostics.error(
+            "RWF0203", f"wrong number of type arguments: write `{form}`", ref.span
+        )
         return UNKNOWN
 
     def outcome(self, item: Type) -> Enum:
-        """Return ``outcome<item>`` as the enum that it is."""
+        """Return the enum definition of the built-in type ``outcome<item>``."""
         nowhere = Span(0, 0)
         cases = {
             case: Shape(
@@ -447,30 +457,30 @@ class Definitions:
         return Enum(ast.Ident(nowhere, "outcome"), cases)
 
     def _check_cycles(self) -> None:
-        """Report records and enums that hold themselves: their values would have no end."""
+        """Report recursive records and enums, whose values would have no size bound."""
         uses: dict[str, set[str]] = {}
         idents: dict[str, Ident] = {}
         for name, record in self.records.items():
             idents[name] = record.name
-            uses[name] = {u for f in record.fields.values() for u in held_in(f.type)}
+            uses[name] = {u for f in record.fields.values() for u in named_types_in(f.type)}
         for name, enum in self.enums.items():
             idents[name] = enum.name
             fields = [f for case in enum.cases.values() for f in case.fields.values()]
-            uses[name] = {u for f in fields for u in held_in(f.type)}
+            uses[name] = {u for f in fields for u in named_types_in(f.type)}
         for cycle in cycles(uses):
             what = "record" if cycle[0] in self.records else "enum"
-            message = f"{what} `{cycle[0]}` holds itself: {' -> '.join((*cycle, cycle[0]))}"
-            help_ = ("keep the id of the other one instead",)
+            message = f"{what} `{cycle[0]}` is recursive: {' -> '.join((*cycle, cycle[0]))}"
+            help_ = ("store an id instead of the nested value",)
             self.diagnostics.error("RWF0302", message, idents[cycle[0]].span, help=help_)
 
 
-def _type_names(file: ast.File, known: Known) -> dict[str, Type]:
-    """Return the types that a file defines; of several of one name it is the first.
+def _type_names(file: ast.File, known: ProgramTypes) -> dict[str, Type]:
+    """Return the record and enum types that a file defines, before their fields are resolved.
 
-    Their shapes are not known yet. What is taken in another file of the program is none of them.
+    If a name is defined twice, the first definition wins. Names that another file of the program defines are omitted.
     """
     found: dict[str, Type] = {}
-    taken = {*known.homes, *ERRORS}
+    taken = {*known.defined_in, *ERRORS}
     for item in file.items:
         if isinstance(item, ast.RecordDef | ast.EnumDef | ast.ErrorDef):
             name = item.name.text
@@ -480,19 +490,19 @@ def _type_names(file: ast.File, known: Known) -> dict[str, Type]:
     return found
 
 
-def held_in(kind: Type) -> set[str]:
-    """Return the names of the records and enums that values of a type are made of."""
+def named_types_in(kind: Type) -> set[str]:
+    """Return the name of the record or enum inside any lists, maps, optionals and outcomes of a type."""
     match kind:
         case RecordType(name) | EnumType(name):
             return {name}
         case ListType(item) | MapType(item) | OptionalType(item) | OutcomeType(item):
-            return held_in(item)
+            return named_types_in(item)
         case _:
             return set()
 
 
 def cycles(uses: dict[Any, set[Any]]) -> list[tuple[Any, ...]]:
-    """Return one cycle for each group of names that reach themselves, in order of their names."""
+    """Return one cycle for each group of mutually dependent names, searching in sorted order."""
     found: list[tuple[Any, ...]] = []
     done: set[Any] = set()
     for start in sorted(uses):
@@ -505,13 +515,13 @@ def cycles(uses: dict[Any, set[Any]]) -> list[tuple[Any, ...]]:
                 stack.pop()
                 path.popitem()
                 continue
-            following = rest.pop()
-            if following in path:
-                way = list(path)
-                found.append(tuple(way[way.index(following) :]))
+            successor = rest.pop()
+            if successor in path:
+                names = list(path)
+                found.append(tuple(names[names.index(successor) :]))
                 done.update(path)
                 break
-            if following in uses and following not in done:
-                stack.append((following, sorted(uses[following], reverse=True)))
-                path[following] = None
+            if successor in uses and successor not in done:
+                stack.append((successor, sorted(uses[successor], reverse=True)))
+                path[successor] = None
     return found

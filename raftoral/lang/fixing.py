@@ -1,4 +1,4 @@
-"""Changes a text as the fixes of its reports say."""
+"""Applies the fixes that diagnostics suggest to a source."""
 
 from __future__ import annotations
 
@@ -12,39 +12,41 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostic, Fix
 
 ROUNDS_MAX: Final = 20
-"""Mending one mistake may show another; so many times at most."""
+"""Fixing one error can reveal another, so fixes are applied in up to this many rounds."""
 
 
 def applied(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
-    """Return the text with the fixes made, and how many; one that meets an earlier one is left."""
-    taken: list[tuple[int, int, str]] = []
+    """Apply fixes, skipping any that overlaps an earlier one. Returns the new text and the number applied."""
+    accepted: list[tuple[int, int, str]] = []
     count = 0
     for fix in fixes:
-        edits = [(one.span.start, one.span.end, one.text) for one in fix.edits]
-        if any(_meet(one, other) for one in edits for other in taken):
+        edits = [(edit.span.start, edit.span.end, edit.text) for edit in fix.edits]
+        if any(_overlap(edit, other) for edit in edits for other in accepted):
             continue
-        taken += edits
+        accepted += edits
         count += 1
-    for start, end, new in sorted(taken, reverse=True):
+    for start, end, new in sorted(accepted, reverse=True):
         text = text[:start] + new + text[end:]
     return text, count
 
 
-def _meet(one: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
-    return (one[0] < other[1] and other[0] < one[1]) or one[0] == other[0]
+def _overlap(edit: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
+    return (edit[0] < other[1] and other[0] < edit[1]) or edit[0] == other[0]
 
 
 def mended(
     source: Source, check: Callable[[Source], Iterable[Diagnostic]]
 ) -> tuple[Source, list[Diagnostic]]:
-    """Return the source with all safe fixes made, and the reports that they answered."""
-    done: list[Diagnostic] = []
+    """Apply all safe fixes. Returns the new source and the diagnostics that were fixed."""
+    fixed: list[Diagnostic] = []
     for _ in range(ROUNDS_MAX):
-        found = [one for one in check(source) if any(fix.safe for fix in one.fixes)]
-        safe = [next(fix for fix in one.fixes if fix.safe) for one in found]
+        found = [
+            diagnostic for diagnostic in check(source) if any(fix.safe for fix in diagnostic.fixes)
+        ]
+        safe = [next(fix for fix in diagnostic.fixes if fix.safe) for diagnostic in found]
         text, count = applied(source.text, safe)
         if not count:
             break
-        done += found[:count]
+        fixed += found[:count]
         source = Source(source.path, text)
-    return source, done
+    return source, fixed

@@ -1,7 +1,7 @@
-"""Text to syntax tree: the reductions of the LALR parser (`tree`) make the nodes of `ast`.
+"""Parses source into a syntax tree. The LALR parser builds the `ast` nodes in its `reductions`.
 
-Spans come from tokens, since asking lark to track them costs a third of the speed. If the text does
-not parse, `teaching` reads it again to explain why.
+Spans are computed from tokens, because lark's own position tracking costs a third of the speed. If the source
+does not parse, `recovery` scans it again to diagnose the error.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftoral.lang import ast, grammar
 from raftoral.lang.deprecated import parseable
 from raftoral.lang.reductions.definitions import Definitions
 from raftoral.lang.reductions.tokens import Reading, reading
-from raftoral.lang.source import Source, Span, quiet_text
+from raftoral.lang.source import Source, Span, code_only
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -25,26 +25,26 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.recovery.syntax import Explanation
 
-WORDS_MAX: Final = 30_000
+TOKENS_MAX: Final = 30_000
 BRACKETS_MAX: Final = 256
 NAME_MAX: Final = 100
-"""Names are parts of the paths of steps, which have a bound too."""
+"""Names become parts of step paths, whose length is limited."""
 
 _WORD = re.compile(r"\w+|[^\w\s]")
 _LONG_NAME = re.compile(rf"\b[A-Za-z_]\w{{{NAME_MAX},}}")
 _BRACKET = re.compile(r"[()\[\]{}]")
-_HIDDEN = re.compile("[\u202a-\u202e\u2066-\u2069]")
-"""What turns letters around, so that people read something else than the machine."""
+_BIDI_CONTROL = re.compile("[\u202a-\u202e\u2066-\u2069]")
+"""Bidirectional control characters, which make source look different from what the parser reads."""
 
 TEXT_BYTES_MAX: Final = 256 * 1024
 
 
 def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> ast.File | None:
-    """Return the tree of ``source``; None if it does not parse. Without ``explain`` there may be no report then."""
-    tree = cast("ast.File | None", _parsed(source, diagnostics, "start"))
+    """Return the syntax tree, or None on a syntax error. The error may go unreported if ``explain`` is false."""
+    tree = cast("ast.File | None", _parse_rule(source, diagnostics, "start"))
     if tree is None and explain and bounded(source, diagnostics):
-        for one in explained(source).reports:
-            diagnostics.add(one)
+        for diagnostic in explained(source).reports:
+            diagnostics.add(diagnostic)
     return tree
 
 
@@ -53,51 +53,54 @@ def explained(
     judge: Callable[[str], set[int] | None] | None = None,
     refuted: Collection[int] = (),
 ) -> Explanation:
-    """Return why a text that is `bounded` does not parse; it has no reports if the text does."""
-    from raftoral.lang.recovery.syntax import Explanation  # Most texts never need it.
+    """Diagnose the syntax errors of a source that passed `bounded`. A valid source yields no diagnostics."""
+    from raftoral.lang.recovery.syntax import Explanation  # lazy: valid source never needs it
 
     return Explanation(_parser(), parseable(source), judge, refuted)
 
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
-    """Return the tree of a text that is one expression; None after a report."""
-    return cast("ast.Expr | None", _parsed(source, diagnostics, "single_expr"))
+    """Parse a single expression. Returns None if an error was reported."""
+    return cast("ast.Expr | None", _parse_rule(source, diagnostics, "single_expr"))
 
 
-def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
+def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
     if not bounded(source, diagnostics):
         return None
-    hidden = list(_HIDDEN.finditer(source.text))
-    for found in hidden:
+    controls = list(_BIDI_CONTROL.finditer(source.text))
+    for found in controls:
         diagnostics.error(
             "RWF0002",
-            f"an invisible character (U+{ord(found[0]):04X}) changes the order of what is read",
+            f"invisible character U+{ord(found[0]):04X} changes the text direction",
             Span(found.start(), found.end()),
             "remove it, or write it as an escape such as `\\u{202e}`",
         )
-    if hidden:
+    if controls:
         return None
 
-    def hole(start: int, end: int) -> ast.Expr:
+    def parse_interpolation(start: int, end: int) -> ast.Expr:
         try:
             piece = TextSlice(source.text, start, end)
             return cast("ast.Expr", _parser().parse(piece, start="single_expr"))
         except UnexpectedInput:
             help_ = (
-                "the braces of a text hold a value, and no format: `{round(x, 2)}`; write `\\{` for a brace",
+                "interpolation has no format specifiers: use `{round(x, 2)}`; write `\\{` for a literal brace",
             )
             diagnostics.error(
-                "RWF0007", "this hole holds no expression", Span(start, end), help=help_
+                "RWF0007",
+                "invalid expression in string interpolation",
+                Span(start, end),
+                help=help_,
             )
             return ast.Literal(Span(start, end), "")
 
-    token = reading.set(Reading(source.text, diagnostics, hole))
+    token = reading.set(Reading(source.text, diagnostics, parse_interpolation))
     try:
         return _parser().parse(parseable(source).text, start=rule)
     except UnexpectedInput as error:
         if rule != "start":
             at = getattr(error, "pos_in_stream", None) or 0
-            message = f"this expression is wrong or unfinished at `{source.text[at:]:.20}`"
+            message = f"invalid or incomplete expression at `{source.text[at:]:.20}`"
             diagnostics.error("RWF0001", message, Span(at, at + 1))
         return None
     finally:
@@ -105,29 +108,29 @@ def _parsed(source: Source, diagnostics: Diagnostics, rule: str) -> object:
 
 
 def bounded(source: Source, diagnostics: Diagnostics) -> bool:
-    """Return whether a text is worth reading; report one that is too large or nested too deeply."""
+    """Return whether a source is within the size and nesting limits, and report an error if it is not."""
     text = source.text
     if len(text.encode("utf-8", "replace")) > TEXT_BYTES_MAX:
-        message = f"the text is larger than {TEXT_BYTES_MAX // 1024} KiB"
+        message = f"the file is larger than {TEXT_BYTES_MAX // 1024} KiB"
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")
         return False
-    quiet = quiet_text(text)
-    if len(_WORD.findall(quiet)) + text.count("{") + text.count('"') > WORDS_MAX:
-        message = f"the text has more than {WORDS_MAX:,} words and signs"
+    masked = code_only(text)
+    if len(_WORD.findall(masked)) + text.count("{") + text.count('"') > TOKENS_MAX:
+        message = f"the file has more than {TOKENS_MAX:,} tokens"
         diagnostics.error("RWF0404", message, Span(0, 1), "split it into several files")
         return False
-    long = _LONG_NAME.search(quiet)
+    long = _LONG_NAME.search(masked)
     if long is not None:
-        message = f"a name has at most {NAME_MAX} characters, and this has {len(long[0]):,}"
+        message = f"this name has {len(long[0]):,} characters; the limit is {NAME_MAX}"
         diagnostics.error("RWF0404", message, Span(long.start(), long.start() + NAME_MAX))
         return False
     depth = 0
-    for found in _BRACKET.finditer(quiet):
+    for found in _BRACKET.finditer(masked):
         depth += 1 if found[0] in "([{" else -1
         if depth > BRACKETS_MAX:
             message = f"brackets are nested deeper than {BRACKETS_MAX} levels"
             at = Span(found.start(), found.end())
-            diagnostics.error("RWF0403", message, at, "name a part of it")
+            diagnostics.error("RWF0403", message, at, "move a part into a `let`")
             return False
     return True
 

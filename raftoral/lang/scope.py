@@ -1,4 +1,4 @@
-"""The variables in sight while a body is checked, block by block."""
+"""Tracks the variables in scope, block by block, while a body is checked."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from raftoral.lang import ast
 from raftoral.lang.diagnostics import Label, did_you_mean
-from raftoral.lang.grammar import HARD, keywords
+from raftoral.lang.grammar import RESERVED, keywords
 from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
@@ -22,24 +22,24 @@ Role: TypeAlias = Literal[
 ]
 
 ROLES: Final = {
-    "let": "a `let`, which keeps its value",
+    "let": "declared with `let`",
     "var": "a variable",
     "checkpoint": "a checkpoint",
     "input": "an input",
-    "compute": "a result, recorded once",
+    "compute": "the result of a step",
     "callback": "a callback",
-    "loop": "given by the loop or pattern",
-    "catch": "the error that was caught",
+    "loop": "bound by a loop or pattern",
+    "catch": "a caught error",
 }
-"""How people call the roles."""
+"""A description of each role, for diagnostics."""
 
 
 @dataclass(slots=True)
 class Variable:
-    """A variable of one body: its place in the frame, its type, and what may be done to it.
+    """A variable: its slot in the frame, its type, and its role, which determines whether it can be assigned.
 
-    ``branch`` is the branch that declares it, the only one that may assign to it. ``first`` and
-    ``last`` are the statements between which a debugger shows it; -1 is never.
+    Only the declaring ``branch`` may assign to it. ``first`` and ``last`` are the numbers of the statements
+    between which a debugger shows it; -1 means never.
     """
 
     name: Ident
@@ -54,15 +54,15 @@ class Variable:
 
 @dataclass(slots=True)
 class Scope:
-    """The variables in sight, innermost block last; slots are never used twice."""
+    """The variables in scope, innermost block last. Slots are never reused."""
 
     diagnostics: Diagnostics
     where: str
     hint: str = ""
-    """What to say about a name that is not in sight, beside its place."""
+    """Help to add to the diagnostic for an undefined name."""
     branch: int = 0
     blocks: list[dict[str, Variable]] = field(default_factory=lambda: [{}])
-    ahead: list[frozenset[str]] = field(default_factory=lambda: [frozenset()])
+    declared_later: list[frozenset[str]] = field(default_factory=lambda: [frozenset()])
     everything: list[Variable] = field(default_factory=list)
 
     def find(self, name: str) -> Variable | None:
@@ -73,18 +73,18 @@ class Scope:
         return None
 
     def open(self) -> None:
-        """Begin a block."""
+        """Enter a block."""
         self.blocks.append({})
-        self.ahead.append(frozenset())
+        self.declared_later.append(frozenset())
 
     def declare(self, name: Ident, kind: Type, role: Role) -> Variable:
-        """Add a variable to the innermost block; a reserved or taken name is reported."""
+        """Add a variable to the innermost block. Reports a name that is reserved or already declared."""
         _check_reserved(name, self.diagnostics, assigned=role in ("var", "checkpoint"))
         before = self.find(name.text)
         if before is not None:
             self.diagnostics.error(
                 "RWF0121",
-                f"`{name.text}` is declared already",
+                f"`{name.text}` is already declared",
                 name.span,
                 "choose another name",
                 labels=(Label(before.name.span, "declared here"),),
@@ -96,59 +96,61 @@ class Scope:
         return variable
 
     def hidden(self, kind: Type) -> int:
-        """Return a slot for the evaluator's own use."""
-        nobody = ast.Ident(Span(0, 0), "")
-        variable = Variable(nobody, kind, len(self.everything) + 1, "loop", used=True)
+        """Allocate an unnamed slot for the evaluator, and return its number."""
+        unnamed = ast.Ident(Span(0, 0), "")
+        variable = Variable(unnamed, kind, len(self.everything) + 1, "loop", used=True)
         self.everything.append(variable)
         return variable.slot
 
     def names(self) -> list[str]:
-        """Return the names in sight."""
+        """Return the names in scope."""
         return [name for block in self.blocks for name in block]
 
     def unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
-        """Report a name that is not in sight: unknown, or declared further down."""
-        if any(name in names for names in self.ahead):
-            message = f"`{name}` is used before it has a value"
+        """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended."""
+        if any(name in names for names in self.declared_later):
+            message = f"`{name}` is used before it is declared"
             self.diagnostics.error("RWF0202", message, span, "declared further down")
             return
-        for gone in [one for one in self.everything if one.name.text == name][-1:]:
-            inside = Label(gone.name.span, "it is known only inside of this block")
+        for expired in [variable for variable in self.everything if variable.name.text == name][
+            -1:
+        ]:
+            inside = Label(expired.name.span, "declared here, in a block that has ended")
             self.diagnostics.error(
                 "RWF0201",
                 f"cannot find `{name}` in {self.where}",
                 span,
                 labels=(inside,),
                 help=(
-                    "declare a `var` before the block and assign it there; a branch can `give` it",
+                    "declare a `var` before the block and assign to it inside; in a branch, use `give`",
                 ),
             )
             return
-        near = did_you_mean(name, [*self.names(), *more, "none", "true", "false"])
+        suggestion = did_you_mean(name, [*self.names(), *more, "none", "true", "false"])
         labels: tuple[Label, ...] = ()
-        if near:
-            meant = self.find(near.split("`")[1])
-            if meant is not None:
-                labels = (Label(meant.name.span, f"`{meant.name.text}` is declared here"),)
+        if suggestion:
+            suggested = self.find(suggestion.split("`")[1])
+            if suggested is not None:
+                labels = (Label(suggested.name.span, f"`{suggested.name.text}` is declared here"),)
         message = f"cannot find `{name}` in {self.where}"
         help_ = (self.hint,) if self.hint else ()
-        label = near or "not declared here"
+        label = suggestion or "not declared here"
         self.diagnostics.error("RWF0201", message, span, label, labels=labels, help=help_)
 
 
 def _check_reserved(name: Ident, diagnostics: Diagnostics, *, assigned: bool) -> None:
-    """Report a name that is a word of the language.
+    """Report a keyword that is used as a variable name.
 
-    A word that never begins an expression may name what is not assigned to: where a statement
-    begins, the parser would take it for the word.
+    A keyword that never starts an expression may name a variable that is never assigned to. In an assignment the
+    name starts a statement, where the parser would read it as the keyword.
     """
-    if name.text not in (keywords() if assigned else HARD):
+    if name.text not in (keywords() if assigned else RESERVED):
         return
-    soft = name.text not in HARD
+    soft = name.text not in RESERVED
     diagnostics.error(
         "RWF0110",
-        f"`{name.text}` is a word of the language",
+        f"`{name.text}` is a keyword",
         name.span,
-        "cannot be assigned to" if soft else "cannot be the name of a value",
-        help=(f"call it `{name.text}_` or, better, for what it is",),
+        "cannot be assigned to" if soft else "cannot be used as a name",
+        help=(f"use a more specific name, or `{name.text}_`",),
     )

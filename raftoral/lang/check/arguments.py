@@ -1,4 +1,4 @@
-"""Arguments by position or by name, for everything that has parameters or fields."""
+"""Matches positional and named arguments to parameters or fields."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ def arguments(
     named: bool = False,
     partial: bool = False,
 ) -> list[Node]:
-    """Return the IR of all arguments in the order of ``params``, defaults filled in unless ``partial``."""
+    """Return the IR of the arguments in the order of ``params``. Defaults are filled in unless ``partial`` is set."""
     names = list(params)
     given: dict[str, Node] = {}
     if named:
-        args = _named(c, args, names, what)
-    reports = len(c.diagnostics)
-    for place, arg in enumerate(args):
-        if arg.name is None and place >= len(names):
+        args = _add_names(c, args, names, what)
+    count_before = len(c.diagnostics)
+    for position, arg in enumerate(args):
+        if arg.name is None and position >= len(names):
             c.expr(arg.value)
             message = f"{what} takes {len(names)} argument{'s' if len(names) != 1 else ''}"
-            c.error("RWF0204", message, arg.span, "one too many")
+            c.error("RWF0204", message, arg.span, "unexpected argument")
             continue
-        name = names[place] if arg.name is None else arg.name.text
+        name = names[position] if arg.name is None else arg.name.text
         param = params[name] if arg.name is None else c.definitions.mention(arg.name, params)
         if param is None:
             c.expr(arg.value)
@@ -49,48 +49,53 @@ def arguments(
             c.error("RWF0203", f"{what} has no `{name}`", (arg.name or arg).span, label)
             continue
         if name in given:
-            c.error("RWF0120", f"`{name}` is given twice", arg.span, "again")
+            c.error("RWF0120", f"`{name}` is passed twice", arg.span, "duplicate")
         declared = param.name.span if param.home is c.definitions else None
         given[name] = c.value(arg.value, param.type, f"`{name}` of {what}", declared)
     if not partial and (
-        len(given) == len(args) or len(c.diagnostics) == reports
-    ):  # Else a wrong one may be what is missing.
-        _fill(c, given, params, what, span)
+        len(given) == len(args) or len(c.diagnostics) == count_before
+    ):  # Otherwise a misnamed argument may be the missing one.
+        _fill_defaults(c, given, params, what, span)
     return [given.get(name) or const(None) for name in names]
 
 
-def _named(c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str) -> list[ast.Arg]:
-    """Return the arguments with the names that they lack, after one report for all of those."""
+def _add_names(
+    c: Expressions, args: Sequence[ast.Arg], names: list[str], what: str
+) -> list[ast.Arg]:
+    """Report positional arguments in one diagnostic, and return the arguments with names added."""
     found, edits = [], []
-    for place, arg in enumerate(args):
-        if arg.name is not None or place >= len(names):
+    for position, arg in enumerate(args):
+        if arg.name is not None or position >= len(names):
             found.append(arg)
             continue
-        own = arg.value.name if isinstance(arg.value, ast.Name) else ""
-        name = ast.Ident(arg.span, own if own in names else names[place])
+        variable_name = arg.value.name if isinstance(arg.value, ast.Name) else ""
+        name = ast.Ident(arg.span, variable_name if variable_name in names else names[position])
         found.append(ast.Arg(arg.span, name, arg.value))
         edits.append(Edit(Span(arg.span.start, arg.span.start), f"{name.text}: "))
     if edits:
         first = next(arg.span for arg in args if arg.name is None)
-        message, fix = f"the fields of {what} are given by name", Fix("name them", tuple(edits))
+        message, fix = (
+            f"the fields of {what} must be passed by name",
+            Fix("add the field names", tuple(edits)),
+        )
         c.diagnostics.error("RWF0203", message, first, f"write `{edits[0].text}...`", fixes=(fix,))
     return found
 
 
-def _fill(
+def _fill_defaults(
     c: Expressions, given: dict[str, Node], params: dict[str, Field], what: str, span: Span
 ) -> None:
-    """Add the defaults; report what is missing."""
+    """Fill in defaults, and report missing arguments."""
     missing = []
     for name, param in params.items():
         if name in given:
             continue
         if param.default is not None:
-            given[name] = constants.embedded(c, constants.default(c, param), span)
+            given[name] = constants.inlined(c, constants.default(c, param), span)
         else:
             given[name] = const(None)
             if param.required:
                 missing.append(f"`{name}: {show(param.type)}`")
     if missing:
-        message = f"{what} needs {' and '.join(missing)}"
-        c.error("RWF0204", message, span, "missing here")
+        message = f"{what} is missing {' and '.join(missing)}"
+        c.error("RWF0204", message, span, "in this call")

@@ -1,11 +1,11 @@
-"""What is called in expressions: functions, built-ins, records and errors that are made."""
+"""Checks call expressions: functions, built-ins, and the construction of records and errors."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang import ast
-from raftoral.lang.builtins import BUILTINS, NAMES, Misfit
+from raftoral.lang.builtins import BUILTINS, NAMES, ArgumentError
 from raftoral.lang.check import deprecated, enums
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.nodes import Node, Typed, const, do
@@ -38,28 +38,28 @@ def call(c: Expressions, node: ast.Call) -> Typed:
         case ast.TypeName() | ast.Member() as callee:
             path = c.type_path(callee)
             if path is not None:
-                return make(c, node, *path)
+                return construct(c, node, *path)
             assert isinstance(callee, ast.Member)
             enum = enums.enum_of(c, callee)
             if enum is not None:
                 return enums.case(c, enum, callee.name, node.args, node.span)
             if enums.is_outcome(c, callee):
                 visit_args(c, node)
-                return enums.made_outcome(c, callee)
+                return enums.report_outcome_construction(c, callee)
             return call_member(c, node, callee)
         case _:
             visit_args(c, node)
-            return c.error("RWF0210", "only functions are called", node.callee.span)
+            return c.error("RWF0210", "this expression is not callable", node.callee.span)
 
 
 def visit_args(c: Expressions, node: ast.Call) -> None:
-    """Check the arguments of a call that has no meaning."""
+    """Check the arguments of an invalid call, to find any errors inside them."""
     for arg in node.args:
         c.expr(arg.value)
 
 
 def call_function(c: Expressions, node: ast.Call, function: Function) -> Typed:
-    """Return the type and IR of a call of a function, which gets its number later."""
+    """Return the type and IR of a function call. The function's number is filled in later."""
     what = f"fn {function.name.text}"
     given = arguments(c, node.args, function.params, what, node.span)
     ir: Node = ["call", function.key, given]
@@ -68,7 +68,7 @@ def call_function(c: Expressions, node: ast.Call, function: Function) -> Typed:
 
 
 def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
-    """Return the type and IR of a call by a plain name."""
+    """Return the type and IR of a call to an unqualified name."""
     function = c.definitions.functions.get(name)
     if function is not None:
         return call_function(c, node, function)
@@ -83,7 +83,7 @@ def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
         return effect_in_expression(c, span, name)
     if name == "now":
         message, label = (
-            "reading the clock is a step, and expressions have none",
+            "reading the clock is a step, which cannot be part of an expression",
             "`compute t = now()`",
         )
         return TIMESTAMP, c.error("RWF0301", message, span, label)[1]
@@ -101,9 +101,9 @@ def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
 
 
 def call_member(c: Expressions, node: ast.Call, callee: ast.Member) -> Typed:
-    """Return the type and IR of a call by a dotted name: a function that was imported.
+    """Return the type and IR of a call to a dotted name, which must be an imported function.
 
-    An activity, or a method, is reported.
+    Reports a call of an activity or a method.
     """
     if isinstance(callee.base, ast.Name):
         home = c.imported(callee.base.name)
@@ -128,13 +128,13 @@ def call_member(c: Expressions, node: ast.Call, callee: ast.Member) -> Typed:
 
 
 def effect_in_expression(c: Expressions, span: Span, name: str) -> Typed:
-    """Report an activity that is called where only values are."""
+    """Report an activity that is called in an expression."""
     c.diagnostics.error(
         "RWF0301",
-        f"activity `{name}` is an effect, and expressions have none",
+        f"activity `{name}` is an effect, which cannot be part of an expression",
         span,
         "called in an expression",
-        help=(f"make it a step of its own: `compute x = {name}(...)`",),
+        help=(f"make it a separate step: `compute x = {name}(...)`",),
         notes=("an expression runs again on every replay; a step is recorded once",),
     )
     return UNKNOWN, const(None)
@@ -146,37 +146,40 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
     types, nodes = [], []
     for arg in node.args:
         if arg.name is not None:
-            c.error("RWF0203", f"`{name}` takes its arguments by position", arg.name.span)
+            c.error("RWF0203", f"`{name}` takes only positional arguments", arg.name.span)
         kind, ir = c.expr(arg.value)
         types.append(kind)
         nodes.append(ir)
     if not least <= len(types) <= most:
-        wanted = f"{least}" if least == most else f"{least} to {most}"
-        message = f"`{name}` takes {wanted} argument{'s' if most > 1 else ''}, not {len(types)}"
+        expected = f"{least}" if least == most else f"{least} to {most}"
+        message = f"`{name}` takes {expected} argument{'s' if most > 1 else ''}, not {len(types)}"
         return c.error("RWF0204", message, node.span)
     if name == "range" and len(nodes) == 1:
         nodes.insert(0, const(0))
     try:
         try:
-            meaning = rule(types)
-        except Misfit:
-            types = [c.settled(arg.value, kind) for arg, kind in zip(node.args, types, strict=True)]
-            meaning = rule(types)
-    except Misfit as misfit:
-        maybe = any(isinstance(each, OptionalType) for each in types)
+            resolution = rule(types)
+        except ArgumentError:
+            types = [
+                c.assume_present(arg.value, kind)
+                for arg, kind in zip(node.args, types, strict=True)
+            ]
+            resolution = rule(types)
+    except ArgumentError as error:
+        has_optional = any(isinstance(arg_type, OptionalType) for arg_type in types)
         return c.error(
             "RWF0210",
-            str(misfit),
+            str(error),
             node.span,
-            "it may be none: test it before, or give a default with `??`" * maybe,
+            "it may be none: check it first, or add a default with `??`" * has_optional,
         )
-    if meaning.gathered:
+    if resolution.packed:
         nodes = [["list", nodes]]
-    return meaning.result, do(meaning.primitive, *nodes, *map(const, meaning.more))
+    return resolution.result, do(resolution.primitive, *nodes, *map(const, resolution.constants))
 
 
 def sort(c: Expressions, node: ast.Call) -> Typed:
-    """Return the type and IR of ``sort``, the one built-in with named arguments."""
+    """Return the type and IR of ``sort``, the only built-in with named arguments."""
     if not node.args or node.args[0].name is not None:
         message = '`sort` takes a list: `sort(xs)`, `sort(xs, by: "field", descending: true)`'
         return c.error("RWF0204", message, node.span)
@@ -192,7 +195,7 @@ def sort(c: Expressions, node: ast.Call) -> Typed:
         elif name == "descending":
             descending = c.value(arg.value, BOOL, "`descending`")
         else:
-            message = '`sort` takes `by: "field"` and `descending: true`'
+            message = 'the options of `sort` are `by: "field"` and `descending: true`'
             return c.error("RWF0203", message, arg.span)
     if kind == UNKNOWN or (isinstance(kind, ListType) and kind.item == UNKNOWN):
         return kind, items
@@ -201,20 +204,20 @@ def sort(c: Expressions, node: ast.Call) -> Typed:
     shape = c.shape(kind.item)
     if by is None:
         if not ordered(kind.item):
-            message = f"{show(kind.item)} has no order of its own"
-            label = 'name a field: `by: "..."`' if shape else ""
+            message = f"cannot sort values of type {show(kind.item)}"
+            label = 'sort by a field: `by: "..."`' if shape else ""
             return c.error("RWF0210", message, node.span, label)
         return kind, do("sort", items, descending)
     field = shape.fields.get(by) if shape else None
     if field is None or not ordered(field.type):
         label = did_you_mean(by, shape.fields) if shape else ""
-        message = f"{show(kind.item)} has no field `{by}` with an order"
+        message = f"{show(kind.item)} has no sortable field `{by}`"
         return c.error("RWF0203", message, node.span, label)
     return kind, do("sort.by", items, const(by), descending)
 
 
-def make(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
-    """Return the IR of a record or an error that is made."""
+def construct(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
+    """Return the type and IR of an expression that constructs a record or an error."""
     if name in home.records:
         fields = home.records[name].fields
         given = arguments(c, node.args, fields, f"record {name}", node.span, named=True)
@@ -243,7 +246,7 @@ def make(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
 
 
 _HINTS: Final = {
-    "format": 'a text takes values in braces: `"order {id}"`',
+    "format": 'use string interpolation: `"order {id}"`',
     "map": "write `[f(x) for x in xs]`",
     "filter": "write `[x for x in xs if c]`",
     "zip": "write `[... ys[i] for i, x in xs]`",
@@ -253,6 +256,6 @@ _HINTS: Final = {
     ),
     **dict.fromkeys(
         ("uuid", "uuid4", "random", "randint", "randomUUID"),
-        "a replay could not repeat chance: use `self.id`, or an activity: `compute id = ids.new()`",
+        "random values would differ on replay: use `self.id`, or an activity: `compute id = ids.new()`",
     ),
 }

@@ -1,6 +1,6 @@
-"""Warnings about what fails whenever it is reached, because its literals say so.
+"""Warns about operations that always fail because of their literal operands.
 
-They are no errors: such a statement may stand where no run comes, or fail on purpose.
+These are not errors, because the code may be unreachable or may fail on purpose.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 CODE: Final = "RWF0508"
 
 _DIVISIONS: Final = ("div.", "floordiv.", "mod.", "ratio.")
-_READ_FROM_TEXT: Final = ("timestamp", "duration", "decimal", "money", "int", "bool")
+_PARSED_FROM_STRING: Final = ("timestamp", "duration", "decimal", "money", "int", "bool")
 
 
 def _warn(c: Expressions, node: ast.Expr, error: str, why: str) -> None:
@@ -30,28 +30,30 @@ def _warn(c: Expressions, node: ast.Expr, error: str, why: str) -> None:
 
 
 def expression(c: Expressions, node: ast.Expr, ir: Node) -> None:
-    """Warn about an operation whose constant operands make it fail, whatever the others are."""
+    """Warn about an operation that fails because of its constant operands, whatever the others are."""
     match ir:
         case ["do", str(name), [_, ["const", plain]]] if name.startswith(_DIVISIONS):
             divisor = decode_value(plain)
             if divisor is not None and not getattr(divisor, "amount", divisor):
                 _warn(c, node, "DivisionByZero", "it divides by zero")
         case ["do", "date_part", [_, ["const", str()] as part]]:
-            _try(c, node, do("date_part", const(datetime(2000, 1, 1, tzinfo=UTC)), part))
+            _warn_if_fails(c, node, do("date_part", const(datetime(2000, 1, 1, tzinfo=UTC)), part))
         case ["do", "at.list", [["list", items] | ["const", ["list", items]], index]]:
             match index:
                 case ["const", int()] | ["do", "neg.int", [["const", int()]]]:
-                    _try(c, node, do("at.list", ["list", [const(0)] * len(items)], index))
+                    _warn_if_fails(c, node, do("at.list", ["list", [const(0)] * len(items)], index))
                 case _:
                     pass
-        case ["decode", [str(kind), *_], ["const", str()]] if kind in _READ_FROM_TEXT:
-            _try(c, node, ir)
+        case ["decode", [str(kind), *_], ["const", str()]] if kind in _PARSED_FROM_STRING:
+            _warn_if_fails(c, node, ir)
         case _:
             pass
 
 
-def _try(c: Expressions, node: ast.Expr, ir: Node) -> None:
-    from raftoral.lang.evaluate.expressions import constant_value  # most checks do without
+def _warn_if_fails(c: Expressions, node: ast.Expr, ir: Node) -> None:
+    from raftoral.lang.evaluate.expressions import (
+        constant_value,
+    )  # lazy: most checks do not need it
 
     try:
         constant_value(ir, 0)
@@ -60,25 +62,25 @@ def _try(c: Expressions, node: ast.Expr, ir: Node) -> None:
 
 
 def limit(c: Expressions, node: ast.Expr, what: str) -> Node:
-    """Return the IR of a time limit; warn about one that is over before it begins."""
+    """Return the IR of a time limit, and warn if it is a literal that is zero or negative."""
     ir = c.value(node, DURATION, what)
     if ir == const(timedelta(0)) or (ir[:2] == ["do", "neg.duration"] and ir[2][0][0] == "const"):
-        _warn(c, node, "OutOfRange", f"{what} is longer than zero")
+        _warn(c, node, "OutOfRange", f"{what} must be longer than zero")
     return ir
 
 
 def idempotency_key(c: Expressions, node: ast.Expr) -> None:
-    """Warn about a key that no values of its holes make valid."""
+    """Warn about an idempotency key that is invalid whatever values are interpolated."""
     try:
         check_idempotency_key(_shortest(node))
     except UsageError as error:
         _warn(c, node, "BadKey", str(error))
 
 
-def turn_key(c: Expressions, node: ast.Expr) -> None:
-    """Warn about a key of a turn that no values of its holes make valid."""
+def iteration_key(c: Expressions, node: ast.Expr) -> None:
+    """Warn about an iteration key that is invalid whatever values are interpolated."""
     if "]" in (key := _shortest(node)) or not is_key(key):
-        _warn(c, node, "BadKey", "the key of a turn is short and printable, without `/` and `]`")
+        _warn(c, node, "BadKey", "an iteration key must be short and printable, without `/` or `]`")
 
 
 def _shortest(node: ast.Expr) -> str:

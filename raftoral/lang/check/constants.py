@@ -1,7 +1,7 @@
-"""Constants: expressions whose value is known when a program is compiled.
+"""Evaluates constant expressions at compile time.
 
-Their values are copied to wherever they are used, so their size has a bound, and so has what one
-file copies in all: a page of constants that double each other is refused, not computed.
+Constants are inlined at each use, so both the size of a constant and the total inlined in a program are limited.
+This rejects a chain of constants that each double the previous one before it exhausts memory.
 """
 
 from __future__ import annotations
@@ -24,44 +24,44 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 PARTS_MAX: Final = 1_000
-COPIED_MAX: Final = 100_000
+INLINED_MAX: Final = 100_000
 
 
 def named(c: Expressions, home: Definitions, name: str, span: Span) -> tuple[Type, Value]:
-    """Return type and value of the constant ``name`` of the file ``home``."""
-    done = home.evaluated.get(name)
-    if done is not None:
-        c.wrong = c.wrong or done[0] == UNKNOWN
-        return done
-    if name in home.opened:
-        way = " -> ".join((*home.opened[home.opened.index(name) :], name))
-        c.error("RWF0302", f"the constant needs itself: {way}", span)
-        c.wrong = True
+    """Return the type and value of the constant ``name`` in the file ``home``."""
+    evaluated = home.evaluated.get(name)
+    if evaluated is not None:
+        c.saw_invalid = c.saw_invalid or evaluated[0] == UNKNOWN
+        return evaluated
+    if name in home.constant_stack:
+        cycle = " -> ".join((*home.constant_stack[home.constant_stack.index(name) :], name))
+        c.error("RWF0302", f"the constant depends on itself: {cycle}", span)
+        c.saw_invalid = True
         return UNKNOWN, None
     definition = home.constants[name]
-    home.opened.append(name)
+    home.constant_stack.append(name)
     try:
         kind = UNKNOWN if definition.type is None else home.type_of(definition.type)
         result = constant(c, home, definition.value, kind, f"constant {name}")
     finally:
-        home.opened.pop()
+        home.constant_stack.pop()
     home.evaluated[name] = result
     return result
 
 
 def default(c: Expressions, field: Field) -> Value:
-    """Return the default of a field or parameter, which is computed once."""
+    """Return the default value of a field or parameter. The result is cached."""
     assert field.default is not None
     what = f"the default of `{field.name.text}`"
-    return once(c, field.home, field.default, field.type, what)
+    return cached(c, field.home, field.default, field.type, what)
 
 
-def once(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str) -> Value:
-    """Return the value of a constant expression of a file, which is computed once."""
+def cached(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str) -> Value:
+    """Evaluate a constant expression in the file ``home``. The result is cached."""
     if node.span not in home.computed:
         if node.span in home.computing:
-            c.error("RWF0302", f"{what} needs itself", node.span)
-            c.wrong = True
+            c.error("RWF0302", f"{what} depends on itself", node.span)
+            c.saw_invalid = True
             return None
         home.computing.add(node.span)
         try:
@@ -74,71 +74,71 @@ def once(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: 
 def constant(
     c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str
 ) -> tuple[Type, Value]:
-    """Return type and value of a constant expression; the value is None after a report.
+    """Return the type and value of a constant expression. The value is None if an error was reported.
 
-    The type is ``target``, or that of the expression where ``target`` is `UNKNOWN`.
+    The type is ``target``, or the inferred type if ``target`` is `UNKNOWN`.
     """
-    own = Diagnostics()
-    inner = c.fresh(home, own, what)
+    local = Diagnostics()
+    inner = c.constant_checker(home, local, what)
     try:
         if target == UNKNOWN:
             kind, ir = inner.expr(node)
         else:
             kind, ir = target, inner.value(node, target, what)
     except Enough:
-        c.diagnostics.take(own)
+        c.diagnostics.extend(local)
         raise
     if inner.calls:
         inner.error(
-            "RWF0218", f"{what} is constant, so it calls no function of the file", node.span
+            "RWF0218", f"{what} is evaluated at compile time, so it cannot call a `fn`", node.span
         )
     value: Value = None
-    if not own.has_errors and not inner.wrong:
+    if not local.has_errors and not inner.saw_invalid:
         try:
             value = _value_of(ir, len(inner.scope.everything))
             if parts(value) > PARTS_MAX:
-                message = f"{what} has more than {PARTS_MAX:,} parts"
+                message = f"{what} has more than {PARTS_MAX:,} elements"
                 inner.error("RWF0218", message, node.span, f"this {show(kind)} is too large")
                 value = None
         except RaftoralError as failure:
-            inner.error("RWF0218", f"{what} cannot be computed: {failure}", node.span)
+            inner.error("RWF0218", f"{what} cannot be evaluated: {failure}", node.span)
     if home is c.definitions:
-        c.diagnostics.take(own)
-    failed = own.has_errors or inner.wrong
-    c.wrong = c.wrong or failed
+        c.diagnostics.extend(local)
+    failed = local.has_errors or inner.saw_invalid
+    c.saw_invalid = c.saw_invalid or failed
     return UNKNOWN if failed else kind, value
 
 
 def _value_of(ir: Node, slots: int) -> Value:
     if ir[0] == "const":
         return decode_value(ir[1])
-    from raftoral.lang.evaluate.expressions import constant_value  # literals do without
+    from raftoral.lang.evaluate.expressions import constant_value  # lazy: literals do not need it
 
     return constant_value(ir, slots)
 
 
 def parts(value: Value) -> int:
-    """Return how large a value is as a program: its parts, and its texts by their length."""
+    """Return the size of a value in the IR: one per nested value, plus one per 64 characters of a string."""
     count = 0
     todo = [value]
     while todo and count <= PARTS_MAX:
-        one = todo.pop()
-        count += 1 + (len(one) >> 6 if isinstance(one, (str, bytes)) else 0)
-        if isinstance(one, list):
-            todo.extend(one)
-        elif isinstance(one, dict):
-            todo.extend(one.values())
+        item = todo.pop()
+        count += 1 + (len(item) >> 6 if isinstance(item, (str, bytes)) else 0)
+        if isinstance(item, list):
+            todo.extend(item)
+        elif isinstance(item, dict):
+            todo.extend(item.values())
     return count
 
 
-def embedded(c: Expressions, value: Value, span: Span) -> Node:
-    """Return the node that holds a constant's value, as long as the file has not copied too much."""
+def inlined(c: Expressions, value: Value, span: Span) -> Node:
+    """Return the IR that inlines a constant. Reports an error when the program exceeds `INLINED_MAX`."""
     known = c.definitions.known
-    told = known.copied > COPIED_MAX
-    known.copied += parts(value)
-    if known.copied <= COPIED_MAX:
+    reported = known.inlined_size > INLINED_MAX
+    known.inlined_size += parts(value)
+    if known.inlined_size <= INLINED_MAX:
         return const(value)
-    if not told:
-        message = f"constants and defaults are used for more than {COPIED_MAX:,} parts in all"
-        c.error("RWF0404", message, span, "hand large values over as an input")
+    if not reported:
+        message = f"inlined constants and defaults exceed {INLINED_MAX:,} elements in total"
+        c.error("RWF0404", message, span, "pass large values as an input")
     return const(None)

@@ -1,4 +1,4 @@
-"""Lists, maps, copies of records, comprehensions."""
+"""Checks lists, maps, slices, comprehensions and ``{...base, field: value}`` copies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftoral.lang.types import (
     MapType,
     OptionalType,
     Type,
-    common,
+    common_type,
     required,
     show,
 )
@@ -38,11 +38,11 @@ def list_of(c: Expressions, items: Sequence[ast.Expr], wanted: Type | None) -> T
     kind: Type = inner if inner == JSON else NEVER
     nodes = []
     for item in items:
-        one, ir = c.expr(item, inner)
+        item_type, ir = c.expr(item, inner)
         nodes.append(ir)
-        shared = common(kind, one)
+        shared = common_type(kind, item_type)
         if shared is None:
-            message = f"a list holds values of one type, and this is {show(one)}"
+            message = f"all items of a list must have the same type, but this is {show(item_type)}"
             c.error("RWF0213", message, item.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
@@ -54,48 +54,48 @@ def map_of(c: Expressions, entries: Sequence[ast.Entry], wanted: Type | None) ->
     target = required(wanted) if wanted is not None else None
     inner = target.item if isinstance(target, MapType) else JSON if target == JSON else None
     kind: Type = inner if inner == JSON else NEVER
-    made: Node = ["map", []]
-    for entry in _each(c, entries):
-        one, ir = c.expr(entry.value, inner)
-        made = _with(c, made, entry, ir)
-        shared = common(kind, one)
+    result: Node = ["map", []]
+    for entry in _checked_entries(c, entries):
+        item_type, ir = c.expr(entry.value, inner)
+        result = _with_entry(c, result, entry, ir)
+        shared = common_type(kind, item_type)
         if shared is None:
-            help_ = "declare a record for values of several types"
-            message = f"a map holds values of one type, and this is {show(one)}; {help_}"
+            help_ = "use a record for mixed types"
+            message = f"all values of a map must have the same type, but this is {show(item_type)}; {help_}"
             c.error("RWF0213", message, entry.value.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
-    return MapType(kind), made
+    return MapType(kind), result
 
 
-def _with(c: Expressions, made: Node, entry: ast.Entry, value: Node) -> Node:
+def _with_entry(c: Expressions, result: Node, entry: ast.Entry, value: Node) -> Node:
     """Return the IR of a map with one more entry."""
     if isinstance(entry.key, ast.Text):
         _, key = c.expr(entry.key)
-        return do("put", made, key, value)
-    if made[0] == "do":
-        return do("put", made, const(entry.key.text), value)
-    return [*made[:-1], [*made[-1], [entry.key.text, value]]]
+        return do("put", result, key, value)
+    if result[0] == "do":
+        return do("put", result, const(entry.key.text), value)
+    return [*result[:-1], [*result[-1], [entry.key.text, value]]]
 
 
-def _each(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
-    """Give the entries of a map one by one; a fixed key that is there twice is reported."""
+def _checked_entries(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
+    """Yield the entries of a map, and report duplicate literal keys."""
     seen: set[str] = set()
     for entry in entries:
         if isinstance(entry.key, ast.Ident):
             if entry.key.text in seen:
-                message = f"`{entry.key.text}` is there twice"
-                c.error("RWF0120", message, entry.key.span, "again")
+                message = f"duplicate key `{entry.key.text}`"
+                c.error("RWF0120", message, entry.key.span, "used again here")
             seen.add(entry.key.text)
         yield entry
 
 
 def update(c: Expressions, node: ast.Update) -> Typed:
-    """Return the type and IR of a copy with changes."""
+    """Return the type and IR of ``{...base, field: value}``."""
     kind, base = c.expr(node.base)
     shape = c.shape(kind)
-    made: Node = ["update", base, []]
-    for entry in _each(c, node.entries):
+    result: Node = ["update", base, []]
+    for entry in _checked_entries(c, node.entries):
         if shape is not None:
             ir = _field(c, kind, shape, entry)
             if ir is None:
@@ -104,23 +104,23 @@ def update(c: Expressions, node: ast.Update) -> Typed:
             ir = c.value(entry.value, kind.item, "a value of this map")
         else:
             _, ir = c.expr(entry.value)
-        made = _with(c, made, entry, ir)
+        result = _with_entry(c, result, entry, ir)
     if isinstance(kind, OptionalType):
-        help_ = ("give a value for none: `{...x ?? other, ...}`, or test it with `is none` before",)
-        message = f"this may be none, and `{{...}}` copies a value: it is {show(kind)}"
+        help_ = ("add a default: `{...x ?? other, ...}`, or check it with `is none` first",)
+        message = f"`{{...}}` cannot copy a value that may be none: this is {show(kind)}"
         c.diagnostics.error("RWF0211", message, node.base.span, help=help_)
-        return UNKNOWN, made
+        return UNKNOWN, result
     if shape is None and not isinstance(kind, MapType) and kind != UNKNOWN:
-        message = f"`{{...}}` copies a record or a map, not {show(kind)}"
+        message = f"`{{...}}` can only copy a record or a map, not {show(kind)}"
         return c.error("RWF0210", message, node.base.span)
-    return kind, made
+    return kind, result
 
 
 def _field(c: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node | None:
-    """Return the IR of a field of a record that is copied; None after a report."""
+    """Return the IR of a field that a record copy replaces, or None if an error was reported."""
     if isinstance(entry.key, ast.Text):
         c.expr(entry.value)
-        message = "the fields of a record are known by their names"
+        message = "a record field must be a fixed name"
         c.error("RWF0203", message, entry.key.span, "this key is computed")
         return None
     field = c.definitions.mention(entry.key, shape.fields)
@@ -138,20 +138,24 @@ def sliced(c: Expressions, node: ast.Slice) -> Typed:
     """Return the type and IR of ``xs[start:end]``."""
     kind, base = c.expr(node.base)
     ends = [
-        const(None) if end is None else c.value(end, INT, "an end of a slice")
+        const(None) if end is None else c.value(end, INT, "a slice bound")
         for end in (node.start, node.end)
     ]
-    kind = c.settled(node.base, kind)
+    kind = c.assume_present(node.base, kind)
     if isinstance(kind, OptionalType):
-        return c.error("RWF0211", "this may be none", node.base.span, "test it before")
+        return c.error(
+            "RWF0211", "this may be none", node.base.span, "check it with `is none` first"
+        )
     if not isinstance(kind, ListType) and kind not in (STRING, UNKNOWN):
-        return c.error("RWF0210", f"lists and texts have slices, {show(kind)} has none", node.span)
+        return c.error(
+            "RWF0210", f"only lists and strings can be sliced, not {show(kind)}", node.span
+        )
     return kind, do("slice", base, *ends)
 
 
 def comprehension(c: Expressions, node: ast.Comprehension) -> Typed:
     """Return the type and IR of a comprehension."""
-    index, kind, source = gone_through(c, node.index, node.source)
+    index, kind, source = iterable(c, node.index, node.source)
     c.scope.open()
     try:
         slot = None
@@ -165,31 +169,29 @@ def comprehension(c: Expressions, node: ast.Comprehension) -> Typed:
         if node.condition is not None:
             condition = c.value(node.condition, BOOL, "a condition")
             facts = c.facts(node.condition)[0]
-        with c.knowing(facts):
-            made, item = c.expr(node.item)
+        with c.narrowing(facts):
+            item_type, item = c.expr(node.item)
     finally:
         c.scope.blocks.pop()
-        c.scope.ahead.pop()
-    return ListType(made), ["each", slot, variable.slot, source, condition, item]
+        c.scope.declared_later.pop()
+    return ListType(item_type), ["each", slot, variable.slot, source, condition, item]
 
 
-def gone_through(
-    c: Expressions, index: ast.Ident | None, node: ast.Expr
-) -> tuple[Type, Type, Node]:
-    """Return the type of the index and the items, and the IR, of something to go through."""
+def iterable(c: Expressions, index: ast.Ident | None, node: ast.Expr) -> tuple[Type, Type, Node]:
+    """Return the index type, the item type and the IR of the collection that a `for` iterates over."""
     kind, ir = c.expr(node)
-    kind = c.settled(node, kind)
+    kind = c.assume_present(node, kind)
     if isinstance(kind, ListType):
         return INT, kind.item, ir
     if isinstance(kind, MapType):
         if index is not None:
             return STRING, kind.item, ir
-        message = "a map is gone through with two names"
+        message = "iterating over a map needs two variables"
         c.error("RWF0210", message, node.span, "`for key, value in m`, `keys(m)` or `values(m)`")
     elif isinstance(kind, OptionalType):
-        help_ = ("give a list for none: `xs ?? []`",)
-        message = f"this may be none, and `for` goes through a list: it is {show(kind)}"
+        help_ = ("add a default: `xs ?? []`",)
+        message = f"cannot iterate over a value that may be none: this is {show(kind)}"
         c.diagnostics.error("RWF0211", message, node.span, help=help_)
     elif kind != UNKNOWN:
-        c.error("RWF0210", f"`for` goes through a list, not {show(kind)}", node.span)
+        c.error("RWF0210", f"`for` iterates over a list or a map, not {show(kind)}", node.span)
     return UNKNOWN, UNKNOWN, ir

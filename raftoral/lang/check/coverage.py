@@ -1,8 +1,7 @@
-"""Whether the cases of a `match` cover all values: pure sets of values, without syntax.
+"""Exhaustiveness and reachability analysis for `match`, on sets of values instead of syntax.
 
-A space is what a pattern takes: everything (`WILD`), one constructor with the spaces of its parts
-(`Con`), or any of several (a tuple). The work is bounded by a count of steps, since patterns can be
-written for which it is exponential.
+A space is the set of values that a pattern matches: all values (`WILD`), one constructor with a space for each
+field (`Con`), or a union (a tuple). The analysis is exponential in the worst case, so it has a step limit.
 
 Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
 """
@@ -25,14 +24,14 @@ from raftoral.lang.types import (
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftoral.lang.definitions import Known
+    from raftoral.lang.definitions import ProgramTypes
 
 STEPS_MAX: Final = 200_000
 
 
 @node
 class Con:
-    """One way to make a value, with what its parts may be."""
+    """A constructor, with a space for each of its fields."""
 
     name: str
     parts: tuple[Space, ...] = ()
@@ -40,57 +39,60 @@ class Con:
 
 @node
 class Wild:
-    """Everything."""
+    """The space of all values."""
 
 
 Space: TypeAlias = "Wild | Con | tuple[Space, ...]"
 Row: TypeAlias = "tuple[Space, ...]"
-Ways: TypeAlias = "dict[str, tuple[str, list[Type]]] | None"
+Constructors: TypeAlias = "dict[str, tuple[str, list[Type]]] | None"
 
 WILD: Final = Wild()
 
 
 class TooComplex(Exception):
-    """The patterns are beyond what is worth working out."""
+    """The analysis exceeded `STEPS_MAX`."""
 
 
 class Coverage:
-    """Answers questions about rows of spaces for values of known types."""
+    """Analyzes a pattern matrix: rows of spaces, with one column per type."""
 
-    def __init__(self, known: Known) -> None:
+    def __init__(self, known: ProgramTypes) -> None:
         self._known = known
-        self._found: dict[Type, Ways] = {}
+        self._cache: dict[Type, Constructors] = {}
         self._steps = 0
 
     def missing(self, rows: Sequence[Row], kinds: Sequence[Type]) -> list[str] | None:
-        """Return values that no row takes, as text, one for each type; None if there are none."""
+        """Return an example that no row matches, as one pattern per column, or None if the rows are exhaustive."""
         self._count(len(rows))
         if not kinds:
             return None if rows else []
         kind, rest = kinds[0], kinds[1:]
-        rows = _flat(rows)
+        rows = _expand_unions(rows)
         heads = {row[0].name for row in rows if isinstance(row[0], Con)}
-        ways = self._ways(kind)
-        if ways is not None and set(ways) <= heads:
-            return self._missing_one(rows, ways, rest)
-        left = self.missing([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
-        if left is None:
+        constructors = self._constructors(kind)
+        if constructors is not None and set(constructors) <= heads:
+            return self._missing_constructor(rows, constructors, rest)
+        example = self.missing([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
+        if example is None:
             return None
-        return [self._example(kind, ways, heads), *left]
+        return [self._example(kind, constructors, heads), *example]
 
-    def _missing_one(
-        self, rows: Sequence[Row], ways: dict[str, tuple[str, list[Type]]], rest: Sequence[Type]
+    def _missing_constructor(
+        self,
+        rows: Sequence[Row],
+        constructors: dict[str, tuple[str, list[Type]]],
+        rest: Sequence[Type],
     ) -> list[str] | None:
-        for name, (shown, parts) in ways.items():
-            inner = [special for row in rows if (special := _special(row, name, len(parts)))]
-            left = self.missing([one[0] for one in inner], [*parts, *rest])
-            if left is not None:
-                shown = shown.format(*left[: len(parts)]) if parts else shown
-                return [shown, *left[len(parts) :]]
+        for name, (template, parts) in constructors.items():
+            inner = [special for row in rows if (special := _specialize(row, name, len(parts)))]
+            example = self.missing([row_list[0] for row_list in inner], [*parts, *rest])
+            if example is not None:
+                template = template.format(*example[: len(parts)]) if parts else template
+                return [template, *example[len(parts) :]]
         return None
 
     def useful(self, rows: Sequence[Row], new: Row, kinds: Sequence[Type]) -> bool:
-        """Return whether ``new`` takes a value that no row before it takes."""
+        """Return whether the row ``new`` matches a value that none of ``rows`` matches."""
         self._count(len(rows))
         if not kinds:
             return not rows
@@ -102,33 +104,34 @@ class Coverage:
                     return True
                 seen.append((option, *new[1:]))
             return False
-        rows = _flat(rows)
+        rows = _expand_unions(rows)
         kind, rest = kinds[0], kinds[1:]
-        ways = self._ways(kind)
+        constructors = self._constructors(kind)
         if isinstance(head, Con):
-            parts = ways[head.name][1] if ways and head.name in ways else []
-            return self._useful_way(rows, new, head.name, parts, rest)
+            parts = constructors[head.name][1] if constructors and head.name in constructors else []
+            return self._useful_for(rows, new, head.name, parts, rest)
         heads = {row[0].name for row in rows if isinstance(row[0], Con)}
-        if ways is not None and set(ways) <= heads:
+        if constructors is not None and set(constructors) <= heads:
             return any(
-                self._useful_way(rows, new, name, parts, rest) for name, (_, parts) in ways.items()
+                self._useful_for(rows, new, name, parts, rest)
+                for name, (_, parts) in constructors.items()
             )
         return self.useful([row[1:] for row in rows if isinstance(row[0], Wild)], new[1:], rest)
 
-    def _useful_way(
+    def _useful_for(
         self, rows: Sequence[Row], new: Row, name: str, parts: list[Type], rest: Sequence[Type]
     ) -> bool:
-        inner = [special[0] for row in rows if (special := _special(row, name, len(parts)))]
-        own = _special(new, name, len(parts))
-        return bool(own) and self.useful(inner, own[0], [*parts, *rest])
+        inner = [special[0] for row in rows if (special := _specialize(row, name, len(parts)))]
+        specialized = _specialize(new, name, len(parts))
+        return bool(specialized) and self.useful(inner, specialized[0], [*parts, *rest])
 
-    def _ways(self, kind: Type) -> Ways:
-        """Return all constructors of a type, shown and with their parts; None if they have no end."""
-        if kind not in self._found:
-            self._found[kind] = self._worked_out(kind)
-        return self._found[kind]
+    def _constructors(self, kind: Type) -> Constructors:
+        """Return the format string and field types of each constructor of a type, or None for an open-ended type."""
+        if kind not in self._cache:
+            self._cache[kind] = self._list_constructors(kind)
+        return self._cache[kind]
 
-    def _worked_out(self, kind: Type) -> Ways:
+    def _list_constructors(self, kind: Type) -> Constructors:
         match kind:
             case OptionalType(item):
                 return {"none": ("none", []), "some": ("{}", [item])}
@@ -136,30 +139,30 @@ class Coverage:
                 cases = self._known.enums[name].cases
                 return {
                     case: (
-                        _shown(f"{name}.{case}", shape.fields),
+                        _template(f"{name}.{case}", shape.fields),
                         [f.type for f in shape.fields.values()],
                     )
                     for case, shape in cases.items()
                 }
             case OutcomeType(item):
                 return {
-                    case: (_shown(f"outcome.{case}", fields), [*fields.values()])
+                    case: (_template(f"outcome.{case}", fields), [*fields.values()])
                     for case, fields in outcome_cases(item).items()
                 }
             case RecordType(name) if name in self._known.records:
                 fields = self._known.records[name].fields
-                return {"record": (_shown(name, fields), [f.type for f in fields.values()])}
+                return {"record": (_template(name, fields), [f.type for f in fields.values()])}
             case _ if kind == BOOL:
                 return {"true": ("true", []), "false": ("false", [])}
             case _:
                 return None
 
-    def _example(self, kind: Type, ways: Ways, heads: set[str]) -> str:
-        if ways is None or not heads:
+    def _example(self, kind: Type, constructors: Constructors, heads: set[str]) -> str:
+        if constructors is None or not heads:
             return "_"
-        name = next(way for way in ways if way not in heads)
-        shown, parts = ways[name]
-        return shown.format(*["_"] * len(parts)) if parts else shown
+        name = next(candidate for candidate in constructors if candidate not in heads)
+        template, parts = constructors[name]
+        return template.format(*["_"] * len(parts)) if parts else template
 
     def _count(self, rows: int) -> None:
         self._steps += rows + 1
@@ -167,13 +170,13 @@ class Coverage:
             raise TooComplex
 
 
-def _shown(name: str, fields: Mapping[str, object]) -> str:
-    """Return a format with one place for each field."""
+def _template(name: str, fields: Mapping[str, object]) -> str:
+    """Return a format string with a placeholder for each field."""
     return f"{name}({', '.join(f'{field}: {{}}' for field in fields)})" if fields else name
 
 
-def _flat(rows: Sequence[Row]) -> list[Row]:
-    """Return the rows with one for each of several first spaces."""
+def _expand_unions(rows: Sequence[Row]) -> list[Row]:
+    """Expand each row that starts with a union into one row per alternative."""
     found: list[Row] = []
     todo = list(reversed(rows))
     while todo:
@@ -185,8 +188,8 @@ def _flat(rows: Sequence[Row]) -> list[Row]:
     return found
 
 
-def _special(row: Row, name: str, parts: int) -> list[Row]:
-    """Return the row for values made by ``name``, in a list; empty if it takes none of them."""
+def _specialize(row: Row, name: str, parts: int) -> list[Row]:
+    """Specialize a row for the constructor ``name``. Returns a list of that row, or [] if it cannot match."""
     head = row[0]
     if isinstance(head, Wild):
         return [(*[WILD] * parts, *row[1:])]

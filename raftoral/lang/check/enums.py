@@ -1,6 +1,6 @@
-"""The cases of enums as values.
+"""Checks expressions that construct enum cases.
 
-A case without fields is stored as its name, one with fields as the list of its name and its fields.
+A case without fields is stored as its name, and a case with fields as ``[name, fields]``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def enum_of(c: Expressions, node: ast.Member) -> Enum | None:
-    """Return the enum whose case ``node`` names, or seems to name."""
+    """Return the enum that ``Enum.Case`` refers to, or None. The case itself need not exist."""
     path = c.type_path(node.base)
     if path is None or node.optional:
         return None
@@ -32,7 +32,7 @@ def enum_of(c: Expressions, node: ast.Member) -> Enum | None:
 
 
 def is_outcome(c: Expressions, node: ast.Member) -> bool:
-    """Return whether ``node`` names a case of `outcome`, of which no expression makes a value."""
+    """Return whether ``node`` names a case of `outcome`, which expressions cannot construct."""
     match node:
         case ast.Member(_, ast.Name(_, "outcome"), ast.Ident(_, name), False):
             return name[0].isupper() and c.scope.find("outcome") is None
@@ -40,16 +40,16 @@ def is_outcome(c: Expressions, node: ast.Member) -> bool:
             return False
 
 
-def made_outcome(c: Expressions, node: ast.Member) -> Typed:
-    """Report that an outcome is made."""
-    label = "`parallel outcomes` and `for ... parallel outcomes` tell it"
-    return c.error("RWF0201", "how a branch ended is told, never made", node.span, label)
+def report_outcome_construction(c: Expressions, node: ast.Member) -> Typed:
+    """Report an attempt to construct an outcome."""
+    label = "only `parallel outcomes` and `for ... parallel outcomes` produce one"
+    return c.error("RWF0201", "cannot construct an `outcome`", node.span, label)
 
 
 def case(
     c: Expressions, enum: Enum, name: ast.Ident, args: Sequence[ast.Arg] | None, span: Span
 ) -> Typed:
-    """Return type and IR of a case; ``args`` is None where it is written without parentheses."""
+    """Return the type and IR of an enum case. ``args`` is None if it is written without parentheses."""
     kind = EnumType(enum.name.text)
     shape = c.definitions.mention(name, enum.cases)
     if shape is None:
@@ -61,12 +61,12 @@ def case(
     if not shape.fields:
         if args:
             message = f"case `{name.text}` has no fields"
-            c.error("RWF0204", message, args[0].span, "one too many")
+            c.error("RWF0204", message, args[0].span, "unexpected argument")
         return kind, const(name.text)
     what = f"case {enum.name.text}.{name.text}"
     if args is None and any(field.required for field in shape.fields.values()):
         wanted = ", ".join(f"{n}: {show(f.type)}" for n, f in shape.fields.items())
-        message = f"{what} is made with its fields: `{name.text}({wanted})`"
+        message = f"{what} is missing its fields: `{name.text}({wanted})`"
         c.error("RWF0204", message, span)
         return kind, const(None)
     given = arguments(c, args or (), shape.fields, what, span, named=True)

@@ -1,7 +1,7 @@
-"""The types of expressions, and the IR they become.
+"""Infers the types of expressions and generates their IR.
 
-Owns no statement and no effect: an expression is pure by the grammar. Every method answers with the
-type and the IR of one piece; after a report the type is `UNKNOWN`, which fits everywhere.
+The grammar guarantees that expressions are pure, so there are no statements or effects here. Most methods return
+the type and IR of one node. After an error the type is `UNKNOWN`, which is compatible with every type.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftoral.lang.builtins import NAMES
 from raftoral.lang.check import calls, certain, constants, containers, enums, operators, patterns
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.check.operators import literal_type
-from raftoral.lang.diagnostics import Diagnostics, Fix, Label, Meant, did_you_mean, inserting
+from raftoral.lang.diagnostics import Diagnostics, Fix, Label, Suggestion, did_you_mean, insert_fix
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -35,8 +35,8 @@ from raftoral.lang.types import (
     RecordType,
     Simple,
     Type,
-    common,
-    fits,
+    common_type,
+    is_assignable,
     optional,
     required,
     show,
@@ -53,10 +53,10 @@ if TYPE_CHECKING:
 
 DEPTH_MAX: Final = 64
 RESULT: Final = "the result"
-"""What reports call the value of a `return`."""
+"""The name of a `return` value in diagnostics."""
 
-STEADY: Final = ".~"
-"""Behind a slot in `Expressions.known`: it was not none once, so only an assignment can have made it so."""
+ONCE_PRESENT: Final = ".~"
+"""Suffix of a slot in `Expressions.narrowed`: the variable was not none earlier, so only assignment can change that."""
 
 _ERROR_FIELDS: Final[dict[str, Type]] = {"name": STRING, "message": STRING, "attempts": INT}
 
@@ -73,95 +73,100 @@ class Expressions:
         definitions.scopes.append(scope)
         self.pure = pure
         self.shapes: dict[str, Shape] = {}
-        """What has fields beside records: the payloads of signals, what a `parallel` gives."""
+        """Record-like types that no file defines: the payloads of signals and updates, and `parallel` results."""
         self.calls: list[tuple[Node, Function]] = []
-        self.known: frozenset[str] = frozenset()
+        self.narrowed: frozenset[str] = frozenset()
         self.depth = 0
         self.depth_seen = 0
         self.is_constant = False
         self.decoded: list[Type] = []
-        """The types that `decode` names, which the stored unit must know."""
-        self.wrong = False
-        """A type was not found, which its file reports."""
-        self.own: Mapping[str, Type] | None = None
-        """The fields of `self`; None where there is no run."""
-        self.trusted: list[tuple[int, Span]] = []
-        """Slots and places where `settled` has taken a variable for not none."""
+        """The types that `decode` refers to, which the stored unit must include."""
+        self.saw_invalid = False
+        """Whether a type or constant was invalid. The file that defines it reports the error."""
+        self.self_fields: Mapping[str, Type] | None = None
+        """The fields of `self`, or None outside a workflow."""
+        self.assumed_present: list[tuple[int, Span]] = []
+        """The slots and spans at which `assume_present` assumed that a variable is not none."""
 
-    # -------------------------------------------------------------- entrances
+    # -------------------------------------------------------------- entry points
     def expr(self, node: ast.Expr, wanted: Type | None = None) -> Typed:
-        """Return type and IR; ``wanted`` helps empty lists and maps, and is not checked."""
+        """Return the type and IR of an expression. ``wanted`` is only a hint for typing lists and maps."""
         self.depth += 1
         self.depth_seen = max(self.depth, self.depth_seen)
         try:
             if self.depth > DEPTH_MAX:
                 message = f"the expression is nested deeper than {DEPTH_MAX} levels"
-                self.error("RWF0403", message, node.span, "name a part of it with `let`")
+                self.error("RWF0403", message, node.span, "move a part into a `let`")
                 return UNKNOWN, const(None)
             kind, ir = self._expr(node, wanted)
-            if not self.is_constant:  # That is computed, so its failure is an error.
+            if not self.is_constant:  # Constants are evaluated, so their failures are errors.
                 certain.expression(self, node, ir)
             return kind, ir
         finally:
             self.depth -= 1
 
     def value(self, node: ast.Expr, target: Type, what: str, declared: Span | None = None) -> Node:
-        """Return the IR of an expression that must fit ``target``; a mismatch is reported."""
+        """Return the IR of an expression, and report an error unless it is assignable to ``target``."""
         kind, ir = self.expr(node, target)
-        self.must_fit(node, kind, target, what, declared)
+        self.require_assignable(node, kind, target, what, declared)
         return ir
 
-    def untested(self, node: ast.Expr) -> Typed:
-        """Return `expr`, but for a `var` or a checkpoint the type that it has without any test.
+    def unnarrowed(self, node: ast.Expr) -> Typed:
+        """Like `expr`, but return the declared type of a `var` or checkpoint, not the narrowed type.
 
-        So a default or a `?.` that a test has made needless means what it always meant.
+        A `??` or `?.` that narrowing makes redundant then still compiles to the same IR.
         """
-        path, known = self.path(node) or "0", self.known
+        path, known = self.path(node) or "0", self.narrowed
         if path in known and self.scope.everything[int(path.partition(".")[0]) - 1].role in (
             "var",
             "checkpoint",
         ):
-            self.known -= {path}
-        found, self.known = self.expr(node), known
+            self.narrowed -= {path}
+        found, self.narrowed = self.expr(node), known
         return found
 
-    def settled(self, node: ast.Expr, kind: Type) -> Type:
-        """Return the type of a value where none would be an error.
+    def assume_present(self, node: ast.Expr, kind: Type) -> Type:
+        """Narrow an optional type, for a context in which none would be an error.
 
-        A variable that was tested stays not none if it is never assigned anything that may be none. That
-        is known only at the end of the body, which checks `trusted`. Asking only in place of an error
-        keeps the IR of every other expression independent of it.
+        A variable that passed a none check stays non-none if no assignment to it can be none. That is known only
+        at the end of the body, where `assumed_present` is checked. Call this only where an error would be reported
+        otherwise, so that it cannot affect the IR of any other expression.
         """
-        if isinstance(kind, OptionalType) and f"{(path := self.path(node))}{STEADY}" in self.known:
-            self.trusted.append((int(path or 0), node.span))
+        if (
+            isinstance(kind, OptionalType)
+            and f"{(path := self.path(node))}{ONCE_PRESENT}" in self.narrowed
+        ):
+            self.assumed_present.append((int(path or 0), node.span))
             return kind.item
         return kind
 
-    def must_fit(
+    def require_assignable(
         self, node: ast.Expr, kind: Type, target: Type, what: str, declared: Span | None
     ) -> None:
-        """Report an expression whose type does not fit ``target``."""
-        if fits(kind, target) or fits(kind := self.settled(node, kind), target):
+        """Report an error unless the type ``kind`` is assignable to ``target``."""
+        if is_assignable(kind, target) or is_assignable(
+            kind := self.assume_present(node, kind), target
+        ):
             return
-        code, message, notes = "RWF0210", f"{what} is {show(target)}, not {show(kind)}", ()
+        code, message, notes = "RWF0210", f"{what} must be {show(target)}, not {show(kind)}", ()
         help_: tuple[str, ...] = ()
         fixes: tuple[Fix, ...] = ()
-        if isinstance(kind, OptionalType) and fits(kind.item, target):
+        if isinstance(kind, OptionalType) and is_assignable(kind.item, target):
             code = "RWF0211"
-            message = f"{what} is {show(target)}, and this may be none"
-            help_ = ("give a value for none: `... ?? value`, or test it with `is none` before",)
+            message = f"{what} must be {show(target)}, but this may be none"
+            help_ = ("add a default with `?? value`, or check it with `is none` first",)
         elif isinstance(kind, MoneyType) and isinstance(target, MoneyType):
-            code, message = "RWF0214", f"{what} is {show(target)}, not {show(kind)}"
+            code, message = "RWF0214", f"{what} must be {show(target)}, not {show(kind)}"
         elif isinstance(target, Simple) and (kind, target) == (INT, DECIMAL):
             if isinstance(node, ast.Literal):
                 help_ = (f"write it as a decimal: `{node.value!r}.0`",)
-                fixes = inserting(node.span.end, ".0", safe=True)
+                fixes = insert_fix(node.span.end, ".0", safe=True)
             else:
                 help_ = ("add `* 1.0` to make it a decimal",)
         elif what == RESULT and target == NOTHING:
-            help_ = (f"declare the result behind the parameters: `-> {show(kind)}`",)
+            help_ = (f"declare the result type after the parameters: `-> {show(kind)}`",)
         elif isinstance(target, ErrorType):
-            help_ = ("`fail` and `else` take an error or a text: `OutOfStock(sku: s)`",)
+            help_ = ("`fail` and `else` take an error or a string: `OutOfStock(sku: s)`",)
         labels = () if declared is None else (Label(declared, f"declared as {show(target)}"),)
         label = f"this is {show(kind)}"
         self.diagnostics.error(
@@ -171,41 +176,43 @@ class Expressions:
     def constant(
         self, node: ast.Expr, target: Type, what: str, home: Definitions | None = None
     ) -> Value:
-        """Return the value of a constant expression of the file ``home``; None after a report."""
+        """Evaluate a constant expression in the file ``home``. Returns None if an error was reported."""
         return constants.constant(self, home or self.definitions, node, target, what)[1]
 
-    def fresh(self, home: Definitions, diagnostics: Diagnostics, what: str) -> Expressions:
-        """Return a checker of constant expressions of the file ``home``, as deep as this one is."""
-        made = Expressions(home, diagnostics, Scope(diagnostics, what), pure=what)
-        made.depth, made.is_constant = self.depth, True
-        return made
+    def constant_checker(
+        self, home: Definitions, diagnostics: Diagnostics, what: str
+    ) -> Expressions:
+        """Return a checker for constant expressions in the file ``home``, starting at the current depth."""
+        checker = Expressions(home, diagnostics, Scope(diagnostics, what), pure=what)
+        checker.depth, checker.is_constant = self.depth, True
+        return checker
 
     def type_of(self, ref: ast.TypeRef) -> Type:
-        """Return the type that is written there; `UNKNOWN` after a report."""
+        """Resolve a type annotation. Returns `UNKNOWN` if an error was reported."""
         kind = self.definitions.type_of(ref)
-        self.wrong = self.wrong or kind == UNKNOWN
+        self.saw_invalid = self.saw_invalid or kind == UNKNOWN
         return kind
 
     def error(self, code: str, message: str, span: Span, label: str = "") -> Typed:
-        """Report, and answer with what fits everywhere."""
+        """Report an error, and return `UNKNOWN` with placeholder IR."""
         self.diagnostics.error(code, message, span, label)
         return UNKNOWN, const(None)
 
     @contextmanager
-    def knowing(self, facts: frozenset[str]) -> Iterator[None]:
-        """Treat the named values as not none inside."""
-        before = self.known
-        self.known = before | facts
+    def narrowing(self, facts: frozenset[str]) -> Iterator[None]:
+        """Treat the paths in ``facts`` as not none inside the `with` block."""
+        before = self.narrowed
+        self.narrowed = before | facts
         try:
             yield
         finally:
-            self.known &= before
+            self.narrowed &= before
 
-    # -------------------------------------------------------------- what is known not to be none
+    # -------------------------------------------------------------- narrowing of optional types
     def facts(
         self, node: ast.Expr, depth: int = DEPTH_MAX
     ) -> tuple[frozenset[str], frozenset[str]]:
-        """Return which values are not none if the condition holds, and if it does not."""
+        """Return the paths that are not none if a condition is true, and those if it is false."""
         nothing: frozenset[str] = frozenset()
         depth -= 1
         if depth < 0:
@@ -215,10 +222,10 @@ class Expressions:
                 path = self.path(operand)
                 if path is None:
                     return nothing, nothing
-                found = frozenset([path, *[path + STEADY] * path.isdecimal()])
+                found = frozenset([path, *[path + ONCE_PRESENT] * path.isdecimal()])
                 return (found, nothing) if negated else (nothing, found)
             case ast.Binary(span, "==" | "!=" as operator, operand, ast.Literal(_, None)):
-                # An error of its own, which need not cause others.
+                # `== none` is an error. Narrow anyway, to avoid follow-on errors.
                 return self.facts(ast.IsNone(span, operand, operator == "!="), depth)
             case ast.IsShape(_, operand, _, negated):
                 path = self.path(operand)
@@ -235,7 +242,7 @@ class Expressions:
                 return nothing, nothing
 
     def path(self, node: ast.Expr) -> str | None:
-        """Return a key for a name and its fields; None for others."""
+        """Return the narrowing key of a variable or a chain of its fields, or None for other expressions."""
         names: list[str] = []
         while isinstance(node, ast.Member):
             names.append(node.name.text)
@@ -249,7 +256,7 @@ class Expressions:
             return None
         return ".".join((str(variable.slot), *reversed(names)))
 
-    # -------------------------------------------------------------- one method a kind
+    # -------------------------------------------------------------- one method per node type
     def _expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
         match node:
             case ast.Literal(_, value):
@@ -291,8 +298,8 @@ class Expressions:
             case ast.Decode(_, ref, value):
                 kind = self.type_of(ref)
                 self.decoded.append(kind)
-                held = self.value(value, JSON, "what is decoded")
-                return kind, ["decode", to_ir(kind), held]
+                operand_ir = self.value(value, JSON, "the value to decode")
+                return kind, ["decode", to_ir(kind), operand_ir]
             case _:
                 assert_never(node)
 
@@ -300,17 +307,19 @@ class Expressions:
         return const(part) if isinstance(part, str) else self.as_text(part)
 
     def as_text(self, node: ast.Expr) -> Node:
-        """Return the IR of a value as a text."""
+        """Return the IR of an expression converted to a string."""
         kind, ir = self.expr(node)
         if isinstance(kind, CallbackType):
-            self.error("RWF0215", "a callback has a `.token`, and no text", node.span)
+            self.error(
+                "RWF0215", "cannot convert a callback to a string; use its `.token`", node.span
+            )
         if kind == STRING:
             return ir
         return do("text.case" if isinstance(required(kind), EnumType | OutcomeType) else "text", ir)
 
     def _narrowed(self, node: ast.Expr, typed: Typed) -> Typed:
         kind, ir = typed
-        if isinstance(kind, OptionalType) and self.known and self.path(node) in self.known:
+        if isinstance(kind, OptionalType) and self.narrowed and self.path(node) in self.narrowed:
             return kind.item, ir
         return kind, ir
 
@@ -321,9 +330,13 @@ class Expressions:
             op = "cell" if variable.role == "checkpoint" else "local"
             return variable.type, [op, variable.slot]
         if node.name == "self":
-            return self.error("RWF0201", "`self` is read by its fields: `self.id`", node.span)
+            return self.error(
+                "RWF0201",
+                "`self` is not a value; use one of its fields, such as `self.id`",
+                node.span,
+            )
         if node.name in self.definitions.imports:
-            message = f"`{node.name}` is an imported file; its names stand behind a dot"
+            message = f"`{node.name}` is an import, not a value; write `{node.name}.name`"
             return self.error("RWF0201", message, node.span)
         if node.name in self.definitions.functions or node.name in NAMES:
             message = f"`{node.name}` is a function; call it: `{node.name}(...)`"
@@ -332,7 +345,7 @@ class Expressions:
         return UNKNOWN, const(None)
 
     def type_path(self, node: ast.Expr) -> tuple[Definitions, str] | None:
-        """Return the file and the capital name that ``Name`` or ``alias.Name`` stands for."""
+        """Return the defining file and the name for a capitalized ``Name`` or ``alias.Name``, or None."""
         match node:
             case ast.TypeName(_, name):
                 return self.definitions, name
@@ -343,7 +356,7 @@ class Expressions:
                 return None
 
     def imported(self, alias: str) -> Definitions | None:
-        """Return the file that is imported under a name, unless a variable hides it."""
+        """Return the file that is imported as ``alias``, unless a variable shadows the alias."""
         if alias not in self.definitions.imports or self.scope.find(alias):
             return None
         self.definitions.used.add(alias)
@@ -355,24 +368,28 @@ class Expressions:
         home, name = path
         if name in home.constants:
             kind, value = constants.named(self, home, name, node.span)
-            return kind, constants.embedded(self, value, node.span)
+            return kind, constants.inlined(self, value, node.span)
         if name in home.records or name in home.errors:
-            message = f"`{name}` is made with its fields: `{name}(...)`"
+            message = f"`{name}` is a type; construct a value with `{name}(...)`"
             return self.error("RWF0210", message, node.span)
         if name in home.enums:
             case = next(iter(home.enums[name].cases), "Case")
-            message = f"`{name}` is a type; its values are its cases: `{name}.{case}`"
+            message = f"`{name}` is an enum; use one of its cases, such as `{name}.{case}`"
             return self.error("RWF0210", message, node.span)
         known = [*home.constants, *home.records, *home.enums, *home.errors]
         label = did_you_mean(name, [*known, "none", "true", "false"], "not defined")
         label = next(
-            (Meant(f"{enum}.{name}") for enum, one in home.enums.items() if name in one.cases),
+            (
+                Suggestion(f"{enum}.{name}")
+                for enum, definition in home.enums.items()
+                if name in definition.cases
+            ),
             label,
         )
         return self.error("RWF0201", f"cannot find `{name}`", node.span, label)
 
     def shape(self, kind: Type) -> Shape | None:
-        """Return the fields of a record, of a signal's payload, or of what a `parallel` gives."""
+        """Return the fields of a record, a signal's payload or a `parallel` result. None for other types."""
         if not isinstance(kind, RecordType):
             return None
         return self.definitions.known.records.get(kind.name) or self.shapes.get(kind.name)
@@ -387,21 +404,21 @@ class Expressions:
             if node.base.name == "self":
                 return self._self(node)
             if enums.is_outcome(self, node):
-                return enums.made_outcome(self, node)
+                return enums.report_outcome_construction(self, node)
             home = self.imported(node.base.name)
             if home is not None:
-                return self._behind_import(node, home)
-        kind, base = (self.untested if node.optional else self.expr)(node.base)
-        kind = kind if node.optional else self.settled(node.base, kind)
+                return self._imported_member(node, home)
+        kind, base = (self.unnarrowed if node.optional else self.expr)(node.base)
+        kind = kind if node.optional else self.assume_present(node.base, kind)
         name = node.name.text
-        maybe = isinstance(kind, OptionalType)
-        if maybe and not node.optional:
+        is_optional = isinstance(kind, OptionalType)
+        if is_optional and not node.optional:
             self.diagnostics.error(
                 "RWF0211",
-                f"this may be none, so it may have no `.{name}`",
+                f"cannot read `.{name}` of a value that may be none",
                 node.base.span,
                 f"this is {show(kind)}",
-                help=(f"write `?.{name}`, or test it with `is none` before",),
+                help=(f"write `?.{name}`, or check it with `is none` first",),
             )
         inner = required(kind)
         if isinstance(inner, ErrorType):
@@ -416,22 +433,22 @@ class Expressions:
             label = did_you_mean(name, shape.fields, f"{shape.name.text} has no such field")
             message = f"`{show(inner)}` has no field `{name}`"
             return self.error("RWF0203", message, node.name.span, label)
-        if maybe and node.optional:
+        if is_optional and node.optional:
             return optional(found.type), ["maybe", base, name]
         return found.type, ["field", base, name]
 
     def _self(self, node: ast.Member) -> Typed:
         name = node.name.text
-        if self.own is None:
-            message = "`self` is the run, and there is none here"
-            return self.error("RWF0201", message, node.base.span, "hand the value over instead")
-        kind = self.definitions.mention(node.name, self.own)
+        if self.self_fields is None:
+            message = "`self` is only available in the body of a workflow"
+            return self.error("RWF0201", message, node.base.span, "pass the value in instead")
+        kind = self.definitions.mention(node.name, self.self_fields)
         if kind is None:
-            label = did_you_mean(name, self.own, f"it has {', '.join(self.own)}")
-            return self.error("RWF0203", f"`self` has no `.{name}`", node.name.span, label)
+            label = did_you_mean(name, self.self_fields, f"it has {', '.join(self.self_fields)}")
+            return self.error("RWF0203", f"`self` has no field `{name}`", node.name.span, label)
         return kind, ["self", name]
 
-    def _behind_import(self, node: ast.Member, home: Definitions) -> Typed:
+    def _imported_member(self, node: ast.Member, home: Definitions) -> Typed:
         name = node.name.text
         self.definitions.mention(
             node.name, dict.fromkeys([*home.functions, *home.constants, *home.records, *home.enums])
@@ -446,7 +463,7 @@ class Expressions:
     def _no_fields(self, node: ast.Member, kind: Type) -> Typed:
         name = node.name.text
         if isinstance(kind, EnumType | OutcomeType):
-            message = f"which fields {show(kind)} has depends on its case"
+            message = f"the fields of {show(kind)} depend on its case"
             return self.error("RWF0203", message, node.name.span, "read them in a `match`")
         if (
             isinstance(kind, CallbackType)
@@ -455,21 +472,21 @@ class Expressions:
             _, base = self.expr(node.base)
             return STRING, ["token", base]
         if isinstance(kind, MapType):
-            message = f'a map is read with brackets: `["{name}"]`'
+            message = f'a map has no fields; use brackets: `["{name}"]`'
             return self.error("RWF0203", message, node.name.span)
         if kind == JSON:
-            message = "the fields of `json` are not known; declare a record for them"
+            message = "`json` has no known fields; `decode` it to a record first"
             return self.error("RWF0216", message, node.name.span)
         return self.error("RWF0203", f"{show(kind)} has no field `{name}`", node.name.span)
 
     def _error_field(self, node: ast.Member, kind: ErrorType, base: Node) -> Typed:
         name = node.name.text
         shapes = map(self.definitions.known.errors.get, kind.among or [kind.name or ""])
-        first, *others = [{} if one is None else one.fields for one in shapes]
+        first, *others = [{} if member is None else member.fields for member in shapes]
         shared = {
-            key: one
-            for key, one in first.items()
-            if all(key in each and each[key].type == one.type for each in others)
+            key: member
+            for key, member in first.items()
+            if all(key in other and other[key].type == member.type for other in others)
         }
         for fields in (first, *others):
             self.definitions.mention(
@@ -480,14 +497,14 @@ class Expressions:
         why = (
             "not a field of this error"
             if kind.name
-            else "not all errors that are caught here have it, with one type"
+            else "every error caught here must have it, with the same type"
         )
         label = did_you_mean(name, [*shared, *_ERROR_FIELDS], why)
         return self.error("RWF0203", f"the error has no field `{name}`", node.name.span, label)
 
     def _subscript(self, node: ast.Subscript) -> Typed:
         kind, base = self.expr(node.base)
-        match kind := self.settled(node.base, kind):
+        match kind := self.assume_present(node.base, kind):
             case ListType(item):
                 return item, do("at.list", base, self.value(node.at, INT, "the index of a list"))
             case MapType(item):
@@ -497,19 +514,21 @@ class Expressions:
                 self.expr(node.at)
                 return UNKNOWN, const(None)
             case OptionalType():
-                return self.error("RWF0211", "this may be none", node.base.span, "test it before")
+                return self.error(
+                    "RWF0211", "this may be none", node.base.span, "check it with `is none` first"
+                )
             case _:
-                label = "a part of a text is a slice: `s[0:1]`" * (kind == STRING)
+                label = "use a slice for part of a string: `s[0:1]`" * (kind == STRING)
                 return self.error(
                     "RWF0210",
-                    f"{show(kind)} is read whole; lists and maps have items",
+                    f"only lists and maps can be indexed, not {show(kind)}",
                     node.span,
                     label,
                 )
 
     def _is_none(self, span: Span, operand: ast.Expr, *, negated: bool) -> Typed:
         kind, ir = self.expr(operand)
-        known = self.path(operand) in self.known
+        known = self.path(operand) in self.narrowed
         if not known and not isinstance(kind, OptionalType) and kind not in (
             UNKNOWN, JSON, NOTHING
         ):  # fmt: skip
@@ -520,12 +539,12 @@ class Expressions:
     def _choice(self, node: ast.Choice, wanted: Type | None) -> Typed:
         condition = self.value(node.condition, BOOL, "a condition")
         yes, no = self.facts(node.condition)
-        with self.knowing(yes):
+        with self.narrowing(yes):
             left, then = self.expr(node.then, wanted)
-        with self.knowing(no):
+        with self.narrowing(no):
             right, otherwise = self.expr(node.otherwise, wanted)
-        kind = common(left, right)
+        kind = common_type(left, right)
         if kind is None:
-            message = f"the two sides differ: {show(left)} and {show(right)}"
+            message = f"`then` and `else` have incompatible types: {show(left)} and {show(right)}"
             return self.error("RWF0213", message, node.span)
         return kind, ["if", condition, then, otherwise]

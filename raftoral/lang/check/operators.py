@@ -1,4 +1,4 @@
-"""Operators between values: what they mean for which types."""
+"""Checks unary and binary operators, and selects the primitive for their operand types."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftoral.lang.types import (
     OptionalType,
     Simple,
     Type,
-    common,
+    common_type,
     number,
     ordered,
     required,
@@ -54,16 +54,16 @@ def negative(c: Expressions, node: ast.Unary) -> Typed:
         case _ if kind == UNKNOWN:
             return kind, ir
         case _:
-            return c.error("RWF0213", f"{show(kind)} has no negative", node.span)
+            return c.error("RWF0213", f"cannot negate {show(kind)}", node.span)
 
 
 def binary(c: Expressions, node: ast.Binary) -> Typed:
-    """Return the type and IR of an operator between two values."""
+    """Return the type and IR of a binary operation."""
     operator = node.operator
     if operator in ("and", "or"):
         return logic(c, node)
     if operator == "??":
-        return otherwise(c, node)
+        return coalesce(c, node)
     left, a = c.expr(node.left)
     right, b = c.expr(node.right)
     if UNKNOWN in (left, right):
@@ -71,19 +71,19 @@ def binary(c: Expressions, node: ast.Binary) -> Typed:
     if operator in ("==", "!="):
         return equal(c, node, left, right, a, b)
     if operator == "in":
-        return contained(c, node, left, right, a, b)
-    left, right = c.settled(node.left, left), c.settled(node.right, right)
+        return membership(c, node, left, right, a, b)
+    left, right = c.assume_present(node.left, left), c.assume_present(node.right, right)
     if operator in _ORDER and left == right and (ranks := _ranks(c, left)):
         return BOOL, do(_ORDER[operator], do("at.map", ranks, a), do("at.map", ranks, b))
-    meaning = arithmetic(operator, left, right)
-    if meaning is None:
-        return no_meaning(c, node, left, right)
-    kind, primitive, swapped = meaning
+    resolved = arithmetic(operator, left, right)
+    if resolved is None:
+        return unsupported(c, node, left, right)
+    kind, primitive, swapped = resolved
     return kind, do(primitive, b, a) if swapped else do(primitive, a, b)
 
 
 def _ranks(c: Expressions, kind: Type) -> Node | None:
-    """Return the places of an enum's cases, if it has an order: when no case has fields."""
+    """Return a constant map from each enum case to its position, or None unless all cases are without fields."""
     enum = c.definitions.known.enums.get(kind.name) if isinstance(kind, EnumType) else None
     if enum is None or any(case.fields for case in enum.cases.values()):
         return None
@@ -92,24 +92,24 @@ def _ranks(c: Expressions, kind: Type) -> Node | None:
 
 def logic(c: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of `and` and `or`."""
-    what = f"each side of `{node.operator}`"
+    what = f"each operand of `{node.operator}`"
     left = c.value(node.left, BOOL, what)
     yes, no = c.facts(node.left)
-    with c.knowing(yes if node.operator == "and" else no):
+    with c.narrowing(yes if node.operator == "and" else no):
         right = c.value(node.right, BOOL, what)
     return BOOL, [node.operator, left, right]
 
 
-def otherwise(c: Expressions, node: ast.Binary) -> Typed:
+def coalesce(c: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of ``a ?? b``."""
-    left, a = c.untested(node.left)
+    left, a = c.unnarrowed(node.left)
     right, b = c.expr(node.right, required(left))
     if left not in (UNKNOWN, JSON, NOTHING) and not isinstance(left, OptionalType):
-        message = f"{show(left)} is never none, so `??` has nothing to do"
+        message = f"{show(left)} is never none, so `??` has no effect"
         return c.error("RWF0217", message, node.left.span)
-    kind = common(right if left == NOTHING else required(left), right)
+    kind = common_type(right if left == NOTHING else required(left), right)
     if kind is None:
-        message = f"the two sides of `??` differ: {show(required(left))} and {show(right)}"
+        message = f"the operands of `??` have incompatible types: {show(required(left))} and {show(right)}"
         return c.error("RWF0213", message, node.span)
     return kind, ["otherwise", a, b]
 
@@ -118,12 +118,12 @@ def equal(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b:
     """Return the type and IR of ``==`` and ``!=``."""
     if NOTHING in (left, right):
         negated = " not" if node.operator == "!=" else ""
-        message = f"whether a value is none is asked with `is{negated} none`"
+        message = f"use `is{negated} none` to compare with none"
         return BOOL, c.error("RWF0213", message, node.span)[1]
-    if two_currencies(c, node, left, right):
+    if check_currencies(c, node, left, right):
         return BOOL, const(None)
     mixed = number(left) and number(right)
-    kind = left if mixed else common(left, right)
+    kind = left if mixed else common_type(left, right)
     if kind is None or not storable(kind):
         message = f"{show(left)} and {show(right)} are never equal"
         return c.error("RWF0213", message, node.span)
@@ -132,22 +132,24 @@ def equal(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b:
     return BOOL, do(primitive, a, b)
 
 
-def contained(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node) -> Typed:
+def membership(
+    c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node
+) -> Typed:
     """Return the type and IR of ``a in b``."""
     match right:
-        case ListType(item) if common(left, item) is not None:
+        case ListType(item) if common_type(left, item) is not None:
             return BOOL, do("in.list", a, b)
         case MapType() if left == STRING:
             return BOOL, do("in.map", a, b)
         case Simple("string") if left == STRING:
             return BOOL, do("in.string", a, b)
         case _:
-            message = f"{show(left)} is never in {show(right)}"
+            message = f"`in` is not supported for {show(left)} and {show(right)}"
             return c.error("RWF0213", message, node.span)
 
 
-def two_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:
-    """Report two amounts whose currencies are known to differ."""
+def check_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:
+    """Report two amounts whose currencies are known to differ. Returns whether they do."""
     if not isinstance(left, MoneyType) or not isinstance(right, MoneyType):
         return False
     if not left.currency or not right.currency or left.currency == right.currency:
@@ -158,63 +160,69 @@ def two_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) ->
         node.left.span,
         f"this side is {left.currency}",
         labels=(Label(node.right.span, f"this side is {right.currency}"),),
-        help=("convert by an activity and let the result be recorded",),
-        notes=("a workflow has no exchange rate; a rate changes, so a replay could not repeat",),
+        help=("convert one of them in an activity, whose result is recorded",),
+        notes=("exchange rates change, so an implicit conversion would differ on replay",),
     )
     return True
 
 
-def no_meaning(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typed:
-    """Report an operator that its operands do not have."""
+def unsupported(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typed:
+    """Report an operator that does not support its operand types."""
     operator = node.operator
-    if two_currencies(c, node, left, right):
+    if check_currencies(c, node, left, right):
         return (BOOL if operator in _COMPARISONS else left), const(None)
     for side, kind in ((node.left, left), (node.right, right)):
         if isinstance(kind, OptionalType):
             c.diagnostics.error(
                 "RWF0211",
-                f"this may be none, and `{operator}` needs a value",
+                f"this may be none, but `{operator}` needs a value",
                 side.span,
                 f"this is {show(kind)}",
-                help=("give a value for none: `... ?? value`",),
+                help=("add a default with `?? value`",),
             )
             return UNKNOWN, const(None)
-    message = f"`{operator}` has no meaning for {show(left)} and {show(right)}"
+    message = f"`{operator}` is not supported for {show(left)} and {show(right)}"
     label = f"{show(left)} {operator} {show(right)}"
-    help_ = _mended(operator, left, right) or _what_works(left) or _what_works(right)
+    help_ = (
+        _likely_fix(operator, left, right)
+        or _supported_operators(left)
+        or _supported_operators(right)
+    )
     c.diagnostics.error("RWF0213", message, node.span, label, help=help_)
     return BOOL if operator in _COMPARISONS else UNKNOWN, const(None)
 
 
-def _what_works(kind: Type) -> tuple[str, ...]:
-    """Return the operators that a type has, or what stands in for them."""
+def _supported_operators(kind: Type) -> tuple[str, ...]:
+    """Return help that lists the operators of a type, or what to use instead."""
     match kind:
         case EnumType():
-            return ("an enum has an order only if no case has fields; else use `is` or `match`",)
+            return ("an enum is ordered only if no case has fields; otherwise use `is` or `match`",)
         case MoneyType():
-            return ("amounts have `+ -` and comparisons, `* /` by a number, and `money / money`",)
+            return (
+                "amounts support `+ -` and comparisons, `* /` by a number, and `money / money`",
+            )
         case ListType():
             return ("`+` joins two lists of one type: `xs + [x]`; `[x for x in xs if c]` filters",)
         case MapType():
-            return ('maps are joined by `merge(a, b)`, and changed by `{...m, "key": value}`',)
-        case Simple(name) if name in _WORKS:
-            return (_WORKS[name],)
+            return ('combine maps with `merge(a, b)`, and set a key with `{...m, "key": value}`',)
+        case Simple(name) if name in _OPERATOR_HELP:
+            return (_OPERATOR_HELP[name],)
         case _:
             return ()
 
 
-def _mended(operator: str, left: Type, right: Type) -> tuple[str, ...]:
-    """Return the most likely corrections of two operands that do not go together, if any."""
+def _likely_fix(operator: str, left: Type, right: Type) -> tuple[str, ...]:
+    """Return help with the most likely correction for mismatched operands, if there is one."""
     if operator == "+" and STRING in (left, right):
-        return ('write a text with a hole: "... {value}"',)
+        return ('use string interpolation: "... {value}"',)
     number = INT in (left, right) or DECIMAL in (left, right)
     if not number or operator in ("*", "/", "//", "%"):
         return ()
     if DURATION in (left, right):
-        return ("a duration has its units: `90s`, `1h30m`",)
+        return ("a duration needs a unit: `90s`, `1h30m`",)
     for kind in (left, right):
         if isinstance(kind, MoneyType):
-            return (f"an amount has its currency: `9.99{kind.currency or 'EUR'}`",)
+            return (f"an amount needs a currency: `9.99{kind.currency or 'EUR'}`",)
     return ()
 
 
@@ -227,13 +235,13 @@ _LITERALS: Final[dict[type, Type]] = {
     timedelta: DURATION,
     Decimal: DECIMAL,
 }
-_WORKS: Final = {
-    "duration": "durations have `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
-    "timestamp": "a timestamp has `+ -` a duration, and `-` another timestamp",
-    "decimal": "`//` and `%` are for ints; `whole(d)` makes one",
-    "string": "`+` joins two texts; `number(s)` and `decode(type, s)` read a value from one",
-    "bool": "truth values have `and`, `or` and `not`; `count(bs)` counts them",
-    "json": "`decode(type, x)` gives a json a type",
+_OPERATOR_HELP: Final = {
+    "duration": "durations support `+ -`, `* /` by an int, and `d // 1m` for a whole number of minutes",
+    "timestamp": "a timestamp supports `+ -` a duration, and `-` another timestamp",
+    "decimal": "`//` and `%` are for ints; `whole(d)` rounds to an int",
+    "string": "`+` joins two strings; `number(s)` and `decode(type, s)` parse one",
+    "bool": "bools support `and`, `or` and `not`; `count(bs)` counts the true ones",
+    "json": "`decode(type, x)` converts json to a typed value",
 }
 _COMPARISONS: Final = frozenset({"==", "!=", "<", "<=", ">", ">=", "in"})
 
@@ -246,7 +254,7 @@ def literal_type(value: Value) -> Type:
 
 
 def arithmetic(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
-    """Return result, primitive and whether its arguments change places; None for no meaning."""
+    """Return the result type, the primitive and whether to swap the operands, or None if unsupported."""
     if operator in _ORDER:
         return _comparison(_ORDER[operator], left, right)
     if number(left) and number(right):
@@ -255,7 +263,7 @@ def arithmetic(operator: str, left: Type, right: Type) -> tuple[Type, str, bool]
         case Simple("string"), "+", Simple("string"):
             return STRING, "concat", False
         case ListType(), "+", ListType():
-            kind = common(left, right)
+            kind = common_type(left, right)
             return None if kind is None else (kind, "concat.list", False)
         case MoneyType(a), "+" | "-", MoneyType(b):
             if a and b and a != b:

@@ -1,7 +1,7 @@
-"""The checks of a whole program: a file and all that it imports.
+"""Checks a whole program: a file and everything that it imports.
 
-Effects where they may stand, steps named once in a scope, a value on every path, errors that exist,
-loops with a bound. Adds reports to the one list; gives no unit while there is an error.
+This covers where effects are allowed, unique step names per scope, a return value on every path, defined errors
+and bounded loops. All diagnostics go to one collection, and no units are built if there is an error.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftoral.lang.check.functions import Functions, check_calls, check_function
 from raftoral.lang.check.size import check_size
 from raftoral.lang.check.units import unit_of
 from raftoral.lang.check.workflows import Workflow
-from raftoral.lang.definitions import Definitions, Known, Mention
+from raftoral.lang.definitions import Definitions, Mention, ProgramTypes
 from raftoral.lang.diagnostics import Diagnostics, Enough
 from raftoral.lang.imports import FILES_MAX, path_of
 from raftoral.lang.parse import TEXT_BYTES_MAX, parse
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class Program:
-    """A file and its imports. ``load`` gives a source by its path from the first file's folder."""
+    """A file and its imports. ``load`` reads a source by its path relative to the main file's directory."""
 
     def __init__(
         self, load: Callable[[str], Source | None], *, narrows_variables: bool = True
@@ -41,20 +41,20 @@ class Program:
         self.units: tuple[Unit, ...] = ()
         self.trials: tuple[Trial, ...] = ()
         self.sources: dict[str, Source] = {}
-        """The imported files, by their path."""
+        """The imported files, by path."""
         self.types: dict[Span, str] = {}
-        """The types of the values of the first file, by where their names are declared."""
+        """The type of each variable in the main file, keyed by the span of its declaration."""
         self.mentions: list[Mention] = []
         self.workflows: list[Workflow] = []
-        """What the checker knows of each of `units`."""
+        """The checker's state for each of `units`."""
         self.functions: Functions = {}
         self._load = load
-        self._known = Known(narrows_variables=narrows_variables)
+        self._known = ProgramTypes(narrows_variables=narrows_variables)
         self._files: dict[str, Definitions | None] = {}
         self._bytes = 0
 
     def check(self, tree: ast.File, source: Source, diagnostics: Diagnostics) -> None:
-        """Check the first file; `units` and `trials` are there afterwards if all is well."""
+        """Check the main file. Sets `units` and `trials` if there are no errors."""
         name = source.path.replace("\\", "/").rsplit("/", 1)[-1]
         definitions = self._file(tree, name, diagnostics, (name,))
         if definitions is None:
@@ -65,11 +65,15 @@ class Program:
         if definitions.tests:
             self._check_tests(definitions, diagnostics, bodies)
         self.mentions = definitions.mentions
-        values = (one for scope in definitions.scopes for one in scope.everything)
-        self.types = {one.name.span: show(one.type) for one in values if one.type != UNKNOWN}
+        values = (variable for scope in definitions.scopes for variable in scope.everything)
+        self.types = {
+            variable.name.span: show(variable.type)
+            for variable in values
+            if variable.type != UNKNOWN
+        }
         for alias, item in _imports(tree).items():
             if alias not in definitions.used:
-                message = f"nothing of `{alias}` is used"
+                message = f"import `{alias}` is never used"
                 diagnostics.warning("RWF0502", message, item.name.span)
         if diagnostics.has_errors:
             return
@@ -84,20 +88,20 @@ class Program:
 
         trials = [check_test(test, definitions, diagnostics, bodies) for test in definitions.tests]
         if not diagnostics.has_errors:
-            self.trials = tuple(closed_over(one, self.functions) for one in trials if one)
+            self.trials = tuple(closed_over(trial, self.functions) for trial in trials if trial)
 
     # -------------------------------------------------------------- one file
     def _file(
         self, tree: ast.File, path: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
         imports = {}
-        wanted = _imports(tree)
-        for alias, item in wanted.items():
+        statements = _imports(tree)
+        for alias, item in statements.items():
             found = self._imported(item, path, diagnostics, chain)
             if found is not None:
                 imports[alias] = found
-        if len(imports) < len(wanted):
-            return None  # a name that is missing now may be in what was not read
+        if len(imports) < len(statements):
+            return None  # an undefined name might be in the import that failed
         definitions = Definitions(tree, diagnostics, path=path, imports=imports, known=self._known)
         probe = Expressions(definitions, diagnostics, Scope(diagnostics, "a constant"))
         for name, constant in definitions.constants.items():
@@ -113,11 +117,11 @@ class Program:
     def _imported(
         self, item: ast.Import, importer: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
-        """Return the definitions of an imported file; None after a report."""
+        """Return the definitions of an imported file, or None if an error was reported."""
         path = path_of(importer, item.path)
         if path in chain:
-            way = " -> ".join((*chain[chain.index(path) :], path))
-            diagnostics.error("RWF0131", f"the file imports itself: {way}", item.path_span)
+            cycle = " -> ".join((*chain[chain.index(path) :], path))
+            diagnostics.error("RWF0131", f"circular import: {cycle}", item.path_span)
             return None
         if path not in self._files:
             self._files[path] = self._read(item, path, diagnostics, chain)
@@ -128,29 +132,33 @@ class Program:
     ) -> Definitions | None:
         source = None if posixpath.isabs(path) else self._load(path)
         if source is None:
-            message = f"there is no file `{path}`" if item.path else "this names no file"
-            label = "looked for beside the file that imports it"
+            message = f"cannot find file `{path}`" if item.path else "the import path is empty"
+            label = "the path is relative to the importing file"
             diagnostics.error("RWF0130", message, item.path_span, label)
             return None
         self._bytes += len(source.text.encode("utf-8", "replace"))
         source = source.clean()
         if len(self._files) >= FILES_MAX or self._bytes > TEXT_BYTES_MAX:
-            message = f"a program has at most {FILES_MAX} files and {TEXT_BYTES_MAX // 1024} KiB"
+            message = (
+                f"a program can have at most {FILES_MAX} files and {TEXT_BYTES_MAX // 1024} KiB"
+            )
             diagnostics.error("RWF0404", message, item.path_span)
             return None
-        own = Diagnostics()
+        local = Diagnostics()
         definitions = None
         with suppress(Enough):
-            tree = parse(source, own)
+            tree = parse(source, local)
             if tree is not None:
-                definitions = self._file(tree, path, own, (*chain, path))
-        if own.has_errors or definitions is None:
-            first = next(one for one in own.all() if one.severity == "error")
+                definitions = self._file(tree, path, local, (*chain, path))
+        if local.has_errors or definitions is None:
+            first = next(diagnostic for diagnostic in local.all() if diagnostic.severity == "error")
             line, column = source.place(first.span.start)
             note = f"{path}:{line}:{column}: {first.code}: {first.message}"
             note = first.notes[0] if first.code == "RWF0132" else note
-            message = f"`{path}` has mistakes of its own"
-            diagnostics.error("RWF0132", message, item.path_span, "mend it first", notes=(note,))
+            message = f"`{path}` has errors"
+            diagnostics.error(
+                "RWF0132", message, item.path_span, "fix that file first", notes=(note,)
+            )
             return None
         self.sources[path] = source
         return definitions
@@ -161,16 +169,16 @@ def _imports(tree: ast.File) -> dict[str, ast.Import]:
 
 
 def _check_defaults(probe: Expressions, definitions: Definitions) -> None:
-    """Check the defaults of fields and parameters where they are written, used or not."""
+    """Check the defaults of all fields and parameters at their declarations, even if they are unused."""
     shapes = [*definitions.records.values(), *definitions.errors.values()]
     shapes += [case for enum in definitions.enums.values() for case in enum.cases.values()]
     fields = [f for shape in shapes for f in shape.fields.values()]
-    fields += [f for one in definitions.activities.values() for f in one.params.values()]
-    fields += [f for one in definitions.functions.values() for f in one.params.values()]
+    fields += [f for callee in definitions.activities.values() for f in callee.params.values()]
+    fields += [f for callee in definitions.functions.values() for f in callee.params.values()]
     for field in fields:
         if field.default is not None:
             constants.default(probe, field)
     for activity in definitions.activities.values():
         definitions.error_names(activity.definition.raises)
         if activity.definition.timeout is not None:
-            constants.once(probe, definitions, activity.definition.timeout, DURATION, "a timeout")
+            constants.cached(probe, definitions, activity.definition.timeout, DURATION, "a timeout")

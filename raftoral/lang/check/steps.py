@@ -1,4 +1,4 @@
-"""`compute`: activities, their clauses, and what takes them back."""
+"""Checks `compute` statements: the activity, its clauses and its compensation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftoral.lang.check import certain, constants
 from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.nodes import const
 from raftoral.lang.diagnostics import did_you_mean
-from raftoral.lang.types import DURATION, NOTHING, STRING, TIMESTAMP, UNKNOWN, fits, show
+from raftoral.lang.types import DURATION, NOTHING, STRING, TIMESTAMP, UNKNOWN, is_assignable, show
 from raftoral.replay.effects.base import KEY_LENGTH_MAX, is_key
 
 if TYPE_CHECKING:
@@ -50,18 +50,18 @@ def compute(b: Body, node: ast.ComputeStmt) -> Node | None:
     what = f"activity {activity.name.text}"
     args = arguments(b, node.args, activity.params, what, node.span)
     clauses = _defaults(b, activity, clauses, node.activity)
-    _warn_twice(b, node, activity, clauses)
+    _warn_not_idempotent(b, node, activity, clauses)
     kind = activity.result
     if node.type is not None:
         kind = b.type_of(node.type)
-        if not fits(activity.result, kind):
-            message = f"`{activity.name.text}` gives {show(activity.result)}, not {show(kind)}"
+        if not is_assignable(activity.result, kind):
+            message = f"`{activity.name.text}` returns {show(activity.result)}, not {show(kind)}"
             b.error("RWF0210", message, node.type.span)
     slot = key = None
     if node.name is not None:
         if activity.result == NOTHING:
-            message = f"`{activity.name.text}` gives no result"
-            b.error("RWF0210", message, node.name.span, "leave the name out")
+            message = f"`{activity.name.text}` returns no value"
+            b.error("RWF0210", message, node.name.span, "remove the name")
         b.step(node.name)
         slot, key = b.declare(node.name, kind, "compute").slot, node.name.text
     undo = None
@@ -73,9 +73,9 @@ def compute(b: Body, node: ast.ComputeStmt) -> Node | None:
 def _now(b: Body, node: ast.ComputeStmt) -> Node:
     """Return the IR of ``compute t = now()``, which needs no activity."""
     for extra in (*node.args, *node.clauses, *filter(None, [node.compensate]))[:1]:
-        b.error("RWF0220", "`now()` has no arguments and no clauses", extra.span)
-    if node.type is not None and not fits(TIMESTAMP, kind := b.type_of(node.type)):
-        b.error("RWF0210", f"`now` gives timestamp, not {show(kind)}", node.type.span)
+        b.error("RWF0220", "`now()` takes no arguments or clauses", extra.span)
+    if node.type is not None and not is_assignable(TIMESTAMP, kind := b.type_of(node.type)):
+        b.error("RWF0210", f"`now` returns timestamp, not {show(kind)}", node.type.span)
     if node.name is None:
         return ["now", None, None]
     b.step(node.name)
@@ -83,20 +83,20 @@ def _now(b: Body, node: ast.ComputeStmt) -> Node:
 
 
 def _activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> Activity | None:
-    """Return the contract of an activity; None after a report."""
+    """Resolve an activity by name. Returns None if an error was reported."""
     found: Activity | None = b.definitions.find("activities", name.text)
     if found is None:
         _unknown_activity(b, name, args)
         return None
     known = b.activities.setdefault(found.name.text, found)
-    if known is not found and _contract(known) != _contract(found):
-        message = f"activity `{found.name.text}` is declared in two ways in this program"
-        b.error("RWF0120", message, name.span, f"differs from that in {known.home.path}")
+    if known is not found and _signature(known) != _signature(found):
+        message = f"activity `{found.name.text}` has conflicting declarations in this program"
+        b.error("RWF0120", message, name.span, f"differs from the one in {known.home.path}")
     return found
 
 
-def _contract(activity: Activity) -> Any:
-    params = [(name, one.type) for name, one in activity.params.items()]
+def _signature(activity: Activity) -> Any:
+    params = [(name, param.type) for name, param in activity.params.items()]
     return params, activity.result
 
 
@@ -106,7 +106,7 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
     if b.definitions.find("functions", name.text) is not None:
         b.diagnostics.error(
             "RWF0203",
-            f"`{name.text}` is a function, and `compute` is for activities",
+            f"`{name.text}` is a function, but `compute` calls activities",
             name.span,
             help=(f"`let x = {name.text}(...)`",),
         )
@@ -114,7 +114,7 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
     if b.definitions.find("children", name.text) is not None:
         b.diagnostics.error(
             "RWF0203",
-            f"`{name.text}` is a workflow, and `compute` is for activities",
+            f"`{name.text}` is a workflow, but `compute` calls activities",
             name.span,
             help=(f"`call x = {name.text}(...)`",),
         )
@@ -123,15 +123,15 @@ def _unknown_activity(b: Body, name: ast.Ident, args: Sequence[ast.Arg]) -> None
     help_ = () if label.startswith("did") else (
         f"declare it above: `activity {name.text}(...) -> ...`",
     )  # fmt: skip
-    message = f"there is no activity `{name.text}`"
+    message = f"cannot find activity `{name.text}`"
     b.diagnostics.error("RWF0203", message, name.span, label, help=help_)
 
 
 def _compensate(b: Body, node: ast.Compensate) -> Node | None:
-    """Return the IR of the activity that takes a step back."""
-    if not b.saga:
-        message = "`compensate` is for a step of a saga"
-        b.error("RWF0332", message, node.activity.span, "no `saga { ... }` around this")
+    """Return the IR of a step's compensation."""
+    if not b.in_saga:
+        message = "`compensate` outside of a saga"
+        b.error("RWF0332", message, node.activity.span, "no enclosing `saga { ... }`")
     clauses = options(b, node.clauses, "a compensation", _ALL)
     activity = _activity(b, node.activity, node.args)
     if activity is None:
@@ -143,33 +143,35 @@ def _compensate(b: Body, node: ast.Compensate) -> Node | None:
 
 
 def _defaults(b: Body, activity: Activity, clauses: list[Any], at: ast.Ident) -> list[Any]:
-    """Fill in the activity's own timeout; warn where there is none at all."""
+    """Fill in the activity's default timeout, and warn if there is no timeout or deadline."""
     timeout = activity.definition.timeout
     if clauses[1] is None and timeout is not None:
-        clauses[1] = const(constants.once(b, activity.home, timeout, DURATION, "a timeout"))
-    if clauses[1] is None and clauses[2] is None and activity.name.text not in b.endless:
-        b.endless.add(activity.name.text)
+        clauses[1] = const(constants.cached(b, activity.home, timeout, DURATION, "a timeout"))
+    if clauses[1] is None and clauses[2] is None and activity.name.text not in b.warned_no_timeout:
+        b.warned_no_timeout.add(activity.name.text)
         b.diagnostics.warning(
             "RWF0505",
-            f"`{activity.name.text}` may take for ever",
+            f"`{activity.name.text}` has no timeout and may wait forever",
             at.span,
             help=("add `timeout 10s` here or to the activity",),
         )
     return clauses
 
 
-def _warn_twice(b: Body, node: ast.ComputeStmt, activity: Activity, clauses: list[Any]) -> None:
-    """Warn about a retry of an activity that does not say it can bear one."""
+def _warn_not_idempotent(
+    b: Body, node: ast.ComputeStmt, activity: Activity, clauses: list[Any]
+) -> None:
+    """Warn about retrying an activity that is not declared `idempotent` and has no `key`."""
     if clauses[0] is None or clauses[4] is not None or activity.definition.idempotent:
         return
     b.diagnostics.warning(
         "RWF0503",
         f"`{activity.name.text}` may do its work twice",
         node.activity.span,
-        "retried, and not declared `idempotent`",
+        "retried, but not declared `idempotent`",
         help=(
-            "have it use the idempotency key that it is handed, and declare it `idempotent`",
-            'or give it a key of your own: `key "charge-{order.id}"`',
+            "make it use the idempotency key that it receives, and declare it `idempotent`",
+            'or pass your own key: `key "charge-{order.id}"`',
         ),
     )
 
@@ -178,23 +180,23 @@ def _warn_twice(b: Body, node: ast.ComputeStmt, activity: Activity, clauses: lis
 def options(
     b: Body, clauses: Sequence[ast.Clause], what: str, allowed: frozenset[str]
 ) -> list[Any]:
-    """Return ``[policy, timeout, deadline, heartbeat, key, once]``; each None if it is not there.
+    """Return ``[policy, timeout, deadline, heartbeat, key, once]``. Absent clauses are None, or False for ``once``.
 
-    Behind them stands ``[queue, by]`` if there is a limit.
+    With a `limit` clause, ``[queue, by]`` is appended.
     """
     found: dict[str, Any] = {}
     for clause in clauses:
         word = _WORDS[type(clause)]
         if word in found:
-            b.error("RWF0120", "this clause is there twice", clause.span, "again")
+            b.error("RWF0120", "duplicate clause", clause.span, "already specified")
         if word not in allowed:
-            message = f"{what} has no `{word}`"
-            b.error("RWF0220", message, clause.span, f"it has {' and '.join(sorted(allowed))}")
+            message = f"{what} does not support `{word}`"
+            b.error("RWF0220", message, clause.span, f"it supports {' and '.join(sorted(allowed))}")
         match clause:
             case ast.Retry():
                 found[word] = retry(b, clause)
             case ast.RetryPolicy(_, name):
-                found[word] = _named(b, name)
+                found[word] = _named_policy(b, name)
             case ast.Key(_, value):
                 found[word] = b.value(value, STRING, "an idempotency key")
                 certain.idempotency_key(b, value)
@@ -202,29 +204,27 @@ def options(
                 found[word] = True
             case ast.Limit(_, queue, by):
                 if not is_key(queue):
-                    message = (
-                        f"a queue has a name of 1 to {KEY_LENGTH_MAX} printable characters, no `/`"
-                    )
-                    b.error("RWF0220", message, clause.span, "not this one")
-                key = None if by is None else b.value(by, STRING, "what a queue counts by")
+                    message = f"a queue name must be 1 to {KEY_LENGTH_MAX} printable characters without `/`"
+                    b.error("RWF0220", message, clause.span, "invalid name")
+                key = None if by is None else b.value(by, STRING, "the `by` key of a queue")
                 found[word] = [queue, key]
             case ast.Timeout(_, value) | ast.Deadline(_, value) | ast.Heartbeat(_, value):
                 found[word] = certain.limit(b, value, f"a {word}")
     policy = found.get("retry")
     if found.get("at_most_once") and policy is not None and "Interrupted" not in policy[5]:
         span = next(c.span for c in clauses if isinstance(c, ast.AtMostOnce))
-        message = "`at_most_once` goes with a `retry` only if that names `Interrupted`"
-        b.error("RWF0220", message, span, "leave one out, or write `retry 3 on Interrupted`")
+        message = "`at_most_once` conflicts with a `retry` that does not list `Interrupted`"
+        b.error("RWF0220", message, span, "remove one of them, or write `retry 3 on Interrupted`")
     words = ("retry", "timeout", "deadline", "heartbeat", "key")
     limit = [found["limit"]] if "limit" in found else []
     return [*(found.get(word) for word in words), bool(found.get("at_most_once")), *limit]
 
 
-def _named(b: Body, name: ast.Ident) -> Node | None:
+def _named_policy(b: Body, name: ast.Ident) -> Node | None:
     policy: ast.PolicyDef | None = b.definitions.find("policies", name.text)
     if policy is None:
         label = did_you_mean(name.text, b.definitions.names("policies"), "not defined")
-        b.error("RWF0203", f"there is no policy `{name.text}`", name.span, label)
+        b.error("RWF0203", f"cannot find policy `{name.text}`", name.span, label)
         return None
     alias, _, _ = name.text.rpartition(".")
     home = b.definitions.imports[alias] if alias else b.definitions
@@ -232,39 +232,41 @@ def _named(b: Body, name: ast.Ident) -> Node | None:
 
 
 def policy_of(b: Any, home: Definitions, policy: ast.PolicyDef) -> Node | None:
-    """Return the IR of a named policy, whose pauses are constant."""
+    """Return the IR of a named policy, whose delays must be constant."""
     retry_ = policy.retry
-    pauses: list[Node | None] = [None, None]
+    delays: list[Node | None] = [None, None]
     if retry_.backoff is not None:
         for place, node in enumerate((retry_.backoff.first, retry_.backoff.longest)):
-            pauses[place] = const(constants.once(b, home, node, DURATION, "a pause of a policy"))
-    own = b if home is b.definitions else None
-    return _policy(own, home, retry_, pauses)
+            delays[place] = const(
+                constants.cached(b, home, node, DURATION, "the backoff of a policy")
+            )
+    reporter = b if home is b.definitions else None
+    return _policy(reporter, home, retry_, delays)
 
 
 def retry(b: Body, clause: ast.Retry) -> Node | None:
     """Return the IR of a retry policy; None for a single attempt."""
-    pauses: list[Node | None] = [None, None]
+    delays: list[Node | None] = [None, None]
     if clause.backoff is not None:
-        pauses = [
-            b.value(clause.backoff.first, DURATION, "a pause"),
-            b.value(clause.backoff.longest, DURATION, "a pause"),
+        delays = [
+            b.value(clause.backoff.first, DURATION, "a backoff"),
+            b.value(clause.backoff.longest, DURATION, "a backoff"),
         ]
-    return _policy(b, b.definitions, clause, pauses)
+    return _policy(b, b.definitions, clause, delays)
 
 
-def _policy(b: Any, home: Definitions, clause: ast.Retry, pauses: list[Node | None]) -> Node | None:
-    """Return the IR of a policy; what is wrong is reported by its own file, ``b`` is None else."""
+def _policy(b: Any, home: Definitions, clause: ast.Retry, delays: list[Node | None]) -> Node | None:
+    """Return the IR of a retry policy. ``b`` is None for an imported policy, whose own file reports its errors."""
     factor = 200 if clause.backoff is None else clause.backoff.factor_percent
     if b is not None:
         if not 1 <= clause.attempts <= ATTEMPTS_MAX:
-            message = f"an activity is attempted 1 to {ATTEMPTS_MAX:,} times in all"
+            message = f"the number of attempts must be between 1 and {ATTEMPTS_MAX:,}"
             b.error("RWF0220", message, clause.span)
         if clause.jitter_percent > 100:
-            b.error("RWF0220", "jitter is at most 100%", clause.span)
+            b.error("RWF0220", "`jitter` cannot exceed 100%", clause.span)
         if factor < 100 and clause.backoff is not None:
-            b.error("RWF0220", "a factor is at least 1", clause.backoff.span)
+            b.error("RWF0220", "`factor` must be at least 1", clause.backoff.span)
     only, never = home.error_names(clause.only), home.error_names(clause.never)
     if clause.attempts == 1:
         return None
-    return [clause.attempts, *pauses, factor, clause.jitter_percent, only, *[never] * bool(never)]
+    return [clause.attempts, *delays, factor, clause.jitter_percent, only, *[never] * bool(never)]

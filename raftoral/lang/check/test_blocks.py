@@ -1,7 +1,7 @@
-"""Test blocks: what a run is given, what its activities answer, what happens, what is expected.
+"""Checks test blocks: the input, the mocks, the timed events and the expectations.
 
-A checked test is a `Trial`: plain IR, for a runner that knows the virtual clock. It is not part of
-any stored unit.
+A checked test is a `Trial`, which holds plain IR for the test runner to execute on a virtual clock. Tests are not
+part of any stored unit.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftoral.lang.check.arguments import arguments
 from raftoral.lang.check.expressions import Expressions
 from raftoral.lang.check.functions import closed
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import Meant, did_you_mean
+from raftoral.lang.diagnostics import Suggestion, did_you_mean
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 Wanted: TypeAlias = "tuple[tuple[int, str, Node], ...]"
-"""The arguments that select calls: position, name and value of each."""
+"""The arguments that a call must match: the position, name and value of each."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mocked:
-    """What a name answers: ``times`` times (None: ever after); ``fails`` holds a failure."""
+    """A mocked outcome for ``times`` calls (None: all further calls). If ``fails`` is set, ``value`` is an error."""
 
     name: str
     fails: bool
@@ -57,7 +57,7 @@ class Mocked:
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """``calls(name(args))``, and the slot that an expectation reads the number from."""
+    """``calls(name(args))``, and the slot from which an expectation reads the count."""
 
     slot: int
     name: str
@@ -66,10 +66,10 @@ class Counted:
 
 @dataclass(frozen=True, slots=True)
 class TestEvent:
-    """What happens ``when``: ``what`` is signal, update, callback, crash or cancel.
+    """An event at time ``when``. ``what`` is signal, update, callback, crash or cancel.
 
-    ``given`` maps the fields of a signal or update, or holds the one value that completes a
-    callback, which ``fails`` or not. ``child`` is the workflow that it is sent to, if not the tested one.
+    ``given`` holds the fields of a signal or update, or the single value that completes a callback; with
+    ``fails``, that value is an error. ``child`` is the receiving workflow, if it is not the one under test.
     """
 
     when: Node
@@ -82,9 +82,9 @@ class TestEvent:
 
 @dataclass(frozen=True, slots=True)
 class Expectation:
-    """What holds ``when``, or in the end: an expression, or the run's failure and some of its fields.
+    """A check at time ``when`` or at the end: an expression, or the run's failure and some of its fields.
 
-    ``counted`` and ``queries`` (slot and name) are what the expression reads besides the outcome.
+    ``counted`` and ``queries`` (slot and name) are the values that the expression reads besides the run's outcome.
     """
 
     span: Span
@@ -98,11 +98,11 @@ class Expectation:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One test of one version of a workflow.
+    """A checked test for one version of a workflow.
 
-    Expectations are expressions over a frame of ``result``, ``failure`` (a text, or none),
-    ``elapsed`` and the ``cells``, in that order behind the meter. Functions are named by their keys in
-    the IR; ``numbers`` are their places in ``functions``.
+    Expectations are evaluated in a frame that holds the meter, ``result``, ``failure`` (a string or none),
+    ``elapsed`` and the checkpoints in ``cells``, in that order. The IR refers to functions by key, and
+    ``numbers`` maps each key to an index in ``functions``.
     """
 
     title: str
@@ -122,9 +122,9 @@ class Trial:
 
 
 def closed_over(trial: Trial, functions: Functions) -> Trial:
-    """Return the test with the functions that it calls; only while nothing is wrong."""
-    numbers, made = closed(trial.called, functions)
-    return replace(trial, called=(), numbers=numbers, functions=made)
+    """Return the test with the IR of the functions that it calls. Requires a program without errors."""
+    numbers, function_ir = closed(trial.called, functions)
+    return replace(trial, called=(), numbers=numbers, functions=function_ir)
 
 
 def check_test(
@@ -133,7 +133,7 @@ def check_test(
     diagnostics: Diagnostics,
     workflows: Sequence[Workflow],
 ) -> Trial | None:
-    """Check one test block; None after a report."""
+    """Check a test block. Returns None if its workflow is undefined."""
     name = test.workflow
     found = [w for w in workflows if w.node.name.text == name.text]
     if test.version is not None:
@@ -142,12 +142,12 @@ def check_test(
         known = [w.node.name.text for w in workflows]
         what = name.text if test.version is None else f"{name.text} version {test.version}"
         label = did_you_mean(name.text, known, "not defined in this file")
-        diagnostics.error("RWF0203", f"there is no workflow `{what}`", name.span, label)
+        diagnostics.error("RWF0203", f"cannot find workflow `{what}`", name.span, label)
         return None
     if len(found) > 1:
         versions = ", ".join(str(w.node.version) for w in found)
-        message = f"`{name.text}` is there in several versions: {versions}"
-        diagnostics.error("RWF0203", message, name.span, "say which: `version n`")
+        message = f"`{name.text}` is ambiguous: it has versions {versions}"
+        diagnostics.error("RWF0203", message, name.span, "add `version n`")
     return _Test(test, definitions, diagnostics, found[-1], workflows).trial()
 
 
@@ -198,7 +198,7 @@ class _Test(Expressions):
         )
 
     def declare_outcome(self) -> None:
-        """Enter what an expectation may speak of: the result, the failure, the time, the cells."""
+        """Declare the variables that expectations can read: result, failure, elapsed time and checkpoints."""
         span = self.test.workflow.span
         known: list[tuple[str, Type]] = [
             ("result", self.workflow.output),
@@ -225,17 +225,17 @@ class _Test(Expressions):
             case ast.Mock(_, name, answer, times, args):
                 result, wanted = self.mocked(name, args)
                 fails, value = self.answer(answer, result)
-                self.mocks.append(Mocked(self.plain(name), fails, value, times, wanted))
+                self.mocks.append(Mocked(self.unqualified(name), fails, value, times, wanted))
             case ast.MockTakes(_, name, value, args):
                 _, wanted = self.mocked(name, args)
-                took = self.value(value, DURATION, "how long it takes")
-                self.takes.append((self.plain(name), took, wanted))
+                duration = self.value(value, DURATION, "the argument of `takes`")
+                self.takes.append((self.unqualified(name), duration, wanted))
             case ast.At(_, when, event):
-                moment = self.value(when, DURATION, "when it happens, from the start")
+                offset = self.value(when, DURATION, "the time after `at`")
                 if isinstance(event, ast.Expect):
-                    self.expectations.append(self.outcome.expectation(step.span, event, moment))
+                    self.expectations.append(self.outcome.expectation(step.span, event, offset))
                 else:
-                    self.happenings.append(self.happening(moment, event))
+                    self.happenings.append(self.event(offset, event))
             case ast.Expect(span):
                 self.expectations.append(self.outcome.expectation(span, step, None))
             case ast.ExpectFailure(span, name, args):
@@ -246,7 +246,7 @@ class _Test(Expressions):
     def error_fields(
         self, name: ast.Ident, args: Sequence[ast.Arg], span: Span
     ) -> tuple[tuple[str, Node], ...]:
-        """Return the fields that are expected of an error; those that are not named may have any value."""
+        """Return the expected fields of an error. Fields that are not named may have any value."""
         shape = self.definitions.find("errors", name.text)
         fields = {} if shape is None else shape.fields
         named = {arg.name and arg.name.text for arg in args}
@@ -254,29 +254,29 @@ class _Test(Expressions):
             fields = {key: field for key, field in fields.items() if key in named}
         return self.pairs(args, fields, f"error {name.text}", span)
 
-    def plain(self, name: ast.Ident) -> str:
-        """Return the name that the run uses, without that of an import."""
+    def unqualified(self, name: ast.Ident) -> str:
+        """Return the name of an activity or a child without its import alias, as the run uses it."""
         for table in ("activities", "children"):
             found = self.definitions.find(table, name.text)
             if found is not None:
-                one = found[0] if isinstance(found, list) else found
-                return str(one.name.text)
+                callee = found[0] if isinstance(found, list) else found
+                return str(callee.name.text)
         return name.text
 
     def mocked(self, name: ast.Ident, args: Sequence[ast.Arg]) -> tuple[Type, Wanted]:
-        """Return what an activity or a child results in, and the arguments that select its calls."""
+        """Return the result type of an activity or a child, and the arguments that its calls must match."""
         children = self.definitions.find("children", name.text) or [None]
         found = self.definitions.find("activities", name.text) or children[-1]
         if found is not None:
             return found.result, self.wanted(args, found.params, name)
         known = [*self.definitions.names("activities"), *self.definitions.names("children")]
         label = did_you_mean(name.text, known, "not declared")
-        message = f"there is no activity or workflow `{name.text}`"
+        message = f"cannot find activity or workflow `{name.text}`"
         self.error("RWF0203", message, name.span, label)
         return UNKNOWN, ()
 
     def wanted(self, args: Sequence[ast.Arg], params: dict[str, Field], of: ast.Ident) -> Wanted:
-        """Return the arguments that are given; the others may have any value."""
+        """Return the arguments that a call must match. Omitted arguments match any value."""
         places = {name: place for place, name in enumerate(params)}
         given = {arg.name.text if arg.name else place for place, arg in enumerate(args)}
         values = arguments(self, args, params, f"`{of.text}`", of.span, partial=True)
@@ -289,17 +289,17 @@ class _Test(Expressions):
             if kind == NOTHING:
                 found, ir = self.expr(node.value)
                 if found not in (NOTHING, UNKNOWN):
-                    message = f"it gives no result, so it returns none, not {show(found)}"
+                    message = f"there is no result type, so `returns` takes none, not {show(found)}"
                     self.error("RWF0210", message, node.value.span)
                 return False, ir
-            return False, self.value(node.value, kind, "what it returns")
+            return False, self.value(node.value, kind, "the value after `returns`")
         found, ir = self.expr(node.value)
         if not isinstance(found, ErrorType) and found not in (STRING, UNKNOWN):
-            message = f"it fails with an error or a text, not {show(found)}"
+            message = f"`fails` takes an error or a string, not {show(found)}"
             self.error("RWF0210", message, node.value.span)
         return True, ir
 
-    def happening(
+    def event(
         self, when: Node, event: ast.SendSignal | ast.CompleteCallback | ast.Happen
     ) -> TestEvent:
         match event:
@@ -312,7 +312,7 @@ class _Test(Expressions):
                     return TestEvent(when, word, name.text)
                 shape = receiver.shapes.get(f"{word} {name.text}")
                 if shape is None:
-                    self.no_mailbox(word, name, receiver)
+                    self.report_undeclared(word, name, receiver)
                     return TestEvent(when, word, name.text)
                 given = self.pairs(args, shape.fields, f"{word} {name.text}", span)
                 return TestEvent(when, word, name.text, given, child=child)
@@ -323,28 +323,34 @@ class _Test(Expressions):
                 return TestEvent(when, "callback", name.text, (("", value),), fails, child)
 
     def receiver(self, path: ast.Ident) -> tuple[Workflow | None, str, ast.Ident]:
-        """Return the workflow that ``child.name`` is sent to (None after a report), and both parts."""
+        """Resolve ``child.name`` to the receiving workflow (None if an error was reported), child and name."""
         child, _, last = path.text.rpartition(".")
         name = ast.Ident(path.span._replace(start=path.span.end - len(last)), last)
         if not child:
             return self.workflow, child, name
-        found = [one for one in self.workflows if one.node.name.text == child]
-        called = [one for one in found if (child, one.node.version) in self.workflow.children]
+        found = [workflow for workflow in self.workflows if workflow.node.name.text == child]
+        called = [
+            workflow
+            for workflow in found
+            if (child, workflow.node.version) in self.workflow.children
+        ]
         if not found:
-            known = [one.node.name.text for one in self.workflows]
-            label = did_you_mean(child, known, "only a child with a block in this file runs")
+            known = [workflow.node.name.text for workflow in self.workflows]
+            label = did_you_mean(
+                child, known, "only children with a body in this file run in a test"
+            )
             at = path.span._replace(end=path.span.start + len(child))
-            self.error("RWF0203", f"there is no workflow `{child}` that runs here", at, label)
+            self.error("RWF0203", f"cannot find child workflow `{child}`", at, label)
             return None, child, name
         return (called or found)[-1], child, name
 
-    def no_mailbox(self, word: str, name: ast.Ident, receiver: Workflow) -> None:
+    def report_undeclared(self, word: str, name: ast.Ident, receiver: Workflow) -> None:
         """Report a signal or an update that its receiver does not declare."""
         known = [key[7:] for key in receiver.shapes if key.startswith(f"{word} ")]
         label = did_you_mean(name.text, known, "not declared")
         for other in self.workflows if receiver is self.workflow else ():
             if f"{word} {name.text}" in other.shapes:
-                label = Meant(f"{other.node.name.text}.{name.text}")
+                label = Suggestion(f"{other.node.name.text}.{name.text}")
         self.error("RWF0203", f"the workflow has no {word} `{name.text}`", name.span, label)
 
     def callback(self, name: ast.Ident, receiver: Workflow) -> Type:
@@ -368,7 +374,7 @@ class _Outcome(Expressions):
 
     def expectation(self, span: Span, node: ast.Expect, when: Node | None) -> Expectation:
         self.is_early, self.counted, self.queries = when is not None, [], []
-        ir = self.value(node.value, BOOL, "what is expected")
+        ir = self.value(node.value, BOOL, "an expectation")
         return Expectation(span, ir, "", (), when, tuple(self.counted), tuple(self.queries))
 
     def _expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
@@ -376,8 +382,10 @@ class _Outcome(Expressions):
             case ast.Call(span, ast.Name(_, "calls"), args):
                 return INT, self.counter(span, args)
             case ast.Name(span, "result" | "failure" as name) if self.is_early:
-                label = "expect it without `at`"
-                return self.error("RWF0202", f"`{name}` is known only in the end", span, label)
+                label = "use `expect` without `at`"
+                return self.error(
+                    "RWF0202", f"`{name}` is only available after the run has ended", span, label
+                )
             case ast.Name(_, name) if name in self.kinds and self.scope.find(name) is None:
                 self.queries.append((self.scope.hidden(self.kinds[name]), name))
                 return self.kinds[name], ["local", self.queries[-1][0]]
@@ -395,7 +403,7 @@ class _Outcome(Expressions):
             return const(0)
         ident = ast.Ident(called.span, name)
         _, wanted = self.test.mocked(ident, given)
-        self.counted.append(Counted(self.scope.hidden(INT), self.test.plain(ident), wanted))
+        self.counted.append(Counted(self.scope.hidden(INT), self.test.unqualified(ident), wanted))
         return ["local", self.counted[-1].slot]
 
 

@@ -1,4 +1,4 @@
-"""A checked workflow as the closed unit that is stored: everything that a run of it needs."""
+"""Builds the self-contained `Unit` that is stored for a checked workflow."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ if TYPE_CHECKING:
 def unit_of(
     w: Workflow, source: Source, functions: Functions, imported: Mapping[str, Source]
 ) -> Unit:
-    """Return the unit of a workflow; only while nothing is wrong."""
-    return _Maker(w, functions).unit(source, imported)
+    """Build the unit of a workflow. Requires a program without errors."""
+    return _UnitBuilder(w, functions).unit(source, imported)
 
 
 def types_of(w: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
-    """Return the records and enums that these types reach, as a unit keeps them."""
-    maker = _Maker(w, {})
-    maker.kinds += kinds
-    return maker.types()
+    """Return the IR of the records and enums that are reachable from these types."""
+    builder = _UnitBuilder(w, {})
+    builder.kinds += kinds
+    return builder.types()
 
 
-class _Maker:
+class _UnitBuilder:
     def __init__(self, w: Workflow, functions: Functions) -> None:
         self.w = w
         self.functions = functions
@@ -61,7 +61,7 @@ class _Maker:
         self.errors_read = errors_read(w.body, functions)
         errors = {*w.raises, *self.errors_read}
         activities = []
-        for activity in sorted(w.activities.values(), key=lambda one: one.name.text):
+        for activity in sorted(w.activities.values(), key=lambda entry: entry.name.text):
             raises = sorted(activity.home.error_names(activity.definition.raises))
             errors |= set(raises)
             params, result = self.fields(activity.params), self.type(activity.result)
@@ -73,7 +73,7 @@ class _Maker:
              self.type(w.children[name, version].result)]
             for name, version in sorted(w.children)
         ]  # fmt: skip
-        updates = [[*one, self.type(w.updates[one[0]])] for one in self.mailboxes("update ")]
+        updates = [[*entry, self.type(w.updates[entry[0]])] for entry in self.mailboxes("update ")]
         queries = [
             [name, self.type(kind), cells, numbered(ir, numbers)]
             for name, kind, cells, ir in w.queries
@@ -122,7 +122,7 @@ class _Maker:
         )
 
     def type(self, kind: Type) -> Node:
-        """Return a type as the IR keeps it; its records and enums become part of the unit."""
+        """Encode a type for the IR, and include its records and enums in the unit."""
         self.kinds.append(kind)
         return to_ir(kind)
 
@@ -142,7 +142,7 @@ class _Maker:
         ]
 
     def types(self) -> tuple[Node, Node]:
-        """Return the records and enums that values of the unit's types may hold."""
+        """Return the IR of the records and enums that are reachable from the unit's types."""
         known = self.known
         records: dict[str, Node] = {}
         enums: dict[str, Node] = {}
@@ -156,16 +156,19 @@ class _Maker:
                 case EnumType(name) if name not in enums:
                     cases = known.enums[name].cases
                     todo.extend(f.type for shape in cases.values() for f in shape.fields.values())
-                    enums[name] = [name, [[n, self.fields(one.fields)] for n, one in cases.items()]]
+                    enums[name] = [
+                        name,
+                        [[n, self.fields(member.fields)] for n, member in cases.items()],
+                    ]
                 case OutcomeType(item) as kind if show(kind) not in enums:
                     todo.append(item)
-                    told = [
-                        [case, [[name, to_ir(one), []] for name, one in fields.items()]]
+                    rows = [
+                        [case, [[name, to_ir(member), []] for name, member in fields.items()]]
                         for case, fields in outcome_cases(item).items()
                     ]
                     if self.errors_read:
-                        told[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
-                    enums[show(kind)] = [show(kind), told]
+                        rows[1][1].append(["details", to_ir(JSON), [None]])  # type: ignore[attr-defined]
+                    enums[show(kind)] = [show(kind), rows]
                 case ListType(item) | MapType(item) | OptionalType(item):
                     todo.append(item)
                 case _:
@@ -174,7 +177,7 @@ class _Maker:
 
 
 def _doc(source: Source, start: int) -> str:
-    """Return the ``##`` comment right above a definition."""
+    """Return the ``##`` comment directly above a definition."""
     number = source.place(start)[0] - 1
     lines: list[str] = []
     while number >= 1 and source.line(number).startswith("##"):

@@ -1,4 +1,4 @@
-"""One workflow: its signature, what it declares in its body, and its body."""
+"""Checks a workflow: its signature, its signals, updates and queries, and its body."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ SELF: Final[dict[str, Type]] = {
     "parent": OptionalType(STRING),
     "generation": INT,
 }
-"""What a workflow may ask of its own run; all of it is in the first event of the history."""
+"""The fields of `self`. All of them come from the first event of the history."""
 
 
 class Workflow(Body):
-    """Checks one workflow; `unit` makes what is stored of it."""
+    """Checks one workflow. `units.unit_of` builds the stored unit from the result."""
 
     def __init__(
         self, node: ast.WorkflowDef, definitions: Definitions, diagnostics: Diagnostics
@@ -41,7 +41,7 @@ class Workflow(Body):
         super().__init__(definitions, diagnostics, Scope(diagnostics, where))
         assert node.block is not None, "a contract has no body to check"
         self.node = node
-        self.own = SELF
+        self.self_fields = SELF
         self.queries: list[Node] = []
         self.output = NOTHING if node.result is None else definitions.type_of(node.result)
         self.raises = definitions.error_names(node.raises)
@@ -50,24 +50,24 @@ class Workflow(Body):
             self.declare(field.name, field.type, "input")
             self.default(field)
         self.declare_mailboxes(node.block.statements)
-        self.body, leaves = self.block(node.block, new=False)
-        if not leaves and node.result is not None:
+        self.body, exits = self.block(node.block, new=False)
+        if not exits and node.result is not None:
             self.missing_return(node.block)
-        self.ask(node.block.statements)
-        self.search = [name.text for name in node.search if self.is_cell(name, "search")]
+        self.check_queries(node.block.statements)
+        self.search = [name.text for name in node.search if self.is_checkpoint(name, "search")]
         self.finish()
         for key, shape in self.shapes.items():
             if key.startswith(("signal ", "update ")) and key not in self.awaited:
-                diagnostics.warning("RWF0506", f"nothing awaits {key}", shape.name.span)
+                diagnostics.warning("RWF0506", f"{key} is never awaited", shape.name.span)
 
     # -------------------------------------------------------------- signals and updates
     def declare_mailboxes(self, statements: Sequence[ast.Stmt]) -> None:
-        """Enter the signals and updates of a workflow, wherever they are used."""
-        for one in statements:
-            match one:
+        """Declare the workflow's signals and updates up front, so that any statement can use them."""
+        for statement in statements:
+            match statement:
                 case ast.SignalDef(_, name, _, ast.TypeRef() as record):
                     self.mailbox("signal", name, ())
-                    self.carry(name, record)
+                    self.set_record(name, record)
                 case ast.SignalDef(_, name, params):
                     self.mailbox("signal", name, params)
                 case ast.UpdateDef(_, name, params, result):
@@ -78,43 +78,47 @@ class Workflow(Body):
                     pass
 
     def mailbox(self, word: str, name: ast.Ident, params: Sequence[ast.Param]) -> None:
-        """Enter one signal or update with its fields; a second of the same name is reported."""
+        """Declare a signal or an update with its fields, and report a duplicate name."""
         for key in (f"signal {name.text}", f"update {name.text}"):
             if key in self.shapes:
                 first = Label(self.shapes[key].name.span, "first declared here")
                 message = f"{word} `{name.text}` is declared twice"
-                self.diagnostics.error("RWF0120", message, name.span, "again", labels=(first,))
+                self.diagnostics.error(
+                    "RWF0120", message, name.span, "declared again here", labels=(first,)
+                )
         fields = self.definitions.fields(params)
         self.shapes[f"{word} {name.text}"] = Shape(name, fields)
         for field in fields.values():
             self.default(field)
 
-    def carry(self, signal: ast.Ident, record: ast.TypeRef) -> None:
-        """Give a signal the fields of a record. Its senders notice no difference."""
+    def set_record(self, signal: ast.Ident, record: ast.TypeRef) -> None:
+        """Make a record the payload of a signal. Senders pass its fields as they do for any signal."""
         kind = self.type_of(record)
         if (shape := self.shape(kind)) is not None:
             self.shapes[f"signal {signal.text}"] = Shape(signal, shape.fields)
         elif kind != UNKNOWN:
-            label = f"or has fields of its own: `signal {signal.text}(value: {show(kind)})`"
-            kind, _ = self.error("RWF0210", "a signal carries a record", record.span, label)
-        self.carried[signal.text] = kind
+            label = f"or declare fields: `signal {signal.text}(value: {show(kind)})`"
+            kind, _ = self.error(
+                "RWF0210", "the payload of a signal must be a record", record.span, label
+            )
+        self.signal_records[signal.text] = kind
 
     def default(self, field: Field) -> list[Any]:
-        """Return the default of a field as the IR keeps it."""
+        """Return the IR of a field's default."""
         return [] if field.default is None else [encode_value(constants.default(self, field))]
 
     # -------------------------------------------------------------- queries
-    def is_cell(self, name: ast.Ident, what: str) -> bool:
-        """Return whether a name is that of a checkpoint outside of loops; report it otherwise."""
+    def is_checkpoint(self, name: ast.Ident, what: str) -> bool:
+        """Return whether a name is a checkpoint outside loops and branches, and report an error if not."""
         if name.text in self.cells:
             return True
-        label = did_you_mean(name.text, self.cells, "not a checkpoint outside of loops")
-        message = f"`{what}` names checkpoints, and `{name.text}` is none"
+        label = did_you_mean(name.text, self.cells, "not a checkpoint outside loops and branches")
+        message = f"`{what}` takes checkpoints, but `{name.text}` is not one"
         self.error("RWF0203", message, name.span, label)
         return False
 
-    def ask(self, statements: Sequence[ast.Stmt]) -> None:
-        """Check the queries: pure expressions of the input and the checkpoints that are found by their names."""
+    def check_queries(self, statements: Sequence[ast.Stmt]) -> None:
+        """Check the queries, which are pure expressions over the input and the top-level checkpoints."""
         seen: dict[str, ast.Ident] = {}
         for query in statements:
             if not isinstance(query, ast.QueryDef):
@@ -123,32 +127,34 @@ class Workflow(Body):
             if name.text in seen:
                 first = Label(seen[name.text].span, "first declared here")
                 message = f"query `{name.text}` is declared twice"
-                self.diagnostics.error("RWF0120", message, name.span, "again", labels=(first,))
+                self.diagnostics.error(
+                    "RWF0120", message, name.span, "declared again here", labels=(first,)
+                )
             seen.setdefault(name.text, name)
             kind = self.type_of(query.type)
             used: list[str] = []
-            with suppress(Enough):  # the second look reports what is wrong
-                used, _ = self.asked(
+            with suppress(Enough):  # the second pass reports the errors
+                used, _ = self.check_query(
                     query,
                     kind,
                     [*self.cells, *(INPUT + name for name in self.inputs)],
                     Diagnostics(),
                 )
-            used, ir = self.asked(query, kind, used, self.diagnostics)
+            used, ir = self.check_query(query, kind, used, self.diagnostics)
             self.queries.append([name.text, kind, used, ir])
 
-    def asked(
-        self, query: ast.QueryDef, kind: Type, cells: list[str], diagnostics: Diagnostics
+    def check_query(
+        self, query: ast.QueryDef, kind: Type, names: list[str], diagnostics: Diagnostics
     ) -> tuple[list[str], Node]:
-        """Return which of the cells a query reads, and its IR over a frame of ``cells``."""
+        """Check a query in a frame of ``names``. Returns the names that it reads, and its IR."""
         what = f"query {query.name.text}"
-        hint = "a query reads the input, and checkpoints that stand outside of loops and branches"
+        hint = "a query can read only the input, and checkpoints outside loops and branches"
         scope = Scope(diagnostics, what, hint)
         inner = Expressions(self.definitions, diagnostics, scope, pure=what)
-        for name in cells:
-            cell = self.cells.get(name) or self.inputs[name.removeprefix(INPUT)]
-            inner.scope.declare(cell.name, cell.type, "input")
-        ir = inner.value(query.value, kind, f"the answer of {what}")
+        for name in names:
+            declared = self.cells.get(name) or self.inputs[name.removeprefix(INPUT)]
+            inner.scope.declare(declared.name, declared.type, "input")
+        ir = inner.value(query.value, kind, f"the result of {what}")
         if diagnostics is self.diagnostics:
             self.calls += inner.calls
             self.decoded += inner.decoded
@@ -156,8 +162,8 @@ class Workflow(Body):
             if variable.used and variable.name.text in self.cells:
                 self.cells[variable.name.text].used = True
         read = [
-            v.name.text if v.name.text in cells else INPUT + v.name.text
+            v.name.text if v.name.text in names else INPUT + v.name.text
             for v in inner.scope.everything
-            if v.used and (v.name.text in cells or v.role == "input")
+            if v.used and (v.name.text in names or v.role == "input")
         ]
         return read, ir

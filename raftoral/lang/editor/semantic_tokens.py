@@ -1,8 +1,8 @@
-"""How an editor paints a text by its meaning: each word with what it stands for.
+"""Semantic highlighting: classifies each token by what it refers to.
 
-What the lexer sees is there for any text, also a broken one; what names stand for comes from the
-index of one that parses. Words and activities that make events are marked, so that an editor can let
-them stand out.
+Lexical tokens are available for any text, even an invalid one. Names are classified with the symbol index, which
+requires a text that parses. Keywords and activities that write events get a modifier, so that an editor can
+emphasize them.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ KINDS: Final = (
     "function", "type", "keyword", "comment", "string", "number", "operator",
 )  # fmt: skip
 MARKS: Final = ("declaration", "readonly", "documentation", "async")
-"""``async`` is the protocol's word for what makes an event."""
+"""The token modifiers. LSP's ``async`` is used for anything that writes an event."""
 
 
-class Painted(NamedTuple):
-    """A piece of one line: where it is, one of `KINDS`, some of `MARKS`."""
+class SemanticToken(NamedTuple):
+    """A token within one line: its offsets, one of `KINDS`, and any of `MARKS`."""
 
     start: int
     end: int
@@ -59,14 +59,14 @@ _SYMBOLS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 }
 
 
-def painted(text: str, index: Index | None) -> list[Painted]:
-    """Return the pieces of a text in their order; they do not overlap, and each is on one line."""
+def painted(text: str, index: Index | None) -> list[SemanticToken]:
+    """Return the tokens of a text in order. They do not overlap or span lines."""
     named = {} if index is None else dict(_named(index))
-    found: list[Painted] = []
+    found: list[SemanticToken] = []
     end = 0
     for start, value, kind, marks in pieces(text):
         if start < end:
-            continue  # inside a name with dots
+            continue  # inside a dotted name
         if (name := named.get(start)) is not None:
             found.append(name)
             end = name.end
@@ -74,14 +74,14 @@ def painted(text: str, index: Index | None) -> list[Painted]:
         at = start
         for line in value.splitlines(keepends=True):
             if line.strip():
-                found.append(Painted(at, at + len(line.rstrip("\r\n")), kind, marks))
+                found.append(SemanticToken(at, at + len(line.rstrip("\r\n")), kind, marks))
             at += len(line)
     return found
 
 
-def _named(index: Index) -> Iterator[tuple[int, Painted]]:
-    for one in index.symbols:
-        kind, marks = _SYMBOLS[one.kind]
-        for use in one.uses:
-            own = ("declaration", *marks) if use == one.span else marks
-            yield use.start, Painted(use.start, use.end, kind, own)
+def _named(index: Index) -> Iterator[tuple[int, SemanticToken]]:
+    for symbol in index.symbols:
+        kind, marks = _SYMBOLS[symbol.kind]
+        for use in symbol.uses:
+            modifiers = ("declaration", *marks) if use == symbol.span else marks
+            yield use.start, SemanticToken(use.start, use.end, kind, modifiers)

@@ -1,4 +1,4 @@
-"""Characters with which no word begins: what is said about them, and what was meant."""
+"""Diagnoses characters that cannot start a token, including Unicode look-alikes."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Final
 
 
 def look_alike(character: str) -> tuple[str, str]:
-    """Return what to say about a character that no word begins with."""
-    message = f"unreadable character {character!r}"
+    """Return the message and label for a character that cannot start a token."""
+    message = f"unexpected character {character!r}"
     if character.isascii():
-        return message, "no word or sign begins here"
-    name = unicodedata.name(character, "no character")
-    meant = next((plain for plain, others in _ALIKE.items() if character in others), "")
-    meant = meant or unicodedata.normalize("NFKC", character)
+        return message, "no token starts with it"
+    name = unicodedata.name(character, "unnamed character")
+    intended = next((plain for plain, others in _ALIKE.items() if character in others), "")
+    intended = intended or unicodedata.normalize("NFKC", character)
     message = f"{message}: U+{ord(character):04X} {name}"
-    if not meant.strip():
-        return message, "it looks like a blank, and is none"
-    if meant.isascii():
-        return message, f"it looks like `{meant}`, and is another one"
-    return message, "names have letters a to z, digits and `_`"
+    if not intended.strip():
+        return message, "it looks like a space, but is a different character"
+    if intended.isascii():
+        return message, f"it looks like `{intended}`, but is a different character"
+    return message, "names may contain only ASCII letters, digits and `_`"
 
 
 _ALIKE: Final = {
@@ -29,4 +29,4 @@ _ALIKE: Final = {
     "T": "ТΤ", "X": "ХΧ", "Y": "Υ", "Z": "Ζ", "-": "–—−‐‑", '"': "“”„«»", "'": "‘’′", "*": "×",
     "/": "÷", "!=": "≠", "<=": "≤", ">=": "≥", "->": "→",
 }  # fmt: skip
-"""Letters and signs of other alphabets that are typed or pasted by mistake."""
+"""Unicode characters that are easily typed or pasted in place of the ASCII key."""

@@ -1,15 +1,15 @@
-"""What may have been meant where a text does not parse, the most likely first. `syntax` finds out which guess is right."""
+"""Generates candidate repairs for a syntax error, most likely first. `syntax` tests them and picks one."""
 
 from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.lang.diagnostics import Edit, Label, inner_edit, likeness, nearest
-from raftoral.lang.grammar import HARD, HUMAN, keywords
+from raftoral.lang.diagnostics import Edit, Label, closest_match, minimal_edit, similarity
+from raftoral.lang.grammar import DESCRIPTIONS, RESERVED, keywords
 from raftoral.lang.recovery.characters import look_alike
-from raftoral.lang.recovery.habits import LINE_MAX, SYNTAX, found_in, line_at, masked
-from raftoral.lang.recovery.scanner import BEGINS, CLOSE, ITEMS, STATEMENTS
+from raftoral.lang.recovery.habits import LINE_MAX, SYNTAX, find_habits, line_at, mask_strings
+from raftoral.lang.recovery.scanner import CLOSE, ITEMS, STATEMENT_START, STATEMENTS
 from raftoral.lang.source import Span
 from raftoral.lang.words import CLAUSES
 
@@ -19,12 +19,29 @@ if TYPE_CHECKING:
     from raftoral.lang.recovery.scanner import Scanner, Token
 
 GAP: Final = "_0_"
-"""Is in each token that stands for one which only the author knows."""
+"""Marks a placeholder token in a repair, for a value that the author must supply."""
 _GAPS: Final = {"NAME": GAP, "UNAME": f"A{GAP}", "INT": f"1{GAP}0", "STRING": f'"{GAP}"'}
 
 _TOKEN: Final = re.compile(r'"[^"\n]*"|\d[\w.]*|\w+|->|=>|[=!<>]=|\.\.\.?|\?[?.]|//|.?', re.DOTALL)
 _PAIRS: Final = {"(": ")", "[": "]", "{": "}"}
-_SIGNS: Final = (",", ":", "=", "{", "()", "(", ".", "->", "..", ">", "<", "[", ")", "]", "}", "==")
+_SYMBOLS: Final = (
+    ",",
+    ":",
+    "=",
+    "{",
+    "()",
+    "(",
+    ".",
+    "->",
+    "..",
+    ">",
+    "<",
+    "[",
+    ")",
+    "]",
+    "}",
+    "==",
+)
 _OFTEN_MISSING: Final = (
     "let",
     "return",
@@ -39,64 +56,66 @@ _OFTEN_MISSING: Final = (
     "expect",
 )
 _HEAD: Final = re.compile(
-    r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after|fn|workflow|record|enum|error|test|await)\b"
+    r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after"
+    r"|fn|workflow|record|enum|error|test|await)\b"
 )
-_HOMES: Final = {
-    "else": "follows an `if`, or an `await` with a timeout; errors go to `try` and `catch`",
-    "catch finally": "follows the block of a `try`",
-    "case": "stands in a `match`",
-    "branch": "stands in a `parallel` or a `race`",
-    "on": "stands in a `race`; one signal alone is taken by `await`",
-    "after": "stands in a `race`; a plain wait is `sleep`",
-    "given mock expect": "stands in a `test`",
+_CONTEXTS: Final = {
+    "else": "must follow an `if`, or an `await` with a timeout; handle errors with `try` and `catch`",
+    "catch finally": "must follow the block of a `try`",
+    "case": "must be inside a `match`",
+    "branch": "must be inside a `parallel` or a `race`",
+    "on": "must be inside a `race`; to wait for a single signal, use `await`",
+    "after": "must be inside a `race`; for a plain wait, use `sleep`",
+    "given mock expect": "must be inside a `test`",
     "retry backoff jitter deadline compensate at_most_once": "is a clause of `compute`",
-    "collect tolerate": "stands behind `for ... parallel`",
+    "collect tolerate": "must follow `for ... parallel`",
 }
-_HOLDS: Final = {
+_CONTENTS: Final = {
     "after": (
-        "a `race` holds arms",
+        "a `race` can contain only arms",
         "`on name as x { ... }`, `after 1h { ... }` or `branch a { ... }`",
     ),
     "branch": (
-        "each part of a `parallel` is a branch",
+        "a `parallel` can contain only branches",
         "`parallel { branch a { ... } branch b { ... } }`",
     ),
-    "case": ("a `match` holds cases", '`case "a" { ... }`'),
+    "case": ("a `match` can contain only cases", '`case "a" { ... }`'),
     "expect": (
-        "a test has only `given`, `mock`, `at` and `expect`",
-        "name values by `const`, outside of it",
+        "a test can contain only `given`, `mock`, `at` and `expect`",
+        "define values with `const`, outside the test",
     ),
-    "workflow": ("statements stand inside a workflow", "`workflow name version 1 () { ... }`"),
+    "workflow": ("statements must be inside a workflow", "`workflow name version 1 () { ... }`"),
 }
 
 
 class Guess(NamedTuple):
-    """What to say, and the change that would cure it, if there is one.
+    """A diagnosis of a syntax error, with the edits that would repair it, if any.
 
-    It ``is_sure`` if it is right even though the program has other errors, and ``is_whole`` if the changed line is all that it takes.
-    It ``is_wild`` if it gives some program, but hardly the one that was meant. That only serves to read on.
+    - ``is_confident``: it is trusted even if the program has other errors.
+    - ``is_complete``: the edited line is the complete fix.
+    - ``is_unlikely``: it makes the source parse, but is unlikely to be what was meant. It only lets parsing continue.
     """
 
     code: str
-    says: str
+    message: str
     span: Span
     edits: tuple[Edit, ...] = ()
     label: str = ""
     help: str = ""
     other: Label | None = None
     safe: bool = False
-    is_sure: bool = False
-    is_whole: bool = False
-    is_wild: bool = False
+    is_confident: bool = False
+    is_complete: bool = False
+    is_unlikely: bool = False
 
     @property
     def is_habit(self) -> bool:
-        """Whether it has the same cause wherever it stands."""
+        """Whether it is a habit from another language, which has the same cause wherever it occurs."""
         return self.code == "RWF0005"
 
     @staticmethod
     def shown(line: str) -> str:
-        """Return a changed line for people."""
+        """Format a repaired line for display, with ``...`` for its placeholders."""
         return re.sub(rf'["A1]?{GAP}["0]?', "...", line)
 
 
@@ -105,80 +124,88 @@ def _edit(start: int, end: int, new: str) -> tuple[Edit, ...]:
 
 
 class UnexpectedToken:
-    """The token at ``at`` cannot follow ``tokens``."""
+    """A syntax error: the token at offset ``at`` cannot follow ``tokens``."""
 
     def __init__(self, scanner: Scanner, text: str, tokens: list[Token], at: int) -> None:
         self._scanner, self._text, self._tokens, self.at = scanner, text, tokens, at
-        self.quiet = masked(text).replace(CLOSE, "}")
-        self._span = Span(*_TOKEN.match(self.quiet, at).span())  # type: ignore[union-attr]
+        self.masked = mask_strings(text).replace(CLOSE, "}")
+        self._span = Span(*_TOKEN.match(self.masked, at).span())  # type: ignore[union-attr]
         self._last = tokens[-1]
-        spans = [self._span, *(Span(one.start, one.end) for one in tokens[:-7:-1] if one.kind)]
-        self._near = [
-            (span, text[slice(*span)], behind, scanner.accepted(behind))
-            for span, behind in zip(spans, reversed(tokens), strict=False)
+        spans = [
+            self._span,
+            *(Span(token.start, token.end) for token in tokens[:-7:-1] if token.kind),
         ]
-        """The wrong token and those before it: place, text, the token before, and what could follow that."""
+        self._recent = [
+            (span, text[slice(*span)], previous, scanner.accepted(previous))
+            for span, previous in zip(spans, reversed(tokens), strict=False)
+        ]
+        """The bad token and those before it, each as (span, text, previous token, tokens accepted there)."""
         self._open: list[int] = []
-        for one in tokens:
-            if one.kind in ("LPAR", "LSQB", "LBRACE"):
-                self._open.append(one.start)
-            elif one.kind in ("RPAR", "RSQB", "RBRACE"):
+        for token in tokens:
+            if token.kind in ("LPAR", "LSQB", "LBRACE"):
+                self._open.append(token.start)
+            elif token.kind in ("RPAR", "RSQB", "RBRACE"):
                 self._open.pop()
 
     def _indent(self, offset: int) -> int:
-        return line_at(self.quiet, offset)[0] - self.quiet.rfind("\n", 0, offset) - 1
+        return line_at(self.masked, offset)[0] - self.masked.rfind("\n", 0, offset) - 1
 
     def _is_first(self, offset: int) -> bool:
-        return offset >= len(self.quiet) or line_at(self.quiet, offset)[0] == offset
+        return offset >= len(self.masked) or line_at(self.masked, offset)[0] == offset
 
     def _end_of_deeper(self, offset: int) -> int:
-        """Return where the last of the lines ends that follow a line, and are indented deeper."""
-        end = line_at(self.quiet, offset)[1]
+        """Return the end of the line at ``offset`` together with the more deeply indented lines that follow it."""
+        end = line_at(self.masked, offset)[1]
         deeper = re.compile(rf"(?:\s*\n[ \t]{{{self._indent(offset) + 1},}}+\S(?:[^\n]*\S)?)*+")
-        return deeper.match(self.quiet, end).end()  # type: ignore[union-attr]
+        return deeper.match(self.masked, end).end()  # type: ignore[union-attr]
 
-    # -------------------------------------------------------------- known forms
+    # -------------------------------------------------------------- known patterns
     def habits(self) -> Iterator[Guess]:
-        """Yield what is known from other languages, and what stands in the wrong place."""
+        """Yield guesses for syntax from other languages, and for constructs in the wrong context."""
         if self._text.count('"""') % 2 and 0 <= self.at - (start := self._text.rfind('"""')) < 3:
             span, edits = (
                 Span(start, start + 3),
                 _edit(len(self._text), len(self._text), '"""' + "}" * len(self._open)),
             )
             yield Guess(
-                "RWF0002", "this text is not closed", span, edits, 'end it with `"""`', is_sure=True
+                "RWF0002",
+                "unterminated string",
+                span,
+                edits,
+                'end it with `"""`',
+                is_confident=True,
             )
-        if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.quiet[self.at :]):
-            help_ = "a file begins like `workflow order version 1 (id: string) { ... }`"
+        if len(self._tokens) == 1 and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
+            help_ = "a file starts like `workflow order version 1 (id: string) { ... }`"
             yield Guess(
                 "RWF0005",
-                "this is no YAML, JSON or XML",
+                "a `.rwf` file is not YAML, JSON or XML",
                 self._span,
-                self._blanked(0, len(self.quiet)),
+                self._blanked(0, len(self.masked)),
                 help=help_,
             )
         if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").match(
-            self.quiet, self.at - self.quiet.startswith("*", self.at), self.at + 5_000
+            self.masked, self.at - self.masked.startswith("*", self.at), self.at + 5_000
         ):
-            says = "each line of a comment begins with `#`"
+            message = "each line of a comment must start with `#`"
             yield Guess(
                 "RWF0005",
-                says,
+                message,
                 Span(comment.start(), comment.start() + 2),
                 self._blanked(*comment.span()),
             )
         for line in dict.fromkeys(
-            line_at(self.quiet, span.start)[0] for span, *_ in self._near[:3]
+            line_at(self.masked, span.start)[0] for span, *_ in self._recent[:3]
         ):
             yield from self._indented_block(line)
             yield from self._match_as_value(line)
-            for start, end, says, new, help_, safe in found_in(
-                SYNTAX, self._text, self.quiet, line
+            for start, end, message, new, help_, safe in find_habits(
+                SYNTAX, self._text, self.masked, line
             ):
                 if new is None and start <= self.at and end >= self._last.end:
-                    yield Guess("RWF0005", says, Span(start, end), help=help_)
+                    yield Guess("RWF0005", message, Span(start, end), help=help_)
                 elif new is not None and start <= self._span.end and new != self._text[start:end]:
-                    span = inner_edit(start, self._text[start:end], new).span
+                    span = minimal_edit(start, self._text[start:end], new).span
                     gap = _GAPS["INT" if "retry" in new else "NAME"]
                     edits = _edit(
                         start,
@@ -187,7 +214,7 @@ class UnexpectedToken:
                     )
                     yield Guess(
                         "RWF0005",
-                        says,
+                        message,
                         span,
                         edits,
                         "",
@@ -200,8 +227,8 @@ class UnexpectedToken:
         yield from self._misplaced()
 
     def _indented_block(self, line: int) -> Iterator[Guess]:
-        """A block that begins with a colon or a word, or with nothing, and ends with its indentation."""
-        code = self.quiet[line : line_at(self.quiet, line)[1]]
+        """Yield repairs for an indented block that starts with a colon, a keyword or nothing instead of a brace."""
+        code = self.masked[line : line_at(self.masked, line)[1]]
         if len(code) > LINE_MAX:
             return
         found = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
@@ -212,24 +239,24 @@ class UnexpectedToken:
             edits = _edit(start, end, " {") + _edit(last, last, " }")
             yield Guess(
                 "RWF0005",
-                "a block stands in braces",
+                "a block needs braces",
                 Span(start, end),
                 edits,
-                is_sure=True,
-                is_whole=True,
+                is_confident=True,
+                is_complete=True,
             )
-        if re.compile(rf"\s*\n[ \t]{{{self._indent(line)}}}\}}").match(self.quiet, last):
+        if re.compile(rf"\s*\n[ \t]{{{self._indent(line)}}}\}}").match(self.masked, last):
             yield Guess(
                 "RWF0004",
                 "`{` is missing",
                 Span(start, end),
                 _edit(start, end, " {"),
-                is_sure=True,
-                is_whole=True,
+                is_confident=True,
+                is_complete=True,
             )
         elif end < last:
             word = re.compile(r"(\s*(?i:end(?: ?(?:if|for|while))?|fi|done)\b(?! *=))?").match(
-                self.quiet, last
+                self.masked, last
             )
             edits = (
                 _edit(start, end, " {")
@@ -238,54 +265,56 @@ class UnexpectedToken:
             )
             yield Guess(
                 "RWF0005",
-                "a block stands in braces",
+                "a block needs braces",
                 Span(start, end),
                 edits,
                 help="and end the block with `}`",
-                is_sure=True,
+                is_confident=True,
             )
 
     def _match_as_value(self, line: int) -> Iterator[Guess]:
-        """What takes the value of a `match` moves into each of its cases."""
+        """Yield a repair for `match` used as an expression: move the `return`, `give` or assignment into each case."""
         head = re.compile(r"(return |give |\w+ = )match .*\{$", re.MULTILINE).match(
-            self.quiet, line
+            self.masked, line
         )
         if head is None:
             return
         cases = re.compile(r"^ *case .*?\{\s*+(?!fail |return )(?=[^}])", re.MULTILINE)
         edits = _edit(*head.span(1), "")
-        for case in cases.finditer(self.quiet, head.end(), self._end_of_deeper(line)):
+        for case in cases.finditer(self.masked, head.end(), self._end_of_deeper(line)):
             edits += _edit(case.end(), case.end(), head[1])
-        says = f"`match` is a statement, and has no value: `{head[1]}...` stands in each case"
-        yield Guess("RWF0005", says, Span(*head.span(1)), edits, is_sure=True, is_whole=True)
+        message = f"`match` is a statement, not an expression: move `{head[1]}...` into each case"
+        yield Guess(
+            "RWF0005", message, Span(*head.span(1)), edits, is_confident=True, is_complete=True
+        )
 
     def _misplaced(self) -> Iterator[Guess]:
-        for span, word, _, accepted in self._near[:2]:
-            rest = self.quiet[span.end : span.end + 80]
+        for span, word, _, accepted in self._recent[:2]:
+            rest = self.masked[span.end : span.end + 80]
             if (
-                word in keywords() - HARD
+                word in keywords() - RESERVED
                 and self._is_first(span.start)
                 and re.match(r" *=(?!=)", rest)
             ):
-                says, help_ = (
-                    f"`{word}` is a word of the language",
-                    f"call it `{word}_` or, better, for what it is",
+                message, help_ = (
+                    f"`{word}` is a keyword",
+                    f"use a more specific name, or `{word}_`",
                 )
-                yield Guess("RWF0110", says, span, label="cannot be assigned to", help=help_)
+                yield Guess("RWF0110", message, span, label="cannot be assigned to", help=help_)
             if word in accepted or "}" not in accepted | {"}" * ("workflow" in accepted)}:
                 continue
             above = re.findall(
                 rf"(?m)^ {{{self._indent(span.start)}}}(\w+)",
-                self.quiet[max(0, span.start - 9_000) : span.start],
+                self.masked[max(0, span.start - 9_000) : span.start],
             )
             if word in ("catch", "finally") and above[-1:] in (["saga"], ["parallel"], ["race"]):
                 help_ = f"wrap it in `try`: `try {{ {above[-1]} {{ ... }} }} {word} ...`"
                 yield Guess(
-                    "RWF0005", f"a `{above[-1]}` has no `{word}` of its own", span, help=help_
+                    "RWF0005", f"a `{above[-1]}` cannot have its own `{word}`", span, help=help_
                 )
-            for words, home in _HOMES.items():
+            for words, context in _CONTEXTS.items():
                 if word in words.split():
-                    yield Guess("RWF0005", f"`{word}` {home}", span, label="there is none here")
+                    yield Guess("RWF0005", f"`{word}` {context}", span, label="not allowed here")
             if (
                 word in ITEMS
                 and "let" in accepted
@@ -294,66 +323,69 @@ class UnexpectedToken:
             ):
                 yield Guess(
                     "RWF0005",
-                    f"`{word}` stands outside of workflows and functions",
+                    f"`{word}` must be outside of workflows and functions",
                     span,
-                    help="move it above",
+                    help="move it to the top level",
                 )
-            for kind, (says, help_) in _HOLDS.items():
+            for kind, (message, help_) in _CONTENTS.items():
                 if word in STATEMENTS and kind in accepted:
-                    yield Guess("RWF0005", says, span, help=help_)
+                    yield Guess("RWF0005", message, span, help=help_)
 
-    # -------------------------------------------------------------- small changes
-    def slips(self) -> Iterator[Guess]:
-        """Yield changes of one token, or one bracket."""
-        yield from self._open_text()
-        for span, word, _, accepted in self._near[:4]:
-            meant = (
+    # -------------------------------------------------------------- typos
+    def typos(self) -> Iterator[Guess]:
+        """Yield repairs that change a single token or bracket."""
+        yield from self._unterminated_string()
+        for span, word, _, accepted in self._recent[:4]:
+            keyword = (
                 word.isidentifier()
                 and word not in keywords()
-                and nearest(word, accepted & keywords())
+                and closest_match(word, accepted & keywords())
             )
-            if meant:
-                says, label = f"`{word}` is not a word of the language", f"did you mean `{meant}`?"
+            if keyword:
+                message, label = (
+                    f"unknown keyword `{word}`",
+                    f"did you mean `{keyword}`?",
+                )
                 yield Guess(
                     "RWF0003",
-                    says,
+                    message,
                     span,
-                    _edit(*span, meant),
+                    _edit(*span, keyword),
                     label,
                     safe=True,
-                    is_sure=True,
-                    is_whole=True,
+                    is_confident=True,
+                    is_complete=True,
                 )
-        for span, word, behind, _ in self._near[:3]:
+        for span, word, previous, _ in self._recent[:3]:
             if (
-                word == self._text[behind.start : behind.end]
+                word == self._text[previous.start : previous.end]
                 and word not in ")]}"
                 and not self._is_first(span.start)
-                and (behind.end < span.start or word in ",:")
+                and (previous.end < span.start or word in ",:")
             ):
                 yield Guess(
                     "RWF0001",
-                    f"`{word}` is there twice",
+                    f"`{word}` is repeated",
                     span,
-                    _edit(behind.end, span.end, ""),
-                    is_sure=True,
-                    is_whole=True,
+                    _edit(previous.end, span.end, ""),
+                    is_confident=True,
+                    is_complete=True,
                 )
         yield from self._braces()
         yield from self._unclosed()
-        for span, _, behind, accepted in self._near[:3]:
+        for span, _, previous, accepted in self._recent[:3]:
             if (
                 self._is_first(span.start)
                 or span == self._span
                 or self._text[slice(*span)] in (*CLAUSES, "{")
             ):
-                yield from self._unfinished(span, behind, accepted)
-        for span, word, behind, accepted in self._near:
-            yield from self._inserted(span, behind, accepted)
-            yield from self._exchanged(span, word, accepted)
+                yield from self._unfinished(span, previous, accepted)
+        for span, word, previous, accepted in self._recent:
+            yield from self._inserted(span, previous, accepted)
+            yield from self._replaced(span, word, accepted)
 
-    def _open_text(self) -> Iterator[Guess]:
-        start, end = line_at(self.quiet, self.at)
+    def _unterminated_string(self) -> Iterator[Guess]:
+        start, end = line_at(self.masked, self.at)
         line = self._text[start:end]
         if line.replace(r"\"", "").count('"') % 2 and len(line) < 300:
             for found in [*re.finditer(r"[,)\]]| \}| \{$| for |$", line)][::-1]:
@@ -362,101 +394,104 @@ class UnexpectedToken:
                     span = Span(quote, quote + 1)
                     yield Guess(
                         "RWF0002",
-                        "this text is not closed",
+                        "unterminated string",
                         span,
                         _edit(at, at, '"'),
-                        "it begins here",
-                        is_sure=True,
-                        is_whole=True,
+                        "it starts here",
+                        is_confident=True,
+                        is_complete=True,
                     )
 
     def _braces(self) -> Iterator[Guess]:
-        """A missing or extra ``}`` shows only much later. The indentation says where it is."""
-        surplus = self.quiet.count("{") - self.quiet.count("}")
+        """Locate a missing or extra ``}`` by the indentation, because the parser detects it only much later."""
+        surplus = self.masked.count("{") - self.masked.count("}")
         opened: list[tuple[int, int]] = []
         end = indent = 0
-        for one in (
-            [*(Span(each.start, each.end) for each in self._tokens[1:]), self._span]
+        for current in (
+            [*(Span(token.start, token.end) for token in self._tokens[1:]), self._span]
             if surplus
             else ()
         ):
-            sign, is_first = (
-                self.quiet[one.start : one.start + 1],
-                "\n" in self.quiet[end : one.start],
+            char, is_first = (
+                self.masked[current.start : current.start + 1],
+                "\n" in self.masked[end : current.start],
             )
-            indent = self._indent(one.start) if is_first else indent
+            indent = self._indent(current.start) if is_first else indent
             start, outer = opened[-1] if opened else (0, -1)
-            if surplus > 0 and is_first and indent + (sign == "}") <= outer:
+            if surplus > 0 and is_first and indent + (char == "}") <= outer:
                 yield self._closed(start, end)
-            if sign == "{":
-                opened.append((one.start, indent))
-            elif sign == "}":
+            if char == "{":
+                opened.append((current.start, indent))
+            elif char == "}":
                 if surplus < 0 and (
-                    indent > outer or (not is_first and self._end_of_deeper(one.start) > one.end)
+                    indent > outer
+                    or (not is_first and self._end_of_deeper(current.start) > current.end)
                 ):
-                    span = Span(one.start, one.end)
+                    span = Span(current.start, current.end)
                     yield Guess(
                         "RWF0004",
-                        "this `}` closes nothing",
+                        "unmatched `}`",
                         span,
                         _edit(*span, ""),
-                        "remove it, or add the `{` that it belongs to",
-                        is_sure=True,
+                        "remove it, or add the matching `{`",
+                        is_confident=True,
                     )
                 del opened[-1:]
-            end = one.end
+            end = current.end
 
     def _closed(self, opening: int, end: int) -> Guess:
-        sign = self.quiet[opening]
-        says, span, close = (
-            f"this `{sign}` is never closed",
+        symbol = self.masked[opening]
+        message, span, close = (
+            f"this `{symbol}` is never closed",
             Span(opening, opening + 1),
-            _PAIRS[sign],
+            _PAIRS[symbol],
         )
-        if "\n" not in self.quiet[opening:end]:
-            edits = _edit(end, end, " " * (self.quiet[opening + 1] == " ") + close)
-            return Guess("RWF0004", says, span, edits, "opened here", is_sure=True, is_whole=True)
+        if "\n" not in self.masked[opening:end]:
+            edits = _edit(end, end, " " * (self.masked[opening + 1] == " ") + close)
+            return Guess(
+                "RWF0004", message, span, edits, "opened here", is_confident=True, is_complete=True
+            )
         other = Label(Span(end - 1, end), f"add `{close}` below this line")
-        edits = _edit(end, end, f" {CLOSE}" if sign == "{" else close)
-        return Guess("RWF0004", says, span, edits, "opened here", other=other, is_sure=True)
+        edits = _edit(end, end, f" {CLOSE}" if symbol == "{" else close)
+        return Guess("RWF0004", message, span, edits, "opened here", other=other, is_confident=True)
 
     def _unclosed(self) -> Iterator[Guess]:
         if not self._open:
             return
-        opening, word = self._open[-1], self._near[0][1]
-        close = _PAIRS[self.quiet[opening]]
-        is_short = self.quiet.count(self.quiet[opening]) > self.quiet.count(close)
+        opening, word = self._open[-1], self._recent[0][1]
+        close = _PAIRS[self.masked[opening]]
+        is_short = self.masked.count(self.masked[opening]) > self.masked.count(close)
         if is_short and word in _PAIRS.values() and word != close:
-            says, other = (
-                f"`{self.quiet[opening]}` is closed by `{close}`",
+            message, other = (
+                f"`{self.masked[opening]}` must be closed by `{close}`",
                 Label(Span(opening, opening + 1), "opened here"),
             )
             yield Guess(
                 "RWF0004",
-                says,
+                message,
                 self._span,
                 _edit(*self._span, close),
                 other=other,
-                is_sure=True,
-                is_whole=True,
+                is_confident=True,
+                is_complete=True,
             )
         if is_short:
-            for one in self._tokens[:-30:-1]:
-                if one.start >= opening:
-                    yield self._closed(opening, one.end)
+            for token in self._tokens[:-30:-1]:
+                if token.start >= opening:
+                    yield self._closed(opening, token.end)
 
-    def _unfinished(self, span: Span, behind: Token, accepted: set[str]) -> Iterator[Guess]:
-        """Something is missing that only the author knows."""
-        last, at = self._text[behind.start : behind.end], Span(behind.start, behind.end)
+    def _unfinished(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
+        """Yield guesses for a missing name, type or value that the author must supply."""
+        last, at = self._text[previous.start : previous.end], Span(previous.start, previous.end)
         if not (
             self._is_first(span.start)
-            or self.quiet[span.start] in ")]},{=("
+            or self.masked[span.start] in ")]},{=("
             or self._text[slice(*span)] in CLAUSES
         ):
             return
-        if {"let", "}"} <= accepted:  # The statement is whole.
+        if {"let", "}"} <= accepted:  # The statement is complete.
             return
-        for sign, what in (
+        for symbol, what in (
             (" =", "a value"),
             (":", "a type"),
             (" ->", "a type"),
@@ -465,40 +500,44 @@ class UnexpectedToken:
             (" returns", "a value"),
         ):
             if (
-                sign.strip() in accepted
+                symbol.strip() in accepted
                 and len(accepted) < 6
                 and "(" not in accepted
-                and (sign == ":" or not self._is_first(behind.start))
+                and (symbol == ":" or not self._is_first(previous.start))
             ):
-                says = f"`{sign.strip()}` and {what} are missing"
+                message = f"`{symbol.strip()}` and {what} are missing"
                 yield Guess(
-                    "RWF0001", says, at, _edit(at.end, at.end, f"{sign} {GAP}"), is_sure=True
+                    "RWF0001",
+                    message,
+                    at,
+                    _edit(at.end, at.end, f"{symbol} {GAP}"),
+                    is_confident=True,
                 )
-        for kind in [each for each in _GAPS if each in accepted][:1]:
+        for kind in [terminal for terminal in _GAPS if terminal in accepted][:1]:
             what = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}.get(
-                last, HUMAN[kind]
+                last, DESCRIPTIONS[kind]
             )
-            says = f"{'a value' if 'DURATION' in accepted else what} is missing behind `{last}`"
+            message = f"{'a value' if 'DURATION' in accepted else what} is missing after `{last}`"
             yield Guess(
                 "RWF0001",
-                says,
+                message,
                 at,
                 _edit(at.end, at.end, " " * (last not in ".(<") + _GAPS[kind]),
-                is_sure=self._is_first(span.start),
+                is_confident=self._is_first(span.start),
             )
 
-    def _inserted(self, span: Span, behind: Token, accepted: set[str]) -> Iterator[Guess]:
+    def _inserted(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
         for new in _choices(accepted):
             if new.isalpha() and self._is_first(span.start):
                 at, text = span.start, f"{new} "
             else:
                 is_spaced = new.isalpha() or new in ("=", "==", "->", "{", "}")
                 at, text = (
-                    behind.end,
-                    " " * is_spaced + new + " " * (is_spaced and behind.end == span.start),
+                    previous.end,
+                    " " * is_spaced + new + " " * (is_spaced and previous.end == span.start),
                 )
-            is_sure = span == self._span and (len(accepted) < 5 or new == ",")
-            is_wild = new in ("==", "<", ">", ".") * ("+" in accepted) or (
+            is_confident = span == self._span and (len(accepted) < 5 or new == ",")
+            is_unlikely = new in ("==", "<", ">", ".") * ("+" in accepted) or (
                 new.isalpha() and new not in _OFTEN_MISSING and len(accepted) > 8
             )
             yield Guess(
@@ -507,24 +546,20 @@ class UnexpectedToken:
                 Span(at, at),
                 _edit(at, at, text),
                 "here",
-                is_sure=is_sure,
-                is_whole=True,
-                is_wild=is_wild,
+                is_confident=is_confident,
+                is_complete=True,
+                is_unlikely=is_unlikely,
             )
 
-    def _exchanged(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
+    def _replaced(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
         if not word or "\n" in word or not word.isascii():
             return
-        says = (
-            f"this `{word}` closes nothing"
-            if word in ")]}"
-            else f"`{word:.30}` does not belong here"
-        )
+        message = f"unmatched `{word}`" if word in ")]}" else f"`{word:.30}` is not allowed here"
         is_value = word[0].isalnum() or word[0] == '"'
         blank = self._text[span.end : span.end + 1] == " " and self._text[span.start - 1].isspace()
         yield Guess(
             "RWF0001",
-            says,
+            message,
             span,
             _edit(
                 span.start,
@@ -532,11 +567,11 @@ class UnexpectedToken:
                 " " * self._text[span.start - 1 : span.end + 1].replace(word, "").isalnum(),
             ),
             _expected(accepted),
-            is_whole=not is_value,
-            is_wild=is_value and word not in keywords() and span != self._span,
+            is_complete=not is_value,
+            is_unlikely=is_value and word not in keywords() and span != self._span,
         )
         for new in (choices := _choices(accepted)):
-            is_alike = likeness(word, new) > 0.6 or {word, new} <= {
+            is_alike = similarity(word, new) > 0.6 or {word, new} <= {
                 ",",
                 ":",
                 "=",
@@ -548,47 +583,54 @@ class UnexpectedToken:
                 "-",
                 "|",
             }
-            is_wild = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
-            says = f"`{new}` belongs here, not `{word:.30}`"
+            is_unlikely = not (is_alike or (len(choices) < 5 and word.isalpha() == new.isalpha()))
+            message = f"expected `{new}`, found `{word:.30}`"
             space = " " * (new in ("=", "->") and not self._text[span.start - 1].isspace())
             yield Guess(
-                "RWF0001", says, span, _edit(*span, space + new), is_whole=True, is_wild=is_wild
+                "RWF0001",
+                message,
+                span,
+                _edit(*span, space + new),
+                is_complete=True,
+                is_unlikely=is_unlikely,
             )
 
-    # -------------------------------------------------------------- if nothing helps
+    # -------------------------------------------------------------- fallbacks
     def unexpected(self) -> Guess:
-        """Return what the parser knows: what it met, and what it expected."""
-        span, word, last, accepted = self._near[0]
+        """Return a plain diagnosis: the token that the parser found, and what it expected."""
+        span, word, last, accepted = self._recent[0]
         if (
             self._is_first(self.at)
             and accepted != {"="}
             and not accepted & {"}", "$END"}
-            and (not word or BEGINS.match(self._text, self.at))
+            and (not word or STATEMENT_START.match(self._text, self.at))
         ):
-            says = "this line is not finished" if word else "the text ends too early"
-            return Guess("RWF0001", says, Span(last.start, last.end), label=_expected(accepted))
+            message = "this line is incomplete" if word else "unexpected end of file"
+            return Guess("RWF0001", message, Span(last.start, last.end), label=_expected(accepted))
         if word == '"':
             return Guess(
                 "RWF0002",
-                "this text is not closed",
+                "unterminated string",
                 span,
-                label='add `"`, or use `"""` for a text over several lines',
+                label='add `"`, or use `"""` for a multi-line string',
             )
         if word[:1].isdigit() and "INT" in accepted and "DURATION" in accepted:
             return Guess(
                 "RWF0002",
-                "this number has letters that are no unit",
+                "this number has an invalid suffix",
                 span,
                 label="units are ms s m h d w, or a currency such as EUR",
             )
         if word and (not word[0].isascii() or not word[0].isprintable() or word in "$@`~^&\\'!"):
-            says, label = look_alike(word[0])
-            return Guess("RWF0002", says, Span(self.at, self.at + 1), label=label)
-        if accepted == {"="} and "let" in self._near[1][3]:
-            span, word, _, accepted = self._near[1]  # Read as the name in an assignment.
+            message, label = look_alike(word[0])
+            return Guess("RWF0002", message, Span(self.at, self.at + 1), label=label)
+        if accepted == {"="} and "let" in self._recent[1][3]:
+            span, word, _, accepted = self._recent[
+                1
+            ]  # The previous word was parsed as an assignment target.
         return Guess(
             "RWF0001",
-            f"unexpected `{word:.30}`" if word else "the text ends too early",
+            f"unexpected `{word:.30}`" if word else "unexpected end of file",
             span,
             label=_expected(accepted),
         )
@@ -597,34 +639,34 @@ class UnexpectedToken:
         return _edit(start, end, re.sub(".", " ", self._text[start:end]))
 
     def cuts(self) -> Iterator[tuple[Edit, ...]]:
-        """Yield ways to leave out the statement, the one around it, and so on up to its definition."""
+        """Yield edits that blank out the statement, then each enclosing statement, up to the definition."""
         for anchor in dict.fromkeys([self.at, self._last.start]):
             start, deepest = anchor, self._indent(anchor) + 1
             while deepest and start >= 0:
-                start, end = line_at(self.quiet, start)
+                start, end = line_at(self.masked, start)
                 if (
                     start < end
                     and self._indent(start) < deepest
-                    and self.quiet[start] not in ")]}{"
+                    and self.masked[start] not in ")]}{"
                 ):
                     deepest, end = self._indent(start), self._end_of_deeper(start)
                     more = re.compile(
                         rf"\s*\n[ \t]{{{deepest}}}(?=[)\]{{}}]|else\b|catch\b|finally\b)"
                     )
-                    while found := more.match(self.quiet, end):
+                    while found := more.match(self.masked, end):
                         end = self._end_of_deeper(found.end())
                     yield self._blanked(start, end)
-                start = self.quiet.rfind("\n", 0, start)
+                start = self.masked.rfind("\n", 0, start)
 
 
 def _choices(accepted: set[str]) -> list[str]:
-    """Return the signs and words that are worth a try. Where a field may stand, every word is a name."""
+    """Return the symbols and keywords to try. Where a field may start, keywords are names and are skipped."""
     words = (
         []
         if {"let", "workflow"} <= accepted
         else sorted(accepted & keywords() - {"true", "false", "none"})
     )
-    return [each for each in _SIGNS if each.replace("()", "(") in accepted] + sorted(
+    return [terminal for terminal in _SYMBOLS if terminal.replace("()", "(") in accepted] + sorted(
         words, key=lambda word: word != "let"
     )
 
@@ -634,15 +676,20 @@ def _expected(accepted: set[str]) -> str:
         ({"NAME", "STRING", "INT"}, "a value"),
         ({"let", "if"}, "a statement"),
         ({"let"}, "a field"),
-        ({"expect"}, "a step of the test"),
+        ({"expect"}, "a test step"),
         ({"workflow", "{"}, "`{`"),
         ({"workflow"}, "a definition"),
     ):
         if needed <= accepted:
             return f"expected {what}"
-    if "+" in accepted:  # Behind a whole value any operator may follow; say what ends it.
+    if (
+        "+" in accepted
+    ):  # Any operator may follow a complete value, so list only the tokens that end it.
         accepted = accepted & {"{", "}", ")", "]", ",", "else", "then", "in"}
     names = sorted(
-        {HUMAN.get(each, f"`{each}`") for each in accepted - {"UNAME" * ("NAME" in accepted)}}
+        {
+            DESCRIPTIONS.get(terminal, f"`{terminal}`")
+            for terminal in accepted - {"UNAME" * ("NAME" in accepted)}
+        }
     )
-    return f"expected {' or '.join(names[:5])}" if names else "nothing can stand here"
+    return f"expected {' or '.join(names[:5])}" if names else "nothing is allowed here"

@@ -1,6 +1,6 @@
-"""Reads a text by the parser's tables without building anything, and can go on from any earlier token.
+"""A recognizer that runs the parser's tables without building a tree, and can resume from any earlier token.
 
-It is stricter than the grammar in one way: the word that begins a statement never completes the line above.
+It is stricter than the grammar in one respect: a keyword that starts a statement never continues the line above.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from lark import Lark
 
 Stack: TypeAlias = "tuple[int, Any]"
-"""A state, and the stack below it."""
+"""A parser stack as a linked list: the top state and the rest."""
 
 CLOSE: Final = "\ue000"
-"""Stands for a ``}`` that belongs on a line of its own, so that the numbers of lines stay."""
+"""Placeholder for an inserted ``}`` that belongs on its own line, so that line numbers do not change."""
 
 ITEMS: Final = (
     "import",
@@ -41,14 +41,14 @@ STATEMENTS: Final = (
     "if", "match", "while", "for", "try",
 )  # fmt: skip
 MEMBERS: Final = ("case", "branch", "on", "after", "given", "mock", "at", "expect")
-BEGINS: Final = re.compile(
+STATEMENT_START: Final = re.compile(
     rf'({"|".join(ITEMS + STATEMENTS + MEMBERS)}) +(?!(and|or|in|is|if|for|then|else) )[\w"]'
 )
 _BLANK: Final = re.compile(r"(?:[ \t\r\n]+|#[^\n]*)*+")
 
 
 class Token(NamedTuple):
-    """A token, and the parser's stack behind it."""
+    """A token, with the parser's stack after it."""
 
     start: int
     end: int
@@ -57,7 +57,7 @@ class Token(NamedTuple):
 
 
 class Scanner:
-    """``work`` counts the tokens that it has read."""
+    """Recognizes tokens with the parser's tables. ``work`` counts the tokens read so far."""
 
     def __init__(self, parser: Lark) -> None:
         frontend: Any = parser.parser
@@ -69,7 +69,7 @@ class Scanner:
         self.work = 0
 
     def shifted(self, stack: Stack, kind: str) -> Stack | None:
-        """Return the stack behind a token; None if it cannot stand there."""
+        """Return the stack after shifting a token, or None if the token is not valid here."""
         while entry := self._states[stack[0]].get(kind):
             action, rule = entry
             if action is Shift:
@@ -81,30 +81,32 @@ class Scanner:
                 return stack
         return None
 
-    def accepted(self, behind: Token) -> set[str]:
-        """Return what may follow a token: the text of words and signs, the name of other terminals."""
-        kinds = (kind for kind in self._states[behind.stack[0]] if kind.isupper())
-        return {self.fixed.get(kind, kind) for kind in kinds if self.shifted(behind.stack, kind)}
+    def accepted(self, previous: Token) -> set[str]:
+        """Return the terminals that may follow a token: keywords and symbols by their text, others by name."""
+        kinds = (kind for kind in self._states[previous.stack[0]] if kind.isupper())
+        return {self.fixed.get(kind, kind) for kind in kinds if self.shifted(previous.stack, kind)}
 
     def read(self, text: str, tokens: list[Token]) -> int | None:
-        """Add the tokens behind the last one; return where the first stands that does not fit, None if all do."""
-        whole, (_, end, _, stack) = TextSlice.cast_from(text), tokens[-1]
+        """Scan on from the last of ``tokens``, appending to them. Returns the offset of the first error, or None."""
+        text_slice, (_, end, _, stack) = TextSlice.cast_from(text), tokens[-1]
         while True:
             self.work += 1
             at = _BLANK.match(text, end).end()  # type: ignore[union-attr]
             if at == len(text):
                 return None if self.shifted(stack, "$END") else at
             found = (
-                (CLOSE, "RBRACE") if text[at] == CLOSE else self._lexers[stack[0]].match(whole, at)
+                (CLOSE, "RBRACE")
+                if text[at] == CLOSE
+                else self._lexers[stack[0]].match(text_slice, at)
             )
-            if found is None or (then := self.shifted(stack, found[1])) is None:
+            if found is None or (shifted := self.shifted(stack, found[1])) is None:
                 return at
-            if found[1] == "NAME" and "\n" in text[end:at] and BEGINS.match(text, at):
+            if found[1] == "NAME" and "\n" in text[end:at] and STATEMENT_START.match(text, at):
                 return at
-            stack, end = then, at + len(found[0])
+            stack, end = shifted, at + len(found[0])
             tokens.append(Token(at, end, found[1], stack))
 
 
 def before(tokens: list[Token], offset: int) -> int:
-    """Return the number of the last token that a change at an offset cannot touch."""
-    return max(0, bisect_left(tokens, offset, key=lambda one: one.end) - 1)
+    """Return the index of the last token that an edit at ``offset`` cannot affect."""
+    return max(0, bisect_left(tokens, offset, key=lambda token: token.end) - 1)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Expressions(Transformer[Any, Any]):
-    """One method a rule; ``c`` are its children."""
+    """One method per grammar rule. ``c`` is the list of the rule's children."""
 
     def single_expr(self, c: list[Any]) -> Any:
         return c[0]
@@ -58,7 +58,7 @@ class Expressions(Transformer[Any, Any]):
     def neg(self, c: list[Any]) -> ast.Unary:
         return ast.Unary(span(c[0], c[1]), "-", c[1])
 
-    # parts and calls
+    # members, subscripts and calls
     def member(self, c: list[Any]) -> ast.Member:
         return ast.Member(span(c[0], c[1]), c[0], ident(c[1]), optional=False)
 
@@ -82,8 +82,8 @@ class Expressions(Transformer[Any, Any]):
         return ast.Arg(span(name or c[1], c[1]), name, c[1])
 
     def comp_arg(self, c: list[Any]) -> ast.Arg:
-        made = self._each(c[0], c[1], c[0], last(c[1]))
-        return ast.Arg(made.span, None, made)
+        comprehension = self._each(c[0], c[1], c[0], last(c[1]))
+        return ast.Arg(comprehension.span, None, comprehension)
 
     # atoms
     def name(self, c: list[Any]) -> ast.Name:
@@ -107,8 +107,8 @@ class Expressions(Transformer[Any, Any]):
     def each(self, c: list[Any]) -> list[Any]:
         return c
 
-    def _each(self, item: Any, each: list[Any], first: Any, end: Any) -> ast.Comprehension:
-        (index, variable), source, condition = each
+    def _each(self, item: Any, clause: list[Any], first: Any, end: Any) -> ast.Comprehension:
+        (index, variable), source, condition = clause
         return ast.Comprehension(span(first, end), item, index, variable, source, condition)
 
     def variables(self, c: list[Any]) -> tuple[Ident | None, Ident]:
@@ -130,10 +130,10 @@ class Expressions(Transformer[Any, Any]):
 
     # literals
     def integer(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), literals.whole(c[0]))
+        return ast.Literal(at(c[0]), literals.integer_value(c[0]))
 
     def decimal(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), literals.exact(c[0].value, at(c[0])))
+        return ast.Literal(at(c[0]), literals.decimal_value(c[0].value, at(c[0])))
 
     def duration(self, c: list[Any]) -> ast.Literal:
         try:
@@ -144,7 +144,7 @@ class Expressions(Transformer[Any, Any]):
 
     def money(self, c: list[Any]) -> ast.Literal:
         text = c[0].value
-        return ast.Literal(at(c[0]), Money(literals.exact(text[:-3], at(c[0])), text[-3:]))
+        return ast.Literal(at(c[0]), Money(literals.decimal_value(text[:-3], at(c[0])), text[-3:]))
 
     def string(self, c: list[Any]) -> ast.Literal | ast.Text:
         where = at(c[0])
@@ -175,13 +175,18 @@ class Expressions(Transformer[Any, Any]):
         literal = c[-1]
         where = span(c[0], literal)
         if not isinstance(literal, ast.Literal):
-            report("RWF0001", "a pattern is a fixed text", literal.span, "has a hole")
+            report(
+                "RWF0001",
+                "a string pattern must be constant",
+                literal.span,
+                "interpolation is not allowed",
+            )
             return ast.LiteralPattern(where, ast.Literal(where, ""))
         if len(c) == 1:
             return ast.LiteralPattern(where, literal)
         match literal.value:
             case bool() | None | str():
-                report("RWF0001", "only a number has a minus sign", where)
+                report("RWF0001", "only a number can be negative", where)
                 return ast.LiteralPattern(where, ast.Literal(where, 0))
             case Money(amount, currency):
                 return ast.LiteralPattern(where, ast.Literal(where, Money(-amount, currency)))

@@ -1,7 +1,7 @@
-"""Numbers and texts: their values, and what is wrong with them.
+"""Parses and validates number and string literals.
 
-What the grammar cannot say (a number too large, an unknown escape, a hole in a text) is reported
-and replaced by something harmless.
+Errors that the grammar cannot detect (a number that is too large, an unknown escape, an invalid interpolation)
+are reported, and a harmless value is substituted.
 """
 
 from __future__ import annotations
@@ -22,48 +22,48 @@ if TYPE_CHECKING:
 
 _ESCAPES: Final = {"n": "\n", "t": "\t", '"': '"', "\\": "\\", "{": "{", "}": "}"}
 _SPECIAL = re.compile(r"\\(u\{[0-9A-Fa-f]{1,6}\}|.)|\{([^{}]*)\}|([{}])", re.DOTALL)
-_SIMPLE_HOLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(?:\.[a-z_][A-Za-z0-9_]*)*\Z")
+_SIMPLE_INTERPOLATION = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(?:\.[a-z_][A-Za-z0-9_]*)*\Z")
 _NOT_VALUES: Final = frozenset({"true", "false", "none", "not", "if", "decode"})
 
 
-def whole(token: Token) -> int:
-    """Return the value of an integer; 0 after a report."""
+def integer_value(token: Token) -> int:
+    """Return the value of an integer literal. Reports one that is too large and returns 0."""
     text = token.value.replace("_", "")
     if len(text) > 19 or int(text) > INT_MAX:
-        report("RWF0008", "this number does not fit into 64 bit", at(token), "too large")
+        report("RWF0008", "this integer does not fit in 64 bits", at(token), "too large")
         return 0
     return int(text)
 
 
-def exact(text: str, span: Span) -> Decimal:
-    """Return the value of a decimal; 0 after a report."""
+def decimal_value(text: str, span: Span) -> Decimal:
+    """Return the value of a decimal literal. Reports one with too many digits and returns 0."""
     text = text.replace("_", "")
     if len(text.replace(".", "").lstrip("0")) > EXACT.prec:
-        report("RWF0008", f"a decimal has at most {EXACT.prec} digits", span, "too long")
+        report("RWF0008", f"a decimal can have at most {EXACT.prec} digits", span, "too long")
         return Decimal(0)
     return Decimal(text)
 
 
 def percent(token: Token) -> int:
-    """Return the number in front of the sign; more than four digits are as wrong as four."""
+    """Return the number before the `%`, cut to four digits, which is already out of range."""
     return int(token.value[:-1][:4])
 
 
 def plain(span: Span, start: int, end: int) -> str:
-    """Return a text that must be fixed: a title, a path, a key; empty after a report."""
+    """Return a string that must not be interpolated, such as a title or a path, or "" if an error was reported."""
     found = text(span, start, end)
     if isinstance(found, ast.Literal):
         return str(found.value)
-    report("RWF0001", "this text is fixed", span, "has a hole")
+    report("RWF0001", "this string must be constant", span, "interpolation is not allowed")
     return ""
 
 
 def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
-    """Return the text between two offsets of the source, its escapes and holes resolved."""
+    """Parse the string contents between two source offsets, resolving escapes and interpolations."""
     raw = reading.get().text[start:end]
     if not raw.isascii() and not unicodedata.is_normalized("NFC", raw):
-        message = "this text has characters that are not in their composed form (NFC)"
-        report("RWF0002", message, span, "looks like another text, and is not equal to it")
+        message = "this string is not in Unicode normal form NFC"
+        report("RWF0002", message, span, "it will not equal the same text in composed form")
     if "{" not in raw and "\\" not in raw and "}" not in raw:
         return ast.Literal(span, raw)
     parts: list[str | ast.Expr] = []
@@ -72,20 +72,22 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
         parts.append(raw[done : found.start()])
         done = found.end()
         here = Span(start + found.start(), start + found.end())
-        escape, hole, brace = found.groups()
+        escape, inner, brace = found.groups()
         if escape is not None:
             parts.append(_escape(escape, here))
         elif brace is not None:
             report(
                 "RWF0007",
-                "this brace has no partner",
+                "unmatched brace in a string",
                 here,
-                "a value stands between `{` and `}`; write `\\{` for a brace",
+                "interpolate a value with `{` and `}`; write `\\{` for a literal brace",
             )
-        elif not hole.strip():
-            report("RWF0007", "this hole is empty", here, "write `\\{\\}` for braces")
+        elif not inner.strip():
+            report(
+                "RWF0007", "empty string interpolation", here, "write `\\{\\}` for literal braces"
+            )
         else:
-            parts.append(_hole(hole, here.start + 1, here.end - 1))
+            parts.append(_interpolation(inner, here.start + 1, here.end - 1))
     parts.append(raw[done:])
     return _joined(span, parts)
 
@@ -111,20 +113,20 @@ def _escape(escape: str, here: Span) -> str:
         number = int(escape[2:-1], 16)
         if number <= 0x10FFFF and not 0xD800 <= number <= 0xDFFF:
             return chr(number)
-    known = 'known are \\n \\t \\" \\\\ \\{ \\} \\u{..}'
+    known = 'valid escapes are \\n \\t \\" \\\\ \\{ \\} \\u{..}'
     report("RWF0007", f"unknown escape `\\{escape}`", here, known)
     return ""
 
 
-def _hole(hole: str, start: int, end: int) -> ast.Expr:
-    if _SIMPLE_HOLE.match(hole) and hole not in _NOT_VALUES:
-        return _path(hole, start)
-    return reading.get().hole(start, end)
+def _interpolation(inner: str, start: int, end: int) -> ast.Expr:
+    if _SIMPLE_INTERPOLATION.match(inner) and inner not in _NOT_VALUES:
+        return _path(inner, start)
+    return reading.get().parse_interpolation(start, end)
 
 
-def _path(hole: str, start: int) -> ast.Expr:
-    """Return ``a.b.c`` without asking the parser."""
-    words = hole.split(".")
+def _path(inner: str, start: int) -> ast.Expr:
+    """Parse ``a.b.c`` directly, without invoking the parser."""
+    words = inner.split(".")
     end = start + len(words[0])
     value: ast.Expr = ast.Name(Span(start, end), words[0])
     if words[0][0].isupper():

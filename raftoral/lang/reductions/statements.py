@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @node
 class _Part:
-    """A word of a retry with what it says; `retry` itself has the number of attempts and the parts behind it."""
+    """A retry option with its value. For `retry` itself, the value is the attempt count and the options after it."""
 
     span: Span
     word: str
@@ -27,12 +27,12 @@ class _Part:
 
 
 class Statements(Expressions):
-    """One method a rule; ``c`` are its children."""
+    """One method per grammar rule. ``c`` is the list of the rule's children."""
 
     def block(self, c: list[Any]) -> ast.Block:
         return ast.Block(span(c[0], c[-1]), tuple(c[1:-1]))
 
-    # values and leaving
+    # bindings and jumps
     def let_stmt(self, c: list[Any]) -> ast.Let:
         return ast.Let(span(c[0], c[5]), ident(c[1]), c[3], c[5], c[0].value == "var")
 
@@ -75,7 +75,7 @@ class Statements(Expressions):
 
     def child_stmt(self, c: list[Any]) -> ast.ChildStmt:
         name, kind = c[1] or (None, None)
-        version = None if c[4] is None else literals.whole(c[4])
+        version = None if c[4] is None else literals.integer_value(c[4])
         detached = c[0].value == "start"
         return ast.ChildStmt(
             span(c[0], last(c)), detached, name, kind, c[2], version, c[6], maybe(c[9]), c[11]
@@ -91,7 +91,10 @@ class Statements(Expressions):
         get = _options(c[2:-2]).get
         if c[-1] is not None and get("timeout") is None:
             report(
-                "RWF0220", "this `else` needs a `timeout`", at(c[-2]), "it runs when the time is up"
+                "RWF0220",
+                "this `else` needs a `timeout`",
+                at(c[-2]),
+                "it runs when the timeout expires",
             )
         return ast.Await(
             span(c[0], last(c)),
@@ -120,14 +123,14 @@ class Statements(Expressions):
         return ast.RetryPolicy(span(c[0], c[1]), c[1])
 
     def retry_body(self, c: list[Any]) -> _Part:
-        return _Part(span(c[0], c[-1]), "retry", (literals.whole(c[0]), c[1:]))
+        return _Part(span(c[0], c[-1]), "retry", (literals.integer_value(c[0]), c[1:]))
 
     def backoff(self, c: list[Any]) -> _Part:
         where = span(c[0], last(c))
         return _Part(where, "backoff", ast.Backoff(where, c[1], last(c), 200))
 
     def factor(self, c: list[Any]) -> _Part:
-        percent = min(int(literals.exact(c[1].value, at(c[1])) * 100), 1_000_000)
+        percent = min(int(literals.decimal_value(c[1].value, at(c[1])) * 100), 1_000_000)
         return _Part(span(*c), "factor", percent)
 
     def jitter(self, c: list[Any]) -> _Part:
@@ -159,7 +162,7 @@ class Statements(Expressions):
         name = literals.plain(where, where.start + 1, where.end - 1)
         return ast.Limit(span(c[0], last(c)), name, c[3])
 
-    # what a workflow declares in its body
+    # declarations in a workflow's body
     def signal_def(self, c: list[Any]) -> ast.SignalDef:
         if c[2] == ":":
             return ast.SignalDef(span(c[0], c[3]), ident(c[1]), (), c[3])
@@ -171,7 +174,7 @@ class Statements(Expressions):
     def update_def(self, c: list[Any]) -> ast.UpdateDef:
         return ast.UpdateDef(span(c[0], last(c)), ident(c[1]), c[3], c[6])
 
-    # choosing and repeating
+    # conditionals and loops
     def if_stmt(self, c: list[Any]) -> ast.If:
         otherwise = c[-1]
         body = [x for x in c[:-2] if type(x) is not Token]
@@ -235,17 +238,17 @@ class Statements(Expressions):
 
 
 def _options(c: list[Any]) -> dict[str, Any]:
-    """Return what stands behind each of some words, which may come in any order."""
+    """Return the value after each keyword in a list of options, which may be in any order."""
     found: dict[str, Any] = {}
     rest = iter(c)
     for word in rest:
-        _once(found, word.value, at(word), at(word) if word == "outcomes" else next(rest))
+        _add_option(found, word.value, at(word), at(word) if word == "outcomes" else next(rest))
     return found
 
 
-def _once(found: dict[str, Any], word: str, where: Span, value: object) -> None:
+def _add_option(found: dict[str, Any], word: str, where: Span, value: object) -> None:
     if word in found:
-        report("RWF0120", "this clause is there twice", where, "again")
+        report("RWF0120", "duplicate clause", where, "already specified")
     found[word] = value
 
 
@@ -254,26 +257,26 @@ def _bounds(get: Any) -> tuple[Any, Any, Any, Any]:
 
 
 def _clauses(c: list[Any]) -> tuple[ast.Clause, ...]:
-    """Return the clauses of a step, with the parts of its retry together."""
-    apart = [one for one in c if type(one) is _Part and one.word != "retry"]
+    """Return the clauses of a step, with all retry options merged into its `retry`."""
+    apart = [part for part in c if type(part) is _Part and part.word != "retry"]
     found = tuple(
-        retry_of(one, apart) if type(one) is _Part else one for one in c if one not in apart
+        retry_of(part, apart) if type(part) is _Part else part for part in c if part not in apart
     )
-    if apart and not any(type(one) is ast.Retry for one in found):
+    if apart and not any(type(part) is ast.Retry for part in found):
         message = f"`{apart[0].word}` needs `retry` with a number of attempts"
         report("RWF0220", message, apart[0].span, "add `retry 3`")
     return found
 
 
 def retry_of(retry: _Part, apart: list[_Part]) -> ast.Retry:
-    """Return a retry with the parts that follow it, and with those that stand ``apart``."""
+    """Build a retry from the options that follow it, and from those written elsewhere (``apart``)."""
     attempts, parts = retry.value
     found: dict[str, Any] = {}
-    for one in (*parts, *apart):
-        _once(found, one.word, one.span, one.value)
+    for part in (*parts, *apart):
+        _add_option(found, part.word, part.span, part.value)
     backoff = found.get("backoff")
     if "factor" in found and (backoff is None or backoff.first is backoff.longest):
-        report("RWF0220", "a `factor` needs pauses that grow", retry.span, "write `backoff 1s..1m`")
+        report("RWF0220", "`factor` needs a `backoff` range", retry.span, "write `backoff 1s..1m`")
     elif "factor" in found:
         backoff = changed(backoff, factor_percent=found["factor"])
     return ast.Retry(
