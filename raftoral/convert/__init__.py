@@ -1,7 +1,7 @@
-"""Typed Python objects to stored values and back, and JSON for the outside.
+"""Convert between typed Python objects, stored values and JSON.
 
-What an application's classes hold is stored as plain values, and comes back by the type that the code
-declares. Everything public is named here.
+An application's objects are stored as plain values, and read back as the types that its code declares. This
+module exports the package's whole interface.
 """
 
 from raftoral.convert.annotations import signature_of

@@ -1,4 +1,4 @@
-"""Reads annotations one by one, however they are written: as objects, as text, or deferred (Python 3.14)."""
+"""Resolve annotations individually, whether they are objects, strings or deferred (Python 3.14)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
 
     def written(owner: Any) -> dict[str, Any]:
-        """Return the annotations of a function or class itself, without needing their names to exist."""
+        """Return the unresolved annotations of a function or class, excluding inherited ones."""
         return get_annotations(owner, format=Format.FORWARDREF)
 
     def signature_of(function: Callable[..., Any], **options: Any) -> inspect.Signature:
@@ -30,7 +30,7 @@ if sys.version_info >= (3, 14):
 else:
 
     def written(owner: Any) -> dict[str, Any]:
-        """Return the annotations of a function or class itself, without needing their names to exist."""
+        """Return the unresolved annotations of a function or class, excluding inherited ones."""
         return inspect.get_annotations(owner)
 
     def signature_of(function: Callable[..., Any], **options: Any) -> inspect.Signature:
@@ -39,21 +39,21 @@ else:
 
 
 class Resolved(NamedTuple):
-    """The types of a function or class by name; those in ``missing`` are `Any`, for the reason given there."""
+    """The annotations of a function or class, by name. ``missing`` holds the error for each unresolved one."""
 
     hints: dict[str, Any]
     missing: dict[str, str]
 
 
 def resolve(owner: Any) -> Resolved:
-    """Return the annotations of a function, or of a class and its bases, as types."""
+    """Resolve the annotations of a function, or of a class and its bases. Unresolvable ones become `Any`."""
     with suppress(Exception):
         return Resolved(typing.get_type_hints(owner), {})
     found = Resolved({}, {})
     for each in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         try:
             annotations = written(each)
-        except TypeError:  # a callable object
+        except TypeError:  # A callable object.
             continue
         for name, annotation in annotations.items():
             found.missing.pop(name, None)
@@ -65,7 +65,7 @@ def resolve(owner: Any) -> Resolved:
 
 
 def _unresolved(annotation: object) -> Any:
-    """Return what stands for an annotation that cannot be resolved; a class variable is still no field."""
+    """Return the fallback for an unresolvable annotation. A `ClassVar` must not turn into a field."""
     return typing.ClassVar[Any] if "ClassVar" in str(annotation) else Any
 
 
@@ -91,9 +91,10 @@ def _evaluated(annotation: object, owner: Any) -> Any:
 
 @functools.cache
 def _hidden_imports(module: ModuleType) -> dict[str, tuple[str, str]]:
-    """Return what a module imports from Python and Raftoral under ``TYPE_CHECKING``: module and attribute by name.
+    """Map each name imported under ``TYPE_CHECKING`` to its (module, attribute).
 
-    Others are left alone: importing them might run anything, or work on one node only.
+    Only imports from the standard library and Raftoral are included. Importing anything else could run arbitrary
+    code, or succeed on some nodes only.
     """
     try:
         tree = ast.parse(inspect.getsource(module))

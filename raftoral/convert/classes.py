@@ -1,6 +1,6 @@
-"""Which classes are known here, and by what: tables only.
+"""Tables of the classes that have built-in or registered storage forms.
 
-Nothing is imported for them. Most applications have few of these libraries, and a node has to start fast.
+Library classes are matched by name, not imported: most applications use few of them, and a node must start quickly.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 AS_STORED: Final = frozenset({type(None), bool, int, str, bytes})
-"""Kinds whose values come back from where they are stored as the same ones."""
+"""Types whose values are stored and read back unchanged."""
 
 EXACT: Final = (Decimal, Money, timedelta, datetime)
-"""Kinds that have a form of their own in `raftoral.codec`."""
+"""Types that have their own encoding in `raftoral.codec`."""
 
 ATOMS: Final = frozenset({*AS_STORED, float, *EXACT})
-"""Kinds that `raftoral.codec` takes as they are."""
+"""Types that `raftoral.codec` accepts without conversion."""
 
 BARE: Final = frozenset({list, tuple, set, frozenset, dict})
-"""Types that do not say what they hold."""
+"""Container types without element types."""
 
 _TEXTS: Final = frozenset(
     {
@@ -43,20 +43,20 @@ _TEXTS: Final = frozenset(
         "pydantic.networks._BaseMultiHostUrl",
     }
 )
-"""Classes whose objects are made again from their text, by name."""
+"""Qualified names of the classes whose objects can be rebuilt from their string form."""
 
 
 @functools.cache
 def is_text(kind: Any) -> bool:
-    """Return whether objects of a class are stored as their text, and made again from it."""
+    """Return whether objects of a class are stored as strings and rebuilt from them."""
     bases = getattr(kind, "__mro__", ())
     if datetime in bases:
-        return False  # It is a date for Python, and has a form of its own here.
+        return False  # A subclass of `date`, but it has its own encoding.
     return any(f"{base.__module__}.{base.__qualname__}" in _TEXTS for base in bases)
 
 
 class Custom(NamedTuple):
-    """How objects of a class are stored: as a value of which type, and the way there and back."""
+    """A registered conversion: the stored type, and the functions that convert to it and back."""
 
     stored: Any
     write: Callable[[Any], object]
@@ -67,13 +67,13 @@ CUSTOMS: Final[dict[type, Custom]] = {}
 
 
 def registered(kind: Any) -> Any:
-    """Return the class itself or the base of it that was registered; None if there is none."""
+    """Return the class or its nearest base that has a registered conversion, or None."""
     bases = getattr(kind, "__mro__", ()) if CUSTOMS else ()
     return next((base for base in bases if base in CUSTOMS), None)
 
 
 def custom_of(kind: Any) -> Custom | None:
-    """Return how a class is stored that was registered, or a base of it."""
+    """Return the conversion registered for a class or one of its bases, or None."""
     return CUSTOMS.get(registered(kind)) if CUSTOMS else None
 
 
@@ -81,13 +81,13 @@ _CACHES: Final[list[Any]] = []
 
 
 def cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Return a function of a type that keeps its results until `register` changes how a class is stored."""
+    """Memoize a function of a type. `register` clears the cache."""
     _CACHES.append(keeping := functools.lru_cache(maxsize=16_384, typed=True)(function))
     return keeping
 
 
 def register(kind: type, custom: Custom) -> None:
-    """Set how objects of a class are stored."""
+    """Register the conversion for a class."""
     CUSTOMS[kind] = custom
     for each in _CACHES:
         each.cache_clear()

@@ -1,7 +1,7 @@
-"""The round trip: a value comes back equal and of the same type, or is refused before it is stored.
+"""Store values exactly: a value is either read back equal and with the same type, or rejected up front.
 
-`Values` is what every way into and out of a run uses. `raftoral.convert.plain` has the same methods for
-runs that an earlier release started.
+Every value that enters or leaves a run passes through `Values`. `raftoral.convert.plain` implements the same
+methods for `.rwf` workflows and for runs started by earlier releases.
 """
 
 from __future__ import annotations
@@ -52,31 +52,31 @@ _DATA: Final = AS_STORED | {float}
 _DATA_DEPTH_MAX: Final = 16
 _UNCHECKED: Final = "$unchecked"
 _RAW: Final = (dict, list, tuple, set, frozenset, str, int, float, Decimal, bytearray, Tagged)
-"""Types whose values a reader converts to the declared type, or refuses."""
+"""Types whose values a reader either converts to the declared type or rejects."""
 
 
 class Values:
-    """How the values of a run are stored and read. Each method raises `InvalidInput` for what does not fit.
+    """Stores and reads the values of a run. Every method raises `InvalidInput` for an invalid value.
 
-    ``kind`` is a declared type, and ``at`` is how a message calls the value.
+    ``kind`` is a declared type, and ``at`` is the value's name in error messages.
     """
 
     def data(self, value: object, at: str = "") -> Value:
-        """Return the stored form of a value whose type is declared elsewhere, or nowhere."""
+        """Return the stored form of a value without checking it against a type."""
         return _guarded(at, _write, value)  # type: ignore[no-any-return]
 
     def input(self, given: list[Any] | dict[str, Any]) -> Value:
-        """Return `data` for the arguments of a workflow; the order of their names does not count."""
+        """Like `data`, for a workflow's arguments. The order of named arguments is ignored."""
         if isinstance(given, dict):
             return {name: self.data(value, f"input.{name}") for name, value in given.items()}
         return self.data(given, "input")
 
     def fields(self, record: Any) -> Value:
-        """Return the fields of a stored object, as the arguments of a workflow."""
+        """Return the fields of a stored object, for use as a workflow's arguments."""
         return dict(without(record, HIDDEN)) if isinstance(record, dict) else [*record]
 
     def stored(self, value: object, kind: Any, at: str = "") -> Value:
-        """Return the stored form of a value that comes back as ``kind``; raw data is validated here, once."""
+        """Return the stored form of a value that will be read as ``kind``. Raw data is validated here, once."""
         if (kind is Any or type(value) is kind) and are_plain((value,)):
             return value  # type: ignore[return-value]
         if kind is UNRESOLVED or ((kind is Any or type(value) is kind) and _is_data(value)):
@@ -84,15 +84,15 @@ class Values:
         return _guarded(at, _admitted, value, kind)[0]  # type: ignore[no-any-return]
 
     def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
-        """Return `stored` for a message that the code receives as any of ``kinds``."""
+        """Like `stored`, for a message that may be received as any of ``kinds``."""
         return self.stored(value, typing.Union[tuple(kinds)], at)  # noqa: UP007
 
     def result(self, value: object, kind: Any) -> Value:
-        """Return `stored` for the result of an activity; with ``kind`` None its caller gets plain data."""
+        """Like `stored`, for an activity's result. If ``kind`` is None, the workflow receives plain data."""
         return self.data(value) if kind is None else self.stored(value, kind)
 
     def end(self, value: object, kind: Any) -> Value:
-        """Return `stored` for the result of a run. One without objects is kept whatever is declared."""
+        """Like `stored`, for a run's result. A result without objects is accepted even if it is not a ``kind``."""
         try:
             return self.stored(value, kind)
         except UsageError:
@@ -101,13 +101,13 @@ class Values:
             return stored
 
     def cell(self, value: object, kind: Any, *, declared: bool) -> tuple[Value, object]:
-        """Return the stored form of a checkpoint's value, and the copy that the workflow goes on with.
+        """Return the stored form of a checkpoint's value, and the copy that the workflow continues with.
 
-        A ``kind`` that is not ``declared`` is the class of the first value.
+        If ``declared`` is false, ``kind`` is the class of the checkpoint's first value.
         """
         if kind in (Any, object) or kind in BARE or not declared:
             if type(value) is kind or value is None or kind in (Any, object, type(None)):
-                # It is never read from the history: a replay makes it again.
+                # The value is never read from the history: replay recomputes it.
                 return self.data(value), value if type(value) in AS_STORED else deepcopy(value)
             if kind in BARE and type(value) in BARE - {dict} and kind is not dict:
                 return self.data(kind(value)), kind(deepcopy(value))
@@ -116,21 +116,21 @@ class Values:
         return _guarded("", _admitted, value, kind)  # type: ignore[no-any-return]
 
     def unchecked(self, given: Value) -> Value:
-        """Return an input that no process with the workflow's code has seen."""
+        """Tag an input as not yet validated by any process that has the workflow's code."""
         return tagged(_UNCHECKED, dict(sorted(cast("dict[str, Value]", given).items())))  # type: ignore[no-any-return]
 
     def progress(self, details: object) -> Value:
-        """Return `data` for a heartbeat. It travels inside failures, where only a tag admits floats."""
+        """Like `data`, for heartbeat details. They are embedded in failures, which allow floats only under a tag."""
         stored = self.data(details)
         return tagged("", stored) if type(stored) in (dict, list, float) else stored
 
     def allows_floats(self, kind: Any) -> bool:
-        """Return whether a value of that type may hold floats."""
+        """Return whether a value of this type may contain floats."""
         return True
 
     # -------------------------------------------------------------- reading
     def read(self, stored: Value, kind: Any, at: str = "") -> Any:
-        """Return a stored value as ``kind``; `Unreadable` if the code's types have changed too much for it."""
+        """Read a stored value as ``kind``. Raises `Unreadable` if the types have changed incompatibly."""
         if type(stored) is kind and kind in AS_STORED:
             return stored
         try:
@@ -142,7 +142,7 @@ class Values:
             raise Unreadable(str(error)) from None
 
     def taken(self, stored: Value, kind: Any, at: str = "") -> Any:
-        """Return `read` of a value that may not have been checked against ``kind`` when it was stored."""
+        """Like `read`, for a value that may not have been validated against ``kind`` when it was stored."""
         return _guarded(at, reader_of(kind), stored, ENTERING)
 
     def argument(self, given: Mapping[str, Value], name: str, kind: Any) -> Any:
@@ -152,9 +152,9 @@ class Values:
 
     # -------------------------------------------------------------- comparing
     def arguments(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
-        """Return what a call's arguments are compared by: without the fields that hold defaults, and with them.
+        """Return the forms in which a call's arguments are compared: without default-valued fields, and with them.
 
-        The second is None if there are no such fields.
+        The second form is None if there are no such fields.
         """
         if not kwargs and are_plain(args):
             return [args, {}], None  # type: ignore[list-item]
@@ -169,11 +169,11 @@ class Values:
         kwargs: dict[str, object],
         excess: int,
     ) -> Iterator[Value]:
-        """Yield what `arguments` may have been before their classes got fields that take ``excess`` bytes."""
-        return iter(())  # Such fields are not in them.
+        """Yield what `arguments` may have returned before fields totalling ``excess`` bytes were added to classes."""
+        return iter(())  # `arguments` already omits such fields.
 
     def alike(self, stored: Value, recorded: Value, source: object) -> bool:
-        """Return whether what the code made of ``source`` is its record, but for a safe change of a model."""
+        """Return whether ``stored``, the stored form of ``source``, equals ``recorded`` up to safe model changes."""
         return agree(stored, recorded)
 
 
@@ -181,7 +181,7 @@ EXACT_VALUES: Final = Values()
 
 
 def are_plain(values: Sequence[Any]) -> bool:
-    """Return whether each value is its own stored form, so that there is nothing to write and to compare."""
+    """Return whether every value is its own stored form, so that no conversion or round trip is needed."""
     for value in values:
         kind = type(value)
         if kind is int:
@@ -193,7 +193,7 @@ def are_plain(values: Sequence[Any]) -> bool:
 
 
 def _is_data(value: Any, depth: int = 0) -> bool:
-    """Return whether a value is only lists and maps of atoms, as in JSON: those always come back the same."""
+    """Return whether a value is JSON-like (lists and maps of atoms), and so always survives a round trip."""
     kind = type(value)
     if depth > _DATA_DEPTH_MAX:
         return False
@@ -209,7 +209,7 @@ def _is_data(value: Any, depth: int = 0) -> bool:
 
 
 def result_as(stored: Value, kind: Any = Any) -> Any:
-    """Return what a run gives to a caller outside of it, whose classes may be older than the run's."""
+    """Read a run's value for an external caller, whose classes may be older than the run's."""
     if kind is None or kind is inspect.Parameter.empty:
         kind = Any
     return _guarded("", reader_of(kind), stored, LENIENT)
@@ -225,7 +225,7 @@ def _guarded(at: str, function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _admitted(value: Any, kind: Any) -> tuple[Any, Any]:
-    """Write a value, read it back and compare; return its stored form and what comes back."""
+    """Write a value, read it back and compare. Return the stored form and the value that was read back."""
     stored, read = _write(value), reader_of(kind)
     try:
         back = read(stored, ENTERING | STRICT)
@@ -245,13 +245,13 @@ def _admitted(value: Any, kind: Any) -> tuple[Any, Any]:
         return (
             stored,
             outcome,
-        )  # Its validators make something that cannot be stored, such as a `SecretStr`.
+        )  # The validators produce something that cannot be stored, such as a `SecretStr`.
     _mark_generated(stored, outcome, validated)
     return validated, outcome
 
 
 def _mark_generated(raw: Any, outcome: Any, stored: Any) -> None:
-    """Mark the fields that validation filled in, so that the same raw data is the same input again."""
+    """Mark the fields that validation filled in, so that equal raw data still counts as the same input."""
     if isinstance(stored, list) and isinstance(raw, list) and isinstance(outcome, (list, tuple)):
         for each in zip(raw, outcome, stored, strict=False):
             _mark_generated(*each)
@@ -272,9 +272,9 @@ def _mark_generated(raw: Any, outcome: Any, stored: Any) -> None:
         stored.extra = bytes(marks.values()).rstrip(b"\0") or None
 
 
-# ------------------------------------------------------------------ the comparison
+# ------------------------------------------------------------------ round-trip comparison
 def _compare(value: Any, back: Any) -> None:
-    """Raise `Unfit` unless a value is what came back; raw data may have become the declared type."""
+    """Raise `Unfit` unless ``back`` equals ``value``. Raw data may have been converted to the declared type."""
     kind = type(value)
     layout = layout_of(kind)
     if layout is not None and _is_same_class(kind, type(back)):
@@ -285,7 +285,7 @@ def _compare(value: Any, back: Any) -> None:
     elif getattr(value, "source", None) is not None and isinstance(value, Tagged):
         _compare(value.source, back)
     elif isinstance(value, Tagged) and outer_tag(value)[:1] not in ("", BUILTIN):
-        pass  # A client has written it, and the reader has checked its class.
+        pass  # A client wrote it, and the reader has already checked its class.
     elif isinstance(value, Mapping) and isinstance(back, Mapping):
         for (key, item), its in zip(value.items(), back.values(), strict=False):
             if item is not its:
@@ -315,7 +315,7 @@ def _compare_at(step: str, value: Any, back: Any) -> None:
 
 
 def _is_same_class(kind: Any, other: Any) -> bool:
-    """Return whether two classes are one, but for the arguments of a generic model."""
+    """Return whether two classes are the same, ignoring the type arguments of a generic model."""
     if kind is other:
         return True
     origins = [
@@ -334,12 +334,12 @@ def _is_equal(value: Any, back: Any) -> bool:
     if kind in (float, set, frozenset) or (kind is not type(back) and isinstance(value, _RAW)):
         return layout_of(kind) is None
     if kind is type(back) and not _has_equality(kind):
-        # It has no equality of its own, so only its form can tell.
+        # The class does not define equality, so compare the stored forms.
         custom = custom_of(kind)
         return custom is None or agree(_fingerprint(value), _fingerprint(back))
     try:
         return bool(value == back)
-    except (ValueError, TypeError):  # Arrays compare item by item.
+    except (ValueError, TypeError):  # Arrays compare element-wise.
         return kind is type(back) and agree(_fingerprint(value), _fingerprint(back))
 
 
@@ -348,7 +348,7 @@ def _has_equality(kind: Any) -> bool:
 
 
 def _verify(value: Any, stored: Any) -> None:
-    """Refuse an object that the application's own code does not make again from its stored form."""
+    """Raise `Unfit` unless the application's code rebuilds an equal object from the stored form."""
     try:
         back = reader_of(type(value))(stored, 0)
     except UsageError as error:

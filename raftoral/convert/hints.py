@@ -1,4 +1,4 @@
-"""What annotations say: the types of a function's parameters and result, and how people write them."""
+"""Look up the declared types of functions and classes, and format types for messages."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from raftoral.convert.classes import ATOMS, custom_of
 
 
 def type_text(kind: Any) -> str:
-    """Return a type as people write it, without the names of modules."""
+    """Format a type as it is written in source code, without module names."""
     if isinstance(kind, type) and not typing.get_args(kind):
         return kind.__name__
     return re.sub(r"\b\w+\.|<locals>\.", "", str(kind))
 
 
 def shape(kind: Any) -> str:
-    """Return a type with its fields or values: ``Approval(by: str)``, ``Colour('red', 'blue')``."""
+    """Format a type with its fields or values: ``Approval(by: str)``, ``Colour('red', 'blue')``."""
     inner: list[str] = []
     if isinstance(kind, type) and issubclass(kind, Enum):
         inner = [repr(one.value) for one in kind]
@@ -36,14 +36,14 @@ def shape(kind: Any) -> str:
 
 
 UNRESOLVED: Final[Any] = object()
-"""In place of a type to store a value by: it is declared but not to be found, so objects are kept as plain data."""
+"""Placeholder for a declared type that cannot be resolved. Objects stored under it are read back as plain data."""
 
 
 class Hints:
-    """The types that functions and classes declare, as ``read`` finds them."""
+    """Cached look-ups of declared types. ``read`` resolves the annotations of one function or class."""
 
     def __init__(self, read: Callable[[Any], Resolved]) -> None:
-        # Bounded, since each object's bound method is a key of its own.
+        # Bounded, because the bound methods of different objects are different keys.
         cached = functools.lru_cache(maxsize=16_384)
         self._read = cached(read)
         self.of: Callable[[Any], Mapping[str, Any]] = cached(lambda owner: self._read(owner).hints)
@@ -52,18 +52,18 @@ class Hints:
         self.mentions_float = cached(self._mentions_float)
 
     def to_store(self, function: Callable[..., Any], name: str, kind: Any) -> Any:
-        """Return ``kind``, the type of a parameter or of ``"return"``; `UNRESOLVED` if its annotation is."""
+        """Return ``kind``, the type of parameter ``name`` (or ``"return"``), or `UNRESOLVED` if it is unresolved."""
         return UNRESOLVED if kind is Any and name in self._read(function).missing else kind
 
     def _result_type(self, function: Callable[..., Any]) -> Any:
-        """Return the type that an activity's result comes back as: its return annotation."""
+        """Return the type that an activity's result is read as: its return annotation."""
         kind = self.of(function).get("return", Any)
         if typing.get_origin(kind) in (Awaitable, Coroutine):
             return typing.get_args(kind)[-1]
         return type(None) if kind is None else kind
 
     def flow_result(self, function: Callable[..., Any] | None) -> Any:
-        """Return the type that a workflow's function results in: ``R`` of its ``Flow[R]``."""
+        """Return the result type of a workflow function: the ``R`` in ``Flow[R]``."""
         if function is None:
             return Any
         parts = typing.get_args(self.of(function).get("return", Any))
@@ -75,12 +75,12 @@ class Hints:
         return any(self.mentions_float(kind) for name, kind in hints if name != "return")
 
     def _mentions_float(self, kind: Any) -> bool:
-        """Return whether ``kind`` declares a float anywhere, so that a float may be stored for it."""
+        """Return whether ``kind`` contains `float` at any depth, which allows floats to be stored for it."""
         return any(part is float for part in parts_of(kind, self.of))
 
 
 def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[Any]:
-    """Yield a type and all types inside it, once each; ``hints`` gives the fields of a class."""
+    """Yield a type and every type nested in it, once each. ``hints`` returns the field types of a class."""
     seen: dict[int, Any] = {}
     waiting = [kind]
     while waiting:
@@ -107,10 +107,10 @@ def _all_or_nothing(owner: Any) -> Resolved:
 
 
 EACH_ALONE: Final = Hints(resolve)
-"""An annotation that cannot be resolved is `Any`, and the others keep their types."""
+"""An unresolvable annotation becomes `Any`; the other annotations keep their types."""
 
 ALL_OR_NOTHING: Final = Hints(_all_or_nothing)
-"""One annotation that cannot be resolved makes all `Any`. Runs of release 0.3 were recorded that way."""
+"""One unresolvable annotation makes them all `Any`. Runs from release 0.3 were recorded this way."""
 
 hints_of: Final = EACH_ALONE.of
 result_type: Final = EACH_ALONE.result_type
@@ -120,7 +120,7 @@ mentions_float: Final = EACH_ALONE.mentions_float
 
 
 def bare(kind: Any) -> Any:
-    """Return the type behind its other names: `NewType`, ``type X = ...``, `Annotated`."""
+    """Return the underlying type of a `NewType`, a ``type X = ...`` alias or an `Annotated`."""
     if typing.get_origin(kind) is typing.Annotated:
         return bare(kind.__origin__)
     behind = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
@@ -128,7 +128,7 @@ def bare(kind: Any) -> Any:
 
 
 def has_fields(kind: Any) -> bool:
-    """Return whether a type is a class of named fields: a dataclass, a model, a typed map and the like."""
+    """Return whether a type has named fields: a dataclass, `TypedDict`, or Pydantic, attrs or msgspec class."""
     kind = typing.get_origin(kind) or kind
     return (
         is_dataclass(kind)

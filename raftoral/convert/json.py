@@ -1,4 +1,4 @@
-"""JSON, for people and HTTP, and the schemas of types."""
+"""Convert values to and from JSON, and build JSON schemas for types."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from raftoral.values import Money, Value, format_span, parse_span
 
 
 def to_json(value: object, *, indent: int = 0) -> bytes:
-    """Return JSON text of plain values; exact kinds become texts (``"9.99EUR"``, ``"1h30m"``)."""
+    """Encode a value as JSON. Money, durations and timestamps become strings (``"9.99EUR"``, ``"1h30m"``)."""
     data = msgspec.json.encode(to_plain(_jsonable(value)))
     return msgspec.json.format(data, indent=indent) if indent else data
 
 
 def _untagged(value: Any) -> object:
-    """Return a stored value without its tag; a time keeps its offset, and both it and a span their microseconds."""
+    """Strip a stored value's tag, keeping a datetime's offset and the microseconds of datetimes and durations."""
     if isinstance(value, datetime):
         return value.isoformat().replace("+00:00", "Z")
     if isinstance(value, timedelta):
@@ -66,7 +66,7 @@ _JSON = msgspec.json.Decoder(float_hook=JsonNumber)
 
 
 def from_json(data: bytes | str) -> Value:
-    """Return plain values of JSON text, numbers with a point as `JsonNumber`; bad text is refused."""
+    """Parse JSON into plain values, with non-integers as `JsonNumber`. Raises `InvalidInput` if it is invalid."""
     try:
         if isinstance(data, bytes) and textfiles.encoding_of(data) != "utf-8":
             data = textfiles.decode(data)
@@ -82,7 +82,7 @@ def from_json(data: bytes | str) -> Value:
 
 
 def json_schema(kinds: list[type]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return the JSON schemas of ``kinds`` and their shared components, for an OpenAPI page."""
+    """Return the JSON schemas of ``kinds`` and their shared components, for an OpenAPI document."""
     schemas, components = msgspec.json.schema_components(
         kinds, ref_template="#/components/schemas/{name}"
     )
@@ -90,9 +90,9 @@ def json_schema(kinds: list[type]) -> tuple[list[dict[str, Any]], dict[str, Any]
 
 
 def schema_of(kind: Any, refer: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the JSON schema of a type, and by name those that it refers to.
+    """Return the JSON schema of a type, and the schemas that it references, by name.
 
-    ``refer`` is how it does so, with ``{name}`` in it. A type that has no schema allows anything.
+    ``refer`` is the template for references, containing ``{name}``. A type without a schema allows any value.
     """
     found: dict[str, Any] = {}
     if typing.get_origin(kind) in (typing.Union, types.UnionType):
@@ -106,7 +106,7 @@ def schema_of(kind: Any, refer: str) -> tuple[dict[str, Any], dict[str, Any]]:
         if custom is not None:
             schema, more = schema_of(custom.stored, refer)
         elif hasattr(kind, "model_json_schema"):
-            # By the names that are stored: results have them, and inputs may.
+            # Use the stored field names, not aliases: results have them, and inputs accept them.
             template = refer.replace("{name}", "{model}")
             schema = kind.model_json_schema(by_alias=False, ref_template=template)
             more = schema.pop("$defs", {})
@@ -122,16 +122,16 @@ def schema_of(kind: Any, refer: str) -> tuple[dict[str, Any], dict[str, Any]]:
         schemas, more = msgspec.json.schema_components(
             [kind], schema_hook=other, ref_template=refer
         )
-    except Exception:  # the classes are the application's, and so is what they raise
+    except Exception:  # The application's classes may raise anything.
         return {}, {}
     return dict(schemas[0]), {**found, **more}
 
 
 def relaxed(value: Value, kind: Any, at: str = "") -> Any:
-    """Return a JSON value as the Python type ``kind``, reading exact kinds from their texts.
+    """Parse the strings in a JSON value wherever ``kind`` declares `Money`, `timedelta` or `Decimal`.
 
-    What is of no exact kind, or does not fit, comes back as it is: `from_plain` judges it. A text that
-    names none is `InvalidInput`; ``at`` is how it calls the value.
+    Everything else is returned unchanged, even if it does not match: `from_plain` validates it. Raises
+    `InvalidInput` for a string that cannot be parsed; ``at`` is the value's name in the message.
     """
     kind = bare(kind)
     if kind is Money or kind is timedelta or kind is Decimal:
@@ -169,7 +169,7 @@ def _exact_from_text(value: Value, kind: Any, at: str) -> Any:
     if isinstance(value, str):
         try:
             if kind is timedelta:
-                # Schemas and other libraries write ISO 8601: PT1H30M.
+                # JSON schemas and other libraries use ISO 8601: PT1H30M.
                 return msgspec.convert(value, kind) if "P" in value[:2] else parse_span(value)
             if kind is Money:
                 return Money(Decimal(value[:-3]), value[-3:])

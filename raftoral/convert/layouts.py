@@ -1,7 +1,8 @@
-"""What the objects of a class consist of, and how to make one without running the class's code.
+"""Describe the fields of record classes, and build instances without running the class's code.
 
-One `Layout` for each library of records: dataclasses, attrs, Pydantic, msgspec, named tuples. None of them is
-imported here but msgspec. Validators, serializers, ``__init__`` and ``__post_init__`` are never called.
+There is one `Layout` class per library: dataclasses, attrs, Pydantic, msgspec and named tuples. Of the
+third-party libraries, only msgspec is imported. Validators, serializers, ``__init__`` and ``__post_init__`` are
+never called.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
 REQUIRED: Final = object()
-"""Stands for the default of a field that has none."""
+"""Sentinel for a field without a default."""
 COMPUTED: Final = object()
-"""Stands for a default that may be another one each time, such as that of ``uuid4``."""
+"""Sentinel for a default that may differ each time, such as ``uuid4``."""
 
 _EMPTY: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 _set: Final = object.__setattr__
 
 
 class Field(NamedTuple):
-    """A field: the ``key`` that it is stored under, its attribute, and the other keys of raw data."""
+    """A record's field: its stored ``key``, its attribute name, and the ``aliases`` accepted in raw data."""
 
     key: str
     attribute: str
@@ -43,14 +44,14 @@ class Field(NamedTuple):
 
     @property
     def is_constant(self) -> bool:
-        """Whether it has a default that is the same each time."""
+        """Whether the field has a constant default."""
         return self.default is not REQUIRED and self.default is not COMPUTED
 
 
 class Layout:
-    """The fields of a dataclass, and the base of the other libraries' layouts.
+    """The layout of a dataclass, and the base class for the other libraries' layouts.
 
-    The fields of a ``positional`` class are stored as a list. ``constants`` are stored before them.
+    The fields of a ``positional`` class are stored as a list. ``constants`` are stored before the fields.
     """
 
     positional = False
@@ -80,7 +81,9 @@ class Layout:
     def types(self) -> Mapping[str, Any]:
         """Return the declared types of the fields, by attribute."""
         hints = dict(hints_of(self.kind))
-        for base in self.kind.__mro__:  # `class Orders(Page[Order])` says what `Page` holds.
+        for (
+            base
+        ) in self.kind.__mro__:  # `class Orders(Page[Order])` binds the type variable of `Page`.
             for generic in vars(base).get("__orig_bases__", ()):
                 if given := arguments_of(generic):
                     own = hints_of(typing.get_origin(generic))
@@ -88,11 +91,11 @@ class Layout:
         return hints
 
     def unset(self, _value: Any) -> Collection[str]:
-        """Return the fields that were not given when the object was made, if the library knows."""
+        """Return the fields that were not passed to the constructor, if the library tracks them."""
         return ()
 
     def extras(self, _value: Any) -> Mapping[str, Any]:
-        """Return what an object was given beside its fields."""
+        """Return the extra values that an object was constructed with, beyond its declared fields."""
         return {}
 
     def attributes(self, value: Any) -> Mapping[str, Any]:
@@ -115,7 +118,7 @@ class Layout:
         extras: Mapping[str, Any],
         attributes: Mapping[str, Any],
     ) -> Any:
-        """Return the object that has these fields, by attribute."""
+        """Build an object from field values, keyed by attribute name."""
         value = self._blank()
         for name, item in {**fields, **extras, **attributes}.items():
             _set(value, name, item)
@@ -182,7 +185,7 @@ class _Struct(Layout):
 
     @functools.cached_property
     def _silent(self) -> Any:
-        """A subclass without ``__post_init__``: msgspec has no way to make a struct that skips it."""
+        """A subclass with an empty ``__post_init__``, because msgspec cannot build a struct without calling it."""
         return type(self.kind)(self.name, (self.kind,), {"__post_init__": lambda _: None})
 
     def build(
@@ -261,7 +264,7 @@ class _Model(Layout):
 
 @cached
 def layout_of(kind: Any) -> Layout | None:
-    """Return the layout of a class of records; None for any other type."""
+    """Return the layout of a record class, or None for any other type."""
     if not isinstance(kind, type):
         return None
     if dataclasses.is_dataclass(kind):
@@ -276,7 +279,7 @@ def layout_of(kind: Any) -> Layout | None:
 
 
 def is_root(kind: Any) -> bool:
-    """Return whether a class is a Pydantic model of one value, which is stored as that value."""
+    """Return whether a class is a Pydantic root model, which is stored as its single value."""
     return bool(getattr(kind, "__pydantic_root_model__", False))
 
 
@@ -293,7 +296,7 @@ def _default(default: Any, factory: Any, missing: object) -> Any:
 
 
 def _made_by(factory: Any) -> Any:
-    """Return what a default factory makes if that is the same each time, else `COMPUTED`."""
+    """Return the value of a default factory if it is constant, otherwise `COMPUTED`."""
     code = getattr(factory, "__code__", None)
     if code is not None:
         constant = not (code.co_names or code.co_freevars or code.co_argcount)
@@ -321,7 +324,7 @@ def _pydantic_field(name: str, info: Any) -> Field:
 
 # ------------------------------------------------------------------ generic types
 def arguments_of(kind: Any) -> dict[Any, Any]:
-    """Return what the type variables of a generic class or alias stand for in ``Page[Order]``."""
+    """Map the type variables of a generic class or alias to their arguments, as in ``Page[Order]``."""
     origin = typing.get_origin(kind)
     variables = getattr(origin, "__parameters__", None) or getattr(origin, "__type_params__", ())
     if not isinstance(variables, tuple):
@@ -339,7 +342,7 @@ def with_arguments(kind: Any, given: Mapping[Any, Any]) -> Any:
 
 
 def replaced(kind: Any, change: Callable[[Any], Any]) -> Any:
-    """Return a type with ``change`` applied to each type that it is made of."""
+    """Return a type with ``change`` applied to each of its leaf types."""
     origin, parts = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Annotated:
         return replaced(parts[0], change)
@@ -352,7 +355,7 @@ def replaced(kind: Any, change: Callable[[Any], Any]) -> Any:
 
 
 def _or_its_values(kind: Any) -> Any:
-    """Return the type of what a model with ``use_enum_values`` holds for an enum."""
+    """Widen an enum type to include its values, which is what a model with ``use_enum_values`` holds."""
     literal = typing.get_origin(kind) is Literal
     is_enum = isinstance(kind, type) and issubclass(kind, Enum)
     members = typing.get_args(kind) if literal else tuple(kind) if is_enum else ()

@@ -1,4 +1,4 @@
-"""What does not fit, and where in a value that is."""
+"""Conversion errors that track the path to the invalid part of a value."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from raftoral.errors import InvalidInput
 
 
 class Unfit(Exception):
-    """A refusal on its way out of a value; each level adds its step to ``place``. It never leaves `convert`.
+    """An invalid part of a value. Each enclosing level prepends its segment to ``place``.
 
-    ``field`` is the innermost field of a class that it passed, as ``Order.count``.
+    This exception never escapes `raftoral.convert`. ``field`` is the innermost class field on the path, such as
+    ``Order.count``.
     """
 
     def __init__(self, reason: str, place: str = "") -> None:
@@ -20,13 +21,13 @@ class Unfit(Exception):
         self.field = ""
 
     def inside(self, step: str, field: str = "") -> Self:
-        """Return this refusal as the value around it sees it."""
+        """Prepend a path segment and return ``self``."""
         self.place = step + self.place
         self.field = self.field or field
         return self
 
     def text(self, at: str) -> str:
-        """Return place and reason; ``at`` is how the whole value is called."""
+        """Format the path and the reason. ``at`` is the name of the outermost value."""
         place = (at + self.place).lstrip(".")
         if len(place) > 200:
             place = f"{place[:100]}...{place[-60:]}"
@@ -34,13 +35,13 @@ class Unfit(Exception):
 
 
 class Unreadable(InvalidInput):
-    """A value was stored, and the types that the code declares now cannot hold it."""
+    """A stored value is incompatible with the types that the code now declares."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(message)  # So that it is not taken for the error that its code names.
+        super().__init__(message)  # Marks it as distinct from `InvalidInput`, whose code it shares.
 
 
 def step_to(key: object) -> str:
-    """Return the step of a place that leads to a key of a map."""
+    """Return the path segment for a map key."""
     text = str(key)[:60]
     return f"[{text}]" if text.isdecimal() else f".{text}"

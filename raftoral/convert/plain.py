@@ -1,10 +1,11 @@
-"""The values of runs that release 0.3 or an earlier one started, and of `.rwf` workflows.
+"""Value conversion for `.rwf` workflows, and for runs started by release 0.3 or earlier.
 
-Their histories hold plain data: sorted keys, times in UTC and whole milliseconds, objects as their serializers
-dump them. Validators run at each read. A replay has to repeat that, so nothing here may be corrected.
+Their histories hold plain data: sorted keys, timestamps in UTC and whole milliseconds, and objects as their
+serializers dump them. Validators run on every read. Replay must reproduce all of this, so do not change the
+behaviour of this module, even to fix a flaw.
 """
 
-# ruff: noqa: D102 - `Values` has the signatures and says what they mean
+# ruff: noqa: D102 - the methods are documented in `Values`
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,16 +27,16 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 SUBSETS_MAX: Final = 200_000
-"""How many sets of fields are tried as the new ones, where only the digest of a call was recorded."""
+"""Maximum number of field subsets to try as the newly added fields, when only a call's digest was recorded."""
 FORMS_MAX: Final = 2_000
-"""How many of those that have the right size."""
+"""Maximum number of subsets of the right size to compare."""
 
 _Optional: TypeAlias = dict[frozenset[str], dict[str, bytes]]
-"""By the keys that the objects of a class are stored with: the packed defaults of the fields that may be new."""
+"""The packed defaults of possibly new fields, for each class. A class is identified by its set of stored keys."""
 
 
 class PlainValues(Values):
-    """`Values` without tags. What a client or a child run of a later release gives loses its tags first."""
+    """`Values` without tags. Values from clients or child runs of later releases are stripped of their tags."""
 
     def data(self, value: object, at: str = "") -> Value:
         plain: Any = value if type(value) in AS_STORED else flat(to_plain(value), dump=to_plain)
@@ -51,7 +52,7 @@ class PlainValues(Values):
 
     def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
         plain = self.data(value)
-        # As it is, if it can be: a text that also names a duration stays a text.
+        # Prefer the unconverted value: a string that would also parse as a duration stays a string.
         if any(fits(kind, plain) is None for kind in kinds):
             return plain
         refusal = InvalidInput(f"{at} takes nothing")
@@ -88,7 +89,7 @@ class PlainValues(Values):
         if kind is type(None):
             return plain, copied(value)
         held = from_plain(stored, kind)
-        # No type says what an undeclared list holds, but its parts do.
+        # A bare container declares no element type, so each element is read back as its own class.
         return plain, kind(copied(value)) if kind in BARE else held
 
     def unchecked(self, given: Value) -> Value:
@@ -98,7 +99,7 @@ class PlainValues(Values):
         return self.data(details)
 
     def allows_floats(self, kind: Any) -> bool:
-        """Return whether the type declares a float. The result of an activity that is called by name may hold any."""
+        """Return whether the type declares a float. The result of an activity called by name may always hold one."""
         return kind is None or ALL_OR_NOTHING.mentions_float(kind)
 
     def read(self, stored: Value, kind: Any, at: str = "") -> Any:
@@ -110,7 +111,7 @@ class PlainValues(Values):
     def arguments(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
         return [[*map(self.data, args)], {name: self.data(kwargs[name]) for name in kwargs}], None
 
-    # -------------------------------------------------------------- fields that were added since
+    # -------------------------------------------------------------- fields added after the recording
     def alike(self, stored: Value, recorded: Value, source: object) -> bool:
         optional = _optional(source)
         return bool(optional) and agree(_marked(stored, optional), recorded)
@@ -123,7 +124,7 @@ class PlainValues(Values):
         slack = 0
         for record in _records(stored, optional):
             keys = frozenset(record)
-            slack += 2 * (len(keys) > 15)  # A map of 16 keys has a longer header.
+            slack += 2 * (len(keys) > 15)  # A map with 16 or more keys has a longer header.
             for key, default in optional[keys].items():
                 if pack(record[key], floats=True) != default:
                     sizes[keys, key] = -1
@@ -142,7 +143,7 @@ EARLIER_VALUES: Final = PlainValues()
 
 
 def _optional(source: object) -> _Optional:
-    """Return the fields of the objects in ``source`` that have a constant default, the last one first."""
+    """Return the fields of the objects in ``source`` that hold their constant default, last field first."""
     found: _Optional = {}
     seen: set[type] = set()
     waiting: list[Any] = [source]
@@ -175,7 +176,7 @@ def _records(stored: Any, optional: _Optional) -> Iterator[dict[str, Any]]:
 
 
 def _subsets(fields: list[Any]) -> Iterator[Sequence[Any]]:
-    """Yield sets of fields, the likely ones first: new fields are few, and usually next to each other."""
+    """Yield subsets of fields, most likely first: new fields are usually few and adjacent."""
     for start, end in combinations(range(len(fields) + 1), 2):
         yield fields[start:end]
     for count in range(2, len(fields)):
@@ -192,7 +193,7 @@ def _less(stored: Any, fields: set[tuple[frozenset[str], str]]) -> Any:
 
 
 def _marked(stored: Any, optional: _Optional) -> Any:
-    """Return plain data in which the fields that hold their defaults are marked."""
+    """Return plain data with `IMPLIED` marks on the fields that hold their defaults."""
     if isinstance(stored, dict):
         defaults = optional.get(frozenset(stored), {})
         marks = bytes(

@@ -1,7 +1,7 @@
-"""Plain values as the types that the code declares. Never guesses: what does not fit is `InvalidInput`.
+"""Convert plain values to declared types. A value that does not match raises `InvalidInput`.
 
-msgspec does the work. What it does not know comes to `_read`: pydantic models, paths and the like, and
-classes of `register_type`. What it refuses comes to `_read_parts`: unions of classes.
+msgspec does most of the work. Classes that it does not support go to `_read`: Pydantic models, paths and similar
+classes, and those from `register_type`. Types that it rejects, such as unions of classes, go to `_read_parts`.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from raftoral.values import Money
 
 
 def from_plain(value: object, kind: Any, at: str = "") -> Any:
-    """Return stored ``value`` as the declared type ``kind``; `InvalidInput` names what does not fit.
+    """Convert a stored ``value`` to ``kind``. Raises `InvalidInput` with the path of the invalid part.
 
-    ``kind`` may be any type, `typing.Any`, None or `inspect.Parameter.empty`; the last three and
-    plain containers leave the value alone. ``at`` is how messages call the value.
+    If ``kind`` is `typing.Any`, None, `inspect.Parameter.empty` or a bare container, the value is not converted.
+    ``at`` is the value's name in error messages.
     """
     if kind is Any or kind is None or kind is inspect.Parameter.empty or kind is object:
         return value
@@ -55,7 +55,7 @@ def from_plain(value: object, kind: Any, at: str = "") -> Any:
 
 
 def fits(kind: Any, value: object, at: str = "") -> str | None:
-    """Return why a stored ``value`` does not come back as ``kind``, for people; None if it does."""
+    """Return why a stored ``value`` cannot be read as ``kind``, or None if it can."""
     try:
         from_plain(value, kind, at)
     except UsageError as error:
@@ -64,7 +64,7 @@ def fits(kind: Any, value: object, at: str = "") -> str | None:
 
 
 def copied(value: Any) -> Any:
-    """Return a storable ``value`` as it is read back where only its own parts say their types."""
+    """Return a ``value`` as it would be read back without a declared type: each part as its own class."""
     kind = type(value)
     if kind in AS_STORED:
         return value
@@ -77,7 +77,7 @@ def copied(value: Any) -> Any:
 
 
 class Misfit(ValueError):
-    """What does not fit, and where inside the value: ``.items[0].price``."""
+    """A value does not match its type. ``place`` is the path of the invalid part, such as ``.items[0].price``."""
 
     def __init__(self, reason: str, place: str = "") -> None:
         super().__init__(reason)
@@ -90,7 +90,7 @@ _STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
 
 
 def read_as(kind: Any, value: object) -> Any:
-    """Return a plain value as a type; `Misfit` if it does not fit."""
+    """Convert a plain value to a type. Raises `Misfit` if it does not match."""
     try:
         return msgspec.convert(value, kind, dec_hook=_read, str_keys=True)
     except msgspec.ValidationError as error:
@@ -109,9 +109,9 @@ def read_as(kind: Any, value: object) -> Any:
 
 
 def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
-    """Put the keys of maps into the place of a mistake; msgspec has ``...`` for each.
+    """Replace each ``...`` in an error's path with the actual map key, which msgspec omits.
 
-    The first items of a map give the same mistake again if the wrong one is among them.
+    The key is found by bisection: a prefix of the map's items reproduces the error if it includes the invalid item.
     """
     for at, step in enumerate(steps):
         if step != "...":
@@ -126,11 +126,11 @@ def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
 def _fails_with(
     kind: Any, value: Any, steps: list[str], items: list[Any], message: str, count: int
 ) -> bool:
-    """Return whether a value is refused for the same reason if a map in it has its first items only."""
+    """Return whether the same error occurs when the map at ``steps`` is cut to its first ``count`` items."""
     try:
         some = _with(value, steps, dict(items[:count]))
         msgspec.convert(some, kind, dec_hook=_read, str_keys=True)
-    except Exception as error:  # whatever the application's classes raise
+    except Exception as error:  # The application's classes may raise anything.
         return str(error) == message
     return False
 
@@ -142,7 +142,7 @@ def _at(value: Any, steps: Sequence[str]) -> Any:
 
 
 def _with(value: Any, steps: Sequence[str], new: object) -> Any:
-    """Return a copy of a value with ``new`` at a place."""
+    """Return a copy of a value with ``new`` at the path ``steps``."""
     if not steps:
         return new
     if isinstance(value, list):
@@ -152,7 +152,7 @@ def _with(value: Any, steps: Sequence[str], new: object) -> Any:
 
 
 def _read_parts(kind: Any, value: Any, refused: Exception) -> Any:
-    """Read a type part by part that msgspec refuses: a union of classes or an unresolved name is in it."""
+    """Read a value part by part, because msgspec rejects its type for a union of classes or an unresolved name."""
     kind = bare(kind)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     classes = [typing.get_origin(each) or each for each in (kind, *parts)]
@@ -166,7 +166,7 @@ def _read_parts(kind: Any, value: Any, refused: Exception) -> Any:
             return _read_one_of(records, value)
         others = tuple(part for part in parts if part not in records)
         if others:
-            return read_as(typing.Union[others], value)  # noqa: UP007 - it has any number of them
+            return read_as(typing.Union[others], value)  # noqa: UP007 - the number of members varies
     elif isinstance(value, list) and parts and outer in (list, set, frozenset, tuple, Sequence):
         each = parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
         if len(each) == len(value):
@@ -199,14 +199,14 @@ def _read_in(kind: Any, value: object, place: str) -> Any:
 
 
 def _read_one_of(kinds: Sequence[Any], value: dict[str, Any]) -> Any:
-    """Return a map as the one class that it can be; a value that could be two of them is refused."""
+    """Read a map as the only class in ``kinds`` that it matches. An ambiguous value is rejected."""
     found, reasons = [], []
     for kind in kinds:
         try:
             found.append(read_as(kind, value))
         except Misfit as misfit:
             reasons.append(f"{type_text(kind)}{misfit.place}: {misfit}")
-    # What is stored has all fields of its class, and no others.
+    # A stored object has exactly the fields of its class.
     exact = [one for one in found if to_plain(one) == value] or found
     if len(exact) == 1:
         return exact[0]
@@ -219,7 +219,7 @@ def _read_one_of(kinds: Sequence[Any], value: dict[str, Any]) -> Any:
 
 
 def _read(kind: Any, value: Any) -> Any:
-    """Return a plain value as a class that msgspec does not know."""
+    """Convert a plain value to a class that msgspec does not support."""
     custom = custom_of(kind)
     if custom is not None:
         return custom.read(read_as(custom.stored, value))
@@ -236,15 +236,15 @@ def _read(kind: Any, value: Any) -> Any:
 
 
 def _read_model(kind: Any, value: Any) -> Any:
-    """Return a plain value as a pydantic model, or as what has the same method."""
+    """Convert a plain value to a Pydantic model, or to any class with ``model_validate``."""
     known = _options(kind) if isinstance(kind, type) else ()
     try:
         return kind.model_validate(value, **{name: True for name in known if name[:3] == "by_"})
     except ValueError as error:
         if "strict" not in known:
             raise _misfit_of(error) from None
-    # A strict model refuses the text of its own UUID, and one that forbids further fields its own computed
-    # ones. What it would dump itself is taken all the same, and nothing else.
+    # A strict model rejects the string form of its own UUID, and a model that forbids extra fields rejects its
+    # own computed fields. So validate leniently, but accept only what the model itself would dump.
     options = {"strict": False, "extra": "ignore", "by_alias": True, "by_name": True}
     try:
         model = kind.model_validate(value, **{name: options[name] for name in known})
@@ -262,7 +262,7 @@ def _read_model(kind: Any, value: Any) -> Any:
 
 
 def _check_held(whole: Any, part: Any, place: str = "") -> None:
-    """Refuse a ``part`` that is not the ``whole``; fields that have defaults may be missing."""
+    """Raise `Misfit` unless ``part`` equals ``whole``, except that it may omit fields."""
     if isinstance(whole, dict) and isinstance(part, dict):
         for name, item in part.items():
             if name not in whole:
@@ -277,13 +277,13 @@ def _check_held(whole: Any, part: Any, place: str = "") -> None:
 
 @functools.cache
 def _options(kind: Any) -> tuple[str, ...]:
-    """Return which options of ``model_validate`` this release of pydantic has."""
+    """Return the options of ``model_validate`` that the installed Pydantic supports."""
     names = signature_of(kind.model_validate).parameters
     return tuple(name for name in ("strict", "extra", "by_alias", "by_name") if name in names)
 
 
 def _misfit_of(error: Any) -> Misfit:
-    """Return what the first mistake is that pydantic reports, with its place."""
+    """Convert the first error that Pydantic reports to a `Misfit`."""
     if not hasattr(error, "errors"):
         return Misfit(str(error))
     first = error.errors(include_url=False, include_context=False, include_input=False)[0]

@@ -1,4 +1,4 @@
-"""Objects of an application as plain values: maps, lists, texts and atoms."""
+"""Convert an application's objects to plain values: maps, lists, strings and other scalars."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ S = TypeVar("S")
 
 
 def to_plain(value: object) -> object:
-    """Return ``value`` with the application's objects turned into maps, lists, texts and atoms.
+    """Return ``value`` with the application's objects converted to maps, lists and scalars.
 
-    What it cannot turn comes back as it is; `raftoral.codec.pack` then refuses it by its place. Stored
+    Unsupported objects are returned unchanged; `raftoral.codec.pack` later rejects them with their path. Stored
     values keep their tags.
     """
     kind: Any = type(value)
@@ -46,7 +46,7 @@ def _same(value: Any) -> Any:
 
 @cached
 def _writer(kind: Any) -> Callable[[Any], object]:
-    """Return the function that turns objects of a class into plain values."""
+    """Return the function that converts objects of a class to plain values."""
     if issubclass(kind, Tagged):
         return _same
     custom = custom_of(kind)
@@ -76,7 +76,7 @@ def _plain_fields(names: Sequence[str]) -> Callable[[Any], object]:
 
 
 def _plain_struct(value: msgspec.Struct) -> object:
-    """Return a struct as msgspec reads it back: its own names, its tag, a list if it says so."""
+    """Convert a struct to the form that msgspec reads: encoded names, the tag, and a list if ``array_like``."""
     config, names = value.__struct_config__, value.__struct_encode_fields__
     items = {
         name: to_plain(item)
@@ -98,33 +98,33 @@ def _plain_map(value: Mapping[Any, Any]) -> object:
 
 
 def _plain_key(key: Any) -> Any:
-    """Return the text of a map's key, as JSON has it; the key itself if it has none."""
+    """Return a map key as a string, as in JSON, or unchanged if it has no string form."""
     plain = to_plain(key)
     return str(plain) if type(plain) in (int, str) else key
 
 
 def in_order(members: Iterable[Any]) -> list[Any]:
-    """Return the plain members of a set in the order of their bytes: one list on every node."""
+    """Sort a set's plain members by their packed bytes, so that every node produces the same list."""
     members = list(members)
     try:
         unique = {pack(member, floats=True): member for member in members}
     except InvalidInput:
-        return members  # It is refused when it is packed, by its place.
+        return members  # Packing rejects it later, with its path.
     return [unique[data] for data in sorted(unique)]
 
 
 def register_type(
     kind: type[T], stored: type[S], write: Callable[[T], S], read: Callable[[S], T]
 ) -> None:
-    """Define how to store objects of a class that Raftoral does not know, at any depth.
+    """Define how to store objects of a class that Raftoral does not support, wherever they are nested.
 
-    ``write`` turns one into a value of the type ``stored``, and ``read`` turns that back::
+    ``write`` converts an object to a value of the type ``stored``, and ``read`` converts it back::
 
         register_type(Colour, str, Colour.to_hex, Colour.from_hex)
 
-    Both are pure functions, and equal objects give equal values. Call it in the module of the class,
-    so that each process has it. Subclasses are stored in the same way. `UsageError` for a class that
-    has its form already, such as a dataclass.
+    Both must be pure functions, and equal objects must produce equal values. Call this in the module that defines
+    the class, so that it runs in every process. Subclasses are stored in the same way. Raises `UsageError` for a
+    class that is already supported, such as a dataclass.
     """
     asked: list[object] = []
     with suppress(TypeError, ValueError, msgspec.MsgspecError):
@@ -135,9 +135,9 @@ def register_type(
 
 
 def check_declared(value: object, kind: Any) -> None:
-    """Refuse a ``value`` of which a part would come back as another kind, since none is declared.
+    """Raise `InvalidInput` if part of ``value`` would be read back as a different type because none is declared.
 
-    A set would be a list, a date a text. Objects with fields come back as maps then.
+    For example, a set would become a list, and a date a string. Objects with fields are allowed, and become maps.
     """
     if kind is Any or kind is inspect.Parameter.empty or kind is object:
         lost = _undeclared(value)
@@ -153,7 +153,7 @@ def check_declared(value: object, kind: Any) -> None:
 
 
 def _undeclared(value: Any) -> type | None:
-    """Return the class of the first part that only a declared type brings back."""
+    """Return the class of the first part that cannot be read back without a declared type, or None."""
     kind = type(value)
     if kind in ATOMS or isinstance(value, (Enum, Tagged)):
         return None

@@ -1,7 +1,7 @@
-"""Raw data as a declared type: the one place where the application's validators run.
+"""Convert raw data to a declared type. This is the only place where the application's validators run.
 
-Raw data is what JSON can hold, or a `dict` that a caller passes for a model. It may have objects inside,
-which are not validated again.
+Raw data is parsed JSON, or a `dict` that a caller passes in place of a model. Objects nested in it are not
+validated again.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
 def validated(value: Any, kind: Any, read: Read) -> Any:
-    """Return raw data as the type ``kind``; ``read`` returns a stored part of it as a type."""
+    """Validate raw data and convert it to ``kind``. ``read`` converts a nested stored value to a type."""
     try:
         return from_plain(relaxed(_prepared(value, [kind], read), kind, _AT), kind, _AT)
     except InvalidInput as error:
@@ -38,7 +38,7 @@ def validated(value: Any, kind: Any, read: Read) -> Any:
 
 
 def key(text: str, kind: Any) -> Any:
-    """Return the key of a JSON object as the declared type."""
+    """Convert the key of a JSON object to the declared type."""
     try:
         (found,) = from_plain({text: None}, types.GenericAlias(dict, (kind, type(None))))
     except InvalidInput as error:
@@ -47,11 +47,11 @@ def key(text: str, kind: Any) -> Any:
 
 
 def behind(kind: Any) -> Any:
-    """Return what another name for a type stands for, one step; any other type as it is."""
+    """Unwrap one level of an alias, `NewType`, `TypeVar`, `Annotated` or qualifier. Other types are unchanged."""
     origin = typing.get_origin(kind)
     if isinstance(kind, typing.TypeVar):
         if kind.__constraints__:
-            return typing.Union[kind.__constraints__]  # noqa: UP007 - it has any number of them
+            return typing.Union[kind.__constraints__]  # noqa: UP007 - the number of members varies
         return kind.__bound__ or Any
     if origin is typing.Annotated or getattr(origin, "_name", "") in _QUALIFIERS:
         return typing.get_args(kind)[0]
@@ -63,13 +63,13 @@ def behind(kind: Any) -> Any:
 
 
 def required_keys(kind: Any) -> set[str]:
-    """Return the keys that a `TypedDict` needs; the class itself does not know if its annotations are texts."""
+    """Return the required keys of a `TypedDict`. ``__required_keys__`` is wrong for string annotations."""
     texts = {name: str(each) for name, each in written(kind).items()}
     return {name for name in kind.__required_keys__ if "NotRequired[" not in texts.get(name, "")}
 
 
 def _prepared(value: Any, kinds: list[Any], read: Read) -> Any:
-    """Return stored raw data as a validator takes it. ``kinds`` are the types that it may be meant as."""
+    """Convert stored raw data to the form that a validator expects. ``kinds`` are its candidate types."""
     if not isinstance(value, (Tagged, list, dict)):
         return value
     kinds, tag = _members(kinds), outer_tag(value)
@@ -100,7 +100,7 @@ def _part(value: Any, key: str | int, kinds: list[Any], read: Read) -> Any:
 
 
 def _members(kinds: list[Any]) -> list[Any]:
-    """Return types without unions and other names."""
+    """Flatten unions and unwrap aliases in a list of types."""
     found, waiting = [], [*kinds]
     while waiting:
         kind = waiting.pop(0)
@@ -114,7 +114,7 @@ def _members(kinds: list[Any]) -> list[Any]:
 
 
 def _inside(kind: Any, key: str | int) -> list[Any]:
-    """Return the types that the part of a value at ``key`` may have."""
+    """Return the candidate types for the part of a value at ``key``."""
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     if kind is Any or kind is object:
         return [Any]

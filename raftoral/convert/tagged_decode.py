@@ -1,8 +1,7 @@
-"""Stored values with tags as the types that the code declares.
+"""Read tagged stored values as their declared types.
 
-Each type gets one reader, built when it is first needed. Objects are rebuilt from their fields, so none of the
-application's code runs for them. What is not yet of the declared type is raw data: `raftoral.convert.raw`
-validates it.
+Each type has one reader, built on first use. Objects are rebuilt from their fields, without running application
+code. A value that is not yet of the declared type is raw data, which `raftoral.convert.raw` validates.
 """
 
 from __future__ import annotations
@@ -71,11 +70,11 @@ from raftoral.values import Money
 Reader: TypeAlias = abc.Callable[[Any, int], Any]
 
 ENTERING: Final = 1
-"""The value is not stored yet: an object has to be of the declared class."""
+"""Mode flag: the value is about to be stored, so an object must be of the declared class."""
 STRICT: Final = 2
-"""Raw data is not converted."""
+"""Mode flag: do not convert raw data."""
 LENIENT: Final = 4
-"""Fields that the class does not have are ignored."""
+"""Mode flag: ignore fields that the class does not have."""
 
 _ATOMS: Final = frozenset(
     {type(None), bool, int, float, str, bytes, bytearray, Decimal, Money, datetime, timedelta, date, time}
@@ -88,7 +87,7 @@ _ABSTRACT: Final[dict[Any, Any]] = {
     abc.Set: set, abc.MutableSet: set, abc.Mapping: dict, abc.MutableMapping: dict,
 }  # fmt: skip
 _MISSING: Final = Ellipsis
-"""No stored value, and not of a type that a field may declare."""
+"""Sentinel for an absent field. It is never a stored value, and no field can declare its type."""
 
 
 def reader_of(kind: Any) -> Reader:
@@ -101,7 +100,7 @@ def reader_of(kind: Any) -> Reader:
 
 
 def _later(kind: Any) -> Reader:
-    """Return a reader that is built at its first use: a type may contain itself."""
+    """Return a reader that is built on first use, because types may be recursive."""
     return lambda value, mode: reader_of(kind)(value, mode)
 
 
@@ -148,7 +147,7 @@ _cached_reader: Final = cached(_reader)
 
 # ------------------------------------------------------------------ without a declared type
 def untyped(value: Any, mode: int = 0) -> Any:
-    """Return a stored value as far as it says itself what it is; objects as their plain data."""
+    """Read a stored value using only its tags. Objects become plain data."""
     kind = type(value)
     if kind is list:
         return _each(untyped, value, mode)
@@ -176,7 +175,7 @@ def untyped(value: Any, mode: int = 0) -> Any:
 
 
 def _inner(value: Any) -> Any:
-    """Return what is under the outermost tag; a container keeps its order and its keys."""
+    """Strip the outermost tag. A container keeps its order and its keys."""
     if outer_tag(value) == value.tag and value.tag[:1] == FOREIGN and type(value) is TaggedMap:
         return tagged("", dict(value), value.extra)
     return unwrapped(value)
@@ -205,7 +204,7 @@ def _moment(value: Any) -> datetime:
         for local in (moment.replace(tzinfo=zone, fold=each) for each in (fold, 1 - fold)):
             if local.utcoffset() == offset:
                 return local
-    return moment.replace(tzinfo=timezone(offset, name))  # This node's zone data differs.
+    return moment.replace(tzinfo=timezone(offset, name))  # This node's time zone data differs.
 
 
 def _zone(name: str) -> Any:
@@ -252,9 +251,9 @@ _BUILTINS: Final[dict[str, abc.Callable[[Any], Any]]] = {
 }
 
 
-# ------------------------------------------------------------------ what is not of the declared type
+# ------------------------------------------------------------------ values not of the declared type
 def _converted(value: Any, kind: Any, mode: int) -> Any:
-    """Return raw data as the declared type; refuse a value that is of another type."""
+    """Convert raw data to the declared type. Raises `Unfit` for a value that is tagged as another type."""
     tag = outer_tag(value)
     if tag[:1] == MEMBER and kind in (str, int) and not mode & STRICT:
         value, tag = unwrapped(value), ""
@@ -330,13 +329,13 @@ def _subclass_names(kind: type) -> set[str]:
 
 
 def _is_other_class(value: Any, tag: str, mode: int) -> bool:
-    """Return whether an object is of another class than ``tag`` names; that of a stored one may be renamed."""
+    """Return whether an object's class differs from ``tag``. Once stored, its class may have been renamed."""
     own = outer_tag(value)
     return own[:1] != tag[:1] or (own != tag and bool(mode & (ENTERING | STRICT)))
 
 
 def _has_no_tag(value: Any) -> bool:
-    """Return whether a value is of a type that stays without a tag whatever it stands for."""
+    """Return whether a value's type cannot carry a tag, so that the lack of one means nothing."""
     return not isinstance(value, Tagged) and type(value) not in CARRIERS
 
 
@@ -399,7 +398,7 @@ def _custom(kind: Any) -> Reader:
 
 
 def _other(kind: Any) -> Reader:
-    """Return the reader of a type that has no form of its own: a protocol, a marker such as `EmailStr`."""
+    """Return the reader for a type without its own stored form: a protocol, or a marker such as `EmailStr`."""
     is_marker = getattr(kind, "__module__", "").startswith("pydantic.")
 
     def read(value: Any, mode: int) -> Any:
@@ -413,7 +412,7 @@ def _other(kind: Any) -> Reader:
                 if isinstance(found, kind):
                     return found
             except TypeError:
-                pass  # It is no class; validation says so.
+                pass  # `kind` is not a class; validation reports that.
         return _converted(value, kind, mode)
 
     return read
@@ -442,7 +441,7 @@ def _annotated(kind: Any) -> Reader:
 
 
 def _union(kind: Any, parts: tuple[Any, ...]) -> Reader:
-    # Equal unions share a reader, so the order in which they are written must not matter.
+    # Equal unions share a reader, so the order of the members must not matter.
     others = sorted((part for part in parts if part is not type(None)), key=type_text)
     readers = [*map(reader_of, others)]
     optional = len(others) < len(parts)
@@ -461,14 +460,14 @@ def _union(kind: Any, parts: tuple[Any, ...]) -> Reader:
             try:
                 return _converted(value, kind, mode)
             except UsageError:
-                pass  # msgspec has no such union.
+                pass  # msgspec does not support this union.
         return _one_of(kind, others, readers, value, mode)
 
     return read
 
 
 def _one_of(kind: Any, others: list[Any], readers: list[Reader], value: Any, mode: int) -> Any:
-    """Return a value as the member of a union that it fits; an object has to fit exactly one."""
+    """Read a value as the union member that it matches. An object must match exactly one."""
     name = outer_tag(value)[1:]
     found: list[Any] = []
     refusal = _mismatch(value, kind)
@@ -552,7 +551,7 @@ def _sequence(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
 
 
 def _pairs(value: Any, key_reader: Reader, reader: Reader, mode: int) -> dict[Any, Any]:
-    """Return a stored map with its real keys."""
+    """Read a stored map, restoring its original keys."""
     items = _values(reader, value, mode)
     keys: Any = value.extra if type(value) is TaggedMap else None
     try:
@@ -571,7 +570,7 @@ def _pairs(value: Any, key_reader: Reader, reader: Reader, mode: int) -> dict[An
 
 
 def _rebuilt(stored: Any, items: dict[Any, Any]) -> Any:
-    """Return the items of a map in the class of map that it was."""
+    """Return the items in the map's original class, such as `OrderedDict`."""
     name, _, factory = outer_tag(stored).partition(":")
     if name == "$defaultdict":
         return defaultdict(FACTORIES.get(factory), items)
@@ -647,7 +646,7 @@ def _typed_dict(kind: Any, outer: Any) -> Reader:
 
 # ------------------------------------------------------------------ objects
 class _Record:
-    """The reader of one class of records."""
+    """The reader for one record class."""
 
     def __init__(self, kind: Any, layout: Layout) -> None:
         self._kind = kind
@@ -656,7 +655,7 @@ class _Record:
         self._keys = {*layout.constants, *(field.key for field in layout.fields)}
 
     def _planned(self) -> list[tuple[str, str, Any, Reader, Field]]:
-        """Return for each field key, attribute, the type that needs no reader, and the reader."""
+        """Build and cache (key, attribute, declared type, reader, field) for each field."""
         kinds, given = self._layout.types(), arguments_of(self._kind)
         plan = []
         for field in self._layout.fields:
@@ -688,7 +687,7 @@ class _Record:
                 try:
                     fields[attribute] = reader(item, mode)
                 except Unfit as unfit:
-                    # `count: int = None` is common, and no library checks a default.
+                    # `count: int = None` is common, and no library validates defaults.
                     if holds_objects(item) or not is_default(untyped(item), field.default):
                         raise unfit.inside(f".{key}", f"{layout.name}.{attribute}") from None
                     fields[attribute] = untyped(item)
@@ -708,7 +707,7 @@ class _Record:
         raise Unfit(f"the value lacks this field, and {why}").inside(f".{field.key}", name)
 
     def _rest(self, value: Any, mode: int) -> tuple[dict[str, Any], dict[str, Any]]:
-        """Return the extras and the attributes of an object; refuse a field that its class has lost."""
+        """Return an object's extras and non-field attributes. Reject a field that its class no longer has."""
         extras: dict[str, Any] = {}
         attributes: dict[str, Any] = {}
         for key, mark in zip_longest(value, marks_of(value)[: len(value)], fillvalue=0):
@@ -726,7 +725,7 @@ class _Record:
         return extras, attributes
 
     def _check_undeclared(self, name: str, marks: int) -> None:
-        """Refuse what no object of the class can have had: stored values also come from clients."""
+        """Reject an extra or attribute that the class cannot have. Clients can send arbitrary stored values."""
         kind = self._layout.kind
         if not marks & HIDDEN:
             allowed = getattr(kind, "model_config", {}).get("extra") == "allow"
@@ -751,7 +750,7 @@ class _Record:
 
 
 def _by_name(value: Any) -> Any:
-    """Return a record as a map, also one that is stored as a list."""
+    """Return a record as a map, even if it is stored as a list."""
     if type(value) is TaggedMap:
         return value
     match value.extra:

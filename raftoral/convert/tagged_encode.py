@@ -1,7 +1,7 @@
-"""Python values as stored values with tags (`raftoral.tagged`).
+"""Convert Python values to tagged stored values (see `raftoral.tagged`).
 
-The stored form follows from the value alone, never from a declared type. So a client that does not have the
-workflow's code writes what a node would, and widening an annotation changes no bytes.
+The stored form depends only on the value, never on a declared type. A client without the workflow's code
+therefore writes the same bytes as a node, and widening an annotation does not change them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 FACTORIES: Final = {kind.__name__: kind for kind in (list, dict, set, int, float, str)}
-"""What a `defaultdict` may make."""
+"""The supported default factories of a `defaultdict`."""
 
 _SEQUENCES: Final = (tuple, set, frozenset, deque)
 _MAPPINGS: Final = (OrderedDict, Counter)
@@ -59,7 +59,7 @@ _UNCHANGED: Final = frozenset({type(None), bool, bytes, Money})
 
 
 def holds_objects(stored: Any) -> bool:
-    """Return whether a stored value has a part that only a declared class brings back."""
+    """Return whether a stored value contains an object that can only be read back with a declared class."""
     if isinstance(stored, Tagged):
         if stored.tag[:1] not in ("", BUILTIN):
             return True
@@ -72,7 +72,7 @@ def holds_objects(stored: Any) -> bool:
 
 
 def is_from_elsewhere(stored: Any) -> bool:
-    """Return whether a stored value has an object that another process wrote, so that only that can dump it."""
+    """Return whether a stored value contains an object from another process, which cannot be dumped here."""
     if isinstance(stored, Tagged) and stored.tag[:1] == RECORD:
         return stored.source is None
     items = stored.values() if isinstance(stored, dict) else stored
@@ -80,10 +80,10 @@ def is_from_elsewhere(stored: Any) -> bool:
 
 
 class Writer:
-    """Turns values into their stored form, or raises `Unfit`.
+    """Converts values to their stored form, or raises `Unfit`.
 
-    ``verify`` gets each object whose form is made by the application's code, with that form, and raises
-    `Unfit` if it would not come back. Without it, values are written to be compared only, never read.
+    ``verify(value, stored)`` is called for each object that application code serializes, and raises `Unfit` if
+    the object would not survive a round trip. Without ``verify``, the output is only good for comparison.
     """
 
     def __init__(self, verify: Callable[[Any, Any], None] | None) -> None:
@@ -104,7 +104,7 @@ class Writer:
         if kind in _ATOMS:
             return _ATOMS[kind]
         if issubclass(kind, Tagged):
-            return lambda value: value  # A client has written it.
+            return lambda value: value  # Already in stored form, from a client.
         if (custom := custom_of(kind)) is not None:
             tag = CONVERTED + registered(kind).__name__
             return lambda value: self._verified(
@@ -166,7 +166,7 @@ class Writer:
         return tagged(_mapping_tag(value), items)
 
     def _with_other_keys(self, items: dict[Any, Any]) -> tuple[dict[str, Any], Any]:
-        """Return a map by the texts of its keys, and the real keys; only their tag if they share one."""
+        """Return the map with string keys, and the original keys (or just their tag, if they all share it)."""
         try:
             keys = self._items(items)
         except Unfit as unfit:
@@ -236,7 +236,7 @@ class Writer:
         return stored
 
     def _dumped(self, value: Any, dumps: Iterable[Any]) -> Any:
-        """Return the first of an object's dumps from which its constructor makes an equal object."""
+        """Return the first of an object's dumps from which its constructor rebuilds an equal object."""
         refusal = Unfit("it has no form that can be stored")
         for dump in dumps:
             try:
@@ -248,7 +248,7 @@ class Writer:
 
 
 def _dumps(layout: Layout, value: Any) -> Iterable[Any]:
-    """Yield what a constructor may be given for an object that holds something unstorable."""
+    """Yield candidate constructor inputs for an object that holds something unstorable."""
     if hasattr(value, "model_dump"):
         try:
             dumps = [value.model_dump(exclude_unset=True), value.model_dump()]
@@ -303,7 +303,7 @@ def _decimal(value: Decimal) -> Any:
 
 
 def _zone(value: datetime | time) -> list[Any] | None:
-    """Return the name of a time's zone and its fold; None if it has neither."""
+    """Return [time zone name, fold], or None if the value has neither."""
     name = getattr(value.tzinfo, "key", None) or getattr(value.tzinfo, "zone", None) or ""
     return [name, value.fold] if name or value.fold else None
 

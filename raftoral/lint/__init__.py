@@ -1,1 +1,1 @@
-"""Finds what makes a Python workflow unrepeatable, by reading its code; nothing is run or imported."""
+"""Static checks for non-determinism in Python workflows. The checked code is never run or imported."""

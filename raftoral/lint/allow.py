@@ -1,8 +1,7 @@
-"""`# raftoral: allow RPY10 because REASON`: where a report is refused by the author, with a reason.
+"""Parse `# raftoral: allow RPY10 because REASON` comments, which suppress diagnostics.
 
-A comment at a statement covers that statement; one on a line of its own covers the next one; one
-at the head of a function covers the whole function; one at an import covers every use of what is
-imported there.
+A comment covers the statement on its line or, if it is on a line by itself, the next statement. On a function's
+header it covers the whole function. On an import it covers every use of the imported names.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ _ALLOW: Final = re.compile(
 
 @dataclass(slots=True)
 class Allow:
-    """One comment: the codes that it allows, the line that it is for, and whether it was needed."""
+    """One allow comment: the codes that it allows, its line, and the codes that it actually suppressed."""
 
     codes: frozenset[str]
     span: Span
@@ -34,13 +33,13 @@ class Allow:
 
 @dataclass(slots=True)
 class Allows:
-    """The comments of one file. ``wrong`` are those that cannot be read, with what is missing."""
+    """The allow comments of one file. ``wrong`` lists the malformed ones, each with its problem."""
 
     by_line: dict[int, Allow] = field(default_factory=dict)
     wrong: list[tuple[Span, str]] = field(default_factory=list)
 
     def on(self, code: str, first: int, last: int) -> bool:
-        """Return whether a comment for the lines ``first`` to ``last`` allows ``code``."""
+        """Return whether a comment on lines ``first`` to ``last`` allows ``code``, and mark it as used."""
         for number in range(first, last + 1):
             allow = self.by_line.get(number)
             if allow is not None and code in allow.codes:
@@ -50,7 +49,7 @@ class Allows:
 
 
 def allows_of(source: Source) -> Allows:
-    """Return the comments of a text that Python can read."""
+    """Collect the allow comments of a syntactically valid Python file."""
     from raftoral.lang.source import Span
 
     found = Allows()

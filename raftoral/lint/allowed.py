@@ -1,4 +1,4 @@
-"""Where a comment allows something: at the statement, at the head of a function, at an import."""
+"""Look up whether an allow comment covers a line: on its statement, an enclosing function, or an import."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def allows_at(function: Function, code: str, line: int) -> bool:
-    """Return whether a comment at the statement in ``line``, or at a function around it, allows."""
+    """Return whether a comment on the statement at ``line``, or on an enclosing function, allows ``code``."""
     allows = function.module.allows
     if not allows.by_line:
         return False
@@ -30,17 +30,17 @@ def allows_at(function: Function, code: str, line: int) -> bool:
 
 
 def import_allows(module: Module, node: ast.stmt, code: str) -> bool:
-    """Return whether a comment at an import allows the use of what it brings."""
+    """Return whether a comment on an import allows ``code`` for the imported names."""
     return module.allows.on(code, node.lineno, node.end_lineno or node.lineno)
 
 
 def first_line(function: Function) -> int:
-    """Return the line in which a function begins, with its decorators."""
+    """Return the first line of a function, including its decorators."""
     return min([function.node.lineno, *(one.lineno for one in function.node.decorator_list)])
 
 
 def _statement_lines(function: Function) -> dict[int, tuple[int, int]]:
-    """Return, for each line of a function, the lines of the statement (or of its head) there."""
+    """Map each line of a function to the line range of its statement (for a compound statement, its header)."""
     lines: dict[int, tuple[int, int]] = {}
     for node in ast.walk(function.node):
         if not isinstance(node, ast.stmt | ast.ExceptHandler):
@@ -55,14 +55,14 @@ def _statement_lines(function: Function) -> dict[int, tuple[int, int]]:
 
 
 class AllowedLines:
-    """The comments of files, each read once; for code that meets a refused name at run."""
+    """A cache of each file's allow comments, for the run-time guard."""
 
     def __init__(self) -> None:
         self._project = Project()
         self._modules: dict[Path, Module | None] = {}
 
     def has(self, path: Path, line: int, code: str, dotted: str) -> bool:
-        """Return whether a comment allows ``code`` for ``dotted`` in that line of a file."""
+        """Return whether a comment allows ``code`` for ``dotted`` on this line of a file."""
         module = self._module(path)
         if module is None or not module.allows.by_line:
             return False

@@ -1,7 +1,7 @@
-"""Reads one function of a workflow: what it does that no replay could repeat.
+"""Check the statements and values of one workflow function for non-determinism.
 
-Owns the reports about statements and values: the order of sets, floats as text, shared variables,
-handlers and defaults (RPY17, RPY18, RPY20 to RPY22). What it names is judged in `raftoral.lint.uses`.
+Reports set iteration order, formatted floats, shared variables, catch-all handlers and mutable defaults (RPY17,
+RPY18, RPY20 to RPY22). `raftoral.lint.uses` checks the names that the function references.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ _EXACT: Final = frozenset({"Decimal", "int", "str", "bool"})
 
 
 class Body(Uses, ast.NodeVisitor):
-    """One walk through one function; its inner functions are read where they are used."""
+    """Visits one function. Its inner functions are checked where they are used."""
 
     def __init__(self, names: Names, visitor: Visitor) -> None:
         super().__init__(names, visitor)
         self._free: list[ast.expr] = []
-        """Sets that are gone through where the order does not show."""
+        """Sets that are iterated where the order does not matter."""
 
     def read(self) -> None:
-        """Report everything about the function."""
+        """Check the function and report all diagnostics."""
         node = self._names.function.node
         if isinstance(node, ast.AsyncFunctionDef):
             self._async(node, f"`{node.name}` is async")
@@ -44,36 +44,36 @@ class Body(Uses, ast.NodeVisitor):
         for statement in node.body:
             self.visit(statement)
 
-    # -------------------------------------------------------------- the order of sets
+    # -------------------------------------------------------------- set order
     def visit_For(self, node: ast.For) -> None:
-        """Judge what is gone through."""
+        """Report iteration over a set."""
         self.ordered(node.iter, node.iter)
         self.generic_visit(node)
 
     def visit_ListComp(self, node: ast.ListComp | ast.GeneratorExp | ast.DictComp) -> None:
-        """Judge what is gone through."""
+        """Report a comprehension that iterates over a set, or asynchronously."""
         for generator in node.generators:
             self.ordered(generator.iter, generator.iter)
             if generator.is_async:
                 self._async(generator.iter, "this goes through something by awaiting it")
         self.generic_visit(node)
 
-    visit_GeneratorExp = visit_ListComp  # noqa: N815 - the names are those of `ast`
+    visit_GeneratorExp = visit_ListComp  # noqa: N815 - `ast` defines these names
     visit_DictComp = visit_ListComp  # noqa: N815
 
     def visit_Starred(self, node: ast.Starred) -> None:
-        """Judge what is unpacked."""
+        """Report unpacking a set with ``*``."""
         self.ordered(node.value, node.value)
         self.generic_visit(node)
 
     def visit_Assign(self, node: ast.Assign) -> None:
-        """Judge what is unpacked into several names."""
+        """Report unpacking a set into several names."""
         if any(isinstance(target, ast.Tuple | ast.List) for target in node.targets):
             self.ordered(node.value, node.value)
         self.generic_visit(node)
 
     def arguments(self, node: ast.Call, found: Target | None) -> None:
-        """Judge whether a set is given where its order shows."""
+        """Report a set that is passed to a call whose result depends on its order."""
         match found, node.func:
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
@@ -91,7 +91,7 @@ class Body(Uses, ast.NodeVisitor):
                 pass
 
     def ordered(self, value: ast.expr, node: ast.AST) -> None:
-        """Report a set that is gone through, one item after the other."""
+        """Report ``value`` if it is a set, since the caller depends on its order."""
         if self._names.kind(value) != "set" or value in self._free:
             return
         text = self._text(value)
@@ -102,9 +102,9 @@ class Body(Uses, ast.NodeVisitor):
             help=(f"put it in order first: `sorted({text})`",),
         )
 
-    # -------------------------------------------------------------- floats as text
+    # -------------------------------------------------------------- formatted floats
     def visit_FormattedValue(self, node: ast.FormattedValue) -> None:
-        """Judge a value inside of an f-string."""
+        """Report a float or a set in an f-string."""
         spec = node.format_spec
         text = ""
         if isinstance(spec, ast.JoinedStr):
@@ -116,7 +116,7 @@ class Body(Uses, ast.NodeVisitor):
         self.generic_visit(node)
 
     def visit_BinOp(self, node: ast.BinOp) -> None:
-        """Judge ``"%.2f" % value``."""
+        """Report ``"%.2f" % value``."""
         match node:
             case ast.BinOp(ast.Constant(str(text)), ast.Mod(), value):
                 self._float(value, node, _PERCENT_FLOAT.search(text) is not None)
@@ -138,7 +138,7 @@ class Body(Uses, ast.NodeVisitor):
 
     # -------------------------------------------------------------- statements
     def visit_Global(self, node: ast.Global | ast.Nonlocal) -> None:
-        """Refuse to share a variable beyond the run."""
+        """Report ``global`` and ``nonlocal``, which can share a variable beyond the run."""
         names = ", ".join(f"`{name}`" for name in node.names)
         self._visitor.report(
             "RPY17",
@@ -151,7 +151,7 @@ class Body(Uses, ast.NodeVisitor):
     visit_Nonlocal = visit_Global  # noqa: N815
 
     def visit_Await(self, node: ast.Await | ast.AsyncFor | ast.AsyncWith) -> None:
-        """Refuse to await."""
+        """Report ``await``, ``async for`` and ``async with``."""
         self._async(node, "there is no event loop inside of a workflow to await anything")
         self.generic_visit(node)
 
@@ -159,7 +159,7 @@ class Body(Uses, ast.NodeVisitor):
     visit_AsyncWith = visit_Await  # noqa: N815
 
     def visit_ExceptHandler(self, node: ast.ExceptHandler) -> None:
-        """Refuse to catch everything, which would swallow a cancellation."""
+        """Report a catch-all handler, which would swallow a cancellation."""
         everything = node.type is None or any(
             isinstance(part, ast.Name) and self._names.target(part) == Builtin("BaseException")
             for part in ast.walk(node.type)
@@ -177,7 +177,7 @@ class Body(Uses, ast.NodeVisitor):
             self.visit(statement)
 
     def visit_Lambda(self, node: ast.Lambda) -> None:
-        """Read a lambda where it stands."""
+        """Check a lambda where it is defined."""
         self._defaults(node)
         self.visit(node.body)
 

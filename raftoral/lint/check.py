@@ -1,7 +1,7 @@
-"""Checks workflows: finds them, reads each function that they reach, and keeps what was found.
+"""The lint's entry points: find workflows, check every function that they reach, and collect diagnostics.
 
-Owns the walk. `check_path` reads a file and its workflows, `check_workflow` one that was imported;
-neither runs or imports anything of the project.
+`check_paths` checks the workflows in files, and `check_workflow` one that is already imported. Neither runs or
+imports any of the project's code.
 """
 
 from __future__ import annotations
@@ -34,42 +34,42 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
 
 WARNINGS = frozenset({"RPY20", "RPY24", "RPY26"})
-"""The codes that stop nothing, because the text alone does not show whether it is a mistake."""
+"""Codes that are only warnings, because the source alone does not show whether the code is wrong."""
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What was found in one file, in the order of its text."""
+    """The diagnostics for one file, in source order."""
 
     source: Source
     diagnostics: tuple[Diagnostic, ...]
 
     @property
     def errors(self) -> tuple[Diagnostic, ...]:
-        """What must be corrected, or allowed with a reason."""
+        """The diagnostics that must be fixed or explicitly allowed."""
         return tuple(one for one in self.diagnostics if one.severity == "error")
 
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """What a check found, the names of the workflows that it read, and what mail they take."""
+    """The result of a check: the workflows' names, the reports, and the messages that the workflows receive."""
 
     workflows: tuple[str, ...]
     reports: tuple[Report, ...]
     mail: Mail = field(default_factory=Mail)
     read: tuple[Names, ...] = ()
-    """The functions that were read, in the order in which they were reached."""
+    """The functions that were checked, in the order in which they were reached."""
 
     @property
     def has_errors(self) -> bool:
-        """Whether anything must be corrected, or allowed with a reason."""
+        """Whether any diagnostic must be fixed or explicitly allowed."""
         return any(report.errors for report in self.reports)
 
 
 def check_paths(paths: Iterable[Path]) -> Checked:
-    """Check every workflow in the Python files ``paths``; a folder stands for all files in it.
+    """Check every workflow in the Python files ``paths``. Folders are searched recursively.
 
-    A file that is not Python is reported (RPY25). `OSError` if one cannot be read.
+    A syntax error is reported as RPY25. Raises `OSError` if a file cannot be read.
     """
     checker = Checker()
     for path in paths:
@@ -82,10 +82,10 @@ def check_paths(paths: Iterable[Path]) -> Checked:
 
 
 def check_workflow(workflow: Workflow[Any, Any], project: Project | None = None) -> Checked:
-    """Check one workflow of the application, by the file that its code came from.
+    """Check an imported workflow by reading its source file.
 
-    One without a file (typed into a prompt) is not checked. A ``project`` that is given keeps the
-    files that were read for the next workflow.
+    A workflow without a file, such as one typed at a prompt, is not checked. Pass a ``project`` to cache parsed
+    files across calls.
     """
     checker = Checker(project)
     checker.workflow(workflow)
@@ -105,7 +105,7 @@ def _is_hidden(path: Path, root: Path) -> bool:
 
 
 class Checker:
-    """One check: the files read, the functions still to be read, and what was found."""
+    """The state of one check: parsed files, functions still to check, and the diagnostics so far."""
 
     def __init__(self, project: Project | None = None) -> None:
         self._project = Project() if project is None else project
@@ -116,7 +116,7 @@ class Checker:
         self._whole: list[Module] = []
         self._mail = Mail()
 
-    # -------------------------------------------------------------- where to begin
+    # -------------------------------------------------------------- entry points
     def file(self, path: Path) -> None:
         """Check the workflows of a file, and its helpers that yield effects."""
         try:
@@ -146,7 +146,7 @@ class Checker:
         self._work()
 
     def _queries(self, function: Function, names: Names) -> None:
-        """Read the functions that answer a workflow's queries: they are pure, too."""
+        """Queue a workflow's query functions, which must be pure too."""
         for decorator in function.node.decorator_list:
             for keyword in decorator.keywords if isinstance(decorator, ast.Call) else ():
                 if keyword.arg != "queries" or not isinstance(keyword.value, ast.Dict):
@@ -170,7 +170,7 @@ class Checker:
             self._work()
 
     def workflow(self, workflow: Workflow[Any, Any]) -> None:
-        """Check one workflow that was imported."""
+        """Check one imported workflow."""
         function = inspect.unwrap(workflow.function)
         file = inspect.getsourcefile(function)
         code = getattr(function, "__code__", None)
@@ -179,7 +179,7 @@ class Checker:
         try:
             module = self._project.module_at(Path(file))
         except (SyntaxError, OSError):
-            return  # It was imported, so the file has changed since: the next start finds out.
+            return  # The file has changed since it was imported; the next start will report it.
         found = _same_code(module, code)
         if found is not None:
             self._names.append(workflow.name)
@@ -203,17 +203,17 @@ class Checker:
             self._comments(function)
 
     def later(self, function: Function, flow: bool, notes: tuple[str, ...]) -> None:
-        """Read ``function`` too, once."""
+        """Queue ``function`` for checking, unless it was already checked."""
         if function not in self._read:
             self._waiting.append((function, flow, notes))
 
     def add(self, module: Module, one: Diagnostic) -> None:
-        """Keep a report, unless its place has one of that code."""
+        """Record a diagnostic, unless the same code was already reported at that position."""
         known = self._found.setdefault(module.path, (module.source, {}))[1]
         known.setdefault((one.code, one.span.start), one)
 
     def _comments(self, function: Function) -> None:
-        """Report the comments inside of the function that allow nothing."""
+        """Report malformed allow comments in a function."""
         module = function.module
         last = function.node.end_lineno or function.node.lineno
         for span, why in module.allows.wrong:
@@ -232,7 +232,7 @@ class Checker:
                 )
 
     def checked(self) -> Checked:
-        """Return everything that was found, file by file."""
+        """Return all diagnostics, grouped by file."""
         self._unused()
         reports = [
             Report(
@@ -244,7 +244,7 @@ class Checker:
         return Checked(tuple(self._names), tuple(reports), self._mail, tuple(self._read.values()))
 
     def _unused(self) -> None:
-        """Report comments, in functions that were read, that allow what is not there."""
+        """Report allow comments in checked functions that suppressed nothing."""
         for module in self._whole:
             spans = [
                 (first_line(one) - 1, one.node.end_lineno or one.node.lineno)
@@ -274,7 +274,7 @@ class Checker:
 
 
 class _Visit:
-    """What one function's reading reports, with its comments taken into account."""
+    """Receives the diagnostics for one function, and drops those that a comment allows."""
 
     def __init__(self, checker: Checker, function: Function, notes: tuple[str, ...]) -> None:
         self._checker = checker
@@ -291,7 +291,7 @@ class _Visit:
         help: tuple[str, ...] = (),
         imported: Outside | None = None,
     ) -> None:
-        """Report something at a node, unless a comment allows it."""
+        """Report a diagnostic at a node, unless a comment allows it."""
         module = self._function.module
         if allows_at(self._function, code, getattr(node, "lineno", 0)):
             return
@@ -303,7 +303,7 @@ class _Visit:
         self._checker.add(module, one)
 
     def follow(self, function: Function, node: ast.AST, *, flow: bool = False) -> None:
-        """Read a function that is called at ``node``, too."""
+        """Queue a function that is called at ``node`` for checking."""
         caller = self._function
         where = f"{caller.module.path.name}:{getattr(node, 'lineno', '?')}"
         note = f"`{function.node.name}` is called from `{caller.node.name}` ({where})"
@@ -316,7 +316,7 @@ def _says_flow(function: Function) -> bool:
 
 
 def _same_code(module: Module, code: Any) -> Function | None:
-    """Return the function in a file that a code object was made from."""
+    """Return the function in a module that a code object was compiled from."""
     named = [one for one in module.functions if one.qualname == code.co_qualname]
     exact = [one for one in named if code.co_firstlineno in (one.node.lineno, first_line(one))]
     return next(iter(exact or named), None)

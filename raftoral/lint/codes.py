@@ -1,7 +1,7 @@
-"""One page for each code of the lint: what it means, a wrong example and the right one.
+"""The `raftoral explain` page for each lint code: an explanation, a wrong example and a corrected one.
 
-The examples are whole functions; what they use (`charge`, `Order`, `Compute`, ...) is left out; the
-test of the pages has it.
+The examples are complete functions. The names that they use (`charge`, `Order`, `Compute`, ...) are defined in
+the test that checks these pages.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """The page of one code. ``severity`` is ``error``, ``warning`` or ``run`` (raised at run)."""
+    """The page for one code. ``severity`` is ``error``, ``warning`` or ``run`` (raised at run time)."""
 
     code: str
     title: str
@@ -27,7 +27,7 @@ class Explanation:
 
 
 def explanations() -> Mapping[str, Explanation]:
-    """Return the page of every code that Python workflows can get, in the order of the codes."""
+    """Return the page for every lint code, ordered by code."""
     return _PAGES
 
 

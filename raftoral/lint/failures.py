@@ -1,4 +1,4 @@
-"""Finds a sentence that is given as the name of an error (RPY26), in workflows and activities."""
+"""Report a sentence that is passed as the name of an error (RPY26), in workflows and activities."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SENTENCE_WORDS: Final = 3
 
 
 def check_error_names(names: Targets, visitor: Visitor) -> None:
-    """Report each error that a function makes with a message in the place of its name."""
+    """Report each error that a function constructs with a message where its name belongs."""
     for node in own_nodes(names.function.node):
         if not isinstance(node, ast.Call) or not _is_error(node.func, names):
             continue
@@ -41,7 +41,7 @@ def _is_error(node: ast.expr, names: Targets) -> bool:
 
 
 def _is_message(node: ast.expr, names: Targets) -> bool:
-    """Return whether an expression is a sentence, or words with values between them."""
+    """Return whether an expression is a sentence, a formatted string, or ``str()`` of a caught exception."""
     match node:
         case ast.Constant(str(text)):
             return len(text.split()) >= _SENTENCE_WORDS

@@ -1,9 +1,9 @@
-"""Project code that a workflow can run without naming it, such as a method of an object in its input.
+"""Find project code that a workflow can run without naming it, such as a method of an object in its input.
 
-The source seldom shows the class of a receiver. So this collects the classes that reached code names or
-annotates, with their bases and the classes of their fields, and the attribute names that reached code uses.
-A member counts if its class and its name are both reached; special methods always count. That repeats until
-nothing is added. The result depends only on the source, and the lint reports nothing about it.
+The source rarely shows the class of a method's receiver, so this is an approximation. It collects the classes
+that reachable code names or annotates (with their bases and field types), and the attribute names that reachable
+code uses. A member is reachable if both its class and its name are; special methods always are. This repeats
+until a fixed point. The result depends only on the source, and produces no diagnostics.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _Definition: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 _VALIDATORS: Final = re.compile(
     r"__(attrs_)?(pre|post)_init__|__get_(pydantic_\w+|validators)__|__pydantic_\w+__"
 )
-"""Special methods that run where data enters, not in a workflow."""
+"""Special methods that run when data is validated, not inside a workflow."""
 
 _LITERALS: Final = (ast.Constant, ast.Tuple, ast.List, ast.Dict)
 _LOOKUPS: Final = ("getattr", "hasattr", "operator.attrgetter", "operator.methodcaller")
@@ -40,7 +40,7 @@ _RUN_ELSEWHERE: Final = ("Compute", "CallWorkflow", "StartWorkflow")
 
 
 def is_apart(piece: Piece, names: Names) -> bool:
-    """Return whether this is an activity or another workflow."""
+    """Return whether a piece is an activity or another workflow."""
     match piece:
         case Function():
             return maker_of(piece, names) is not None
@@ -51,11 +51,11 @@ def is_apart(piece: Piece, names: Names) -> bool:
 
 
 class Reach:
-    """All that a workflow reaches from the pieces that it names.
+    """Everything that is reachable from the pieces that a workflow references directly.
 
-    ``pieces`` are functions, classes and variables. ``lines`` are further facts, each a name and a line to
-    digest: a class attribute, the class that a method is inherited from, a statement that fills a table.
-    ``specials`` has the names of the special methods of each class.
+    ``pieces`` are functions, classes and variables. ``lines`` are additional (name, line) pairs to hash: a class
+    attribute, the class that a method is inherited from, or a statement that fills a table. ``specials`` holds
+    the names of each class's special methods.
     """
 
     def __init__(self, read: Sequence[Names], named: Iterable[Piece]) -> None:
@@ -67,21 +67,21 @@ class Reach:
         self._waiting: deque[Piece] = deque(self.pieces)
         self._classes: deque[Class] = deque()
         self._unused: dict[str, list[tuple[Class, Class, ast.stmt]]] = {}
-        """By name, the members that do not count yet: of which class, inherited from which, and their code."""
+        """Members not yet reachable, by name: (class, class that defines the member, definition)."""
         self._seen: set[object] = set()
         self._modules: dict[Module, None] = {}
         self._open: dict[Module, None] = {}
-        """Modules that are passed as values or searched by name: their members count like those of a class."""
+        """Modules that are passed as values or searched by name. Their members are treated like a class's."""
         self._attributes: set[str] = set()
         self._patterns: set[str] = set()
         self._strings: set[str] = set()
         self._any_string = False
-        """Whether an attribute is looked up by a computed name, which any string in the code may be."""
+        """Whether an attribute is looked up by a computed name, which could be any string in the code."""
         while self._advance():
             pass
 
     def _advance(self) -> bool:
-        """Read the waiting pieces and match the members; return whether anything was added."""
+        """Process the queued pieces and match members against used names. Return whether anything was added."""
         before = len(self._seen), len(self.pieces)
         while self._waiting or self._classes:
             if self._waiting:
@@ -150,7 +150,7 @@ class Reach:
             self._class(function.owner)
 
     def _code(self, node: ast.AST, names: Names, *, made: bool = True) -> None:
-        """Note what some code uses. ``made``: a class that it names may be instantiated."""
+        """Record the references in some code. With ``made``, a class that it names may be instantiated."""
         inside = [(each, made) for each in ast.iter_child_nodes(node)]
         match node:
             case ast.arg(annotation=note) | ast.AnnAssign(annotation=note):
@@ -159,7 +159,7 @@ class Reach:
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 inner = names.function.names.get(node.name)
                 if isinstance(inner, Function) and inner.node is node:
-                    self._function(inner)  # Its text is part of the outer function's piece.
+                    self._function(inner)  # Its source is part of the outer function's piece.
                     return
             case ast.Name(ctx=ast.Load()):
                 self._named(self._resolve(node, names), made=made)
@@ -189,7 +189,7 @@ class Reach:
             self._code(each, names, made=is_made)
 
     def _call(self, node: ast.Call, names: Names) -> Iterator[tuple[ast.AST, bool]]:
-        """Yield the parts of a call that the workflow runs, and whether a class there may be instantiated."""
+        """Yield each part of a call that the workflow runs, and whether a class in it may be instantiated."""
         callee = _dotted(names.target(node.func))
         arguments = [*node.args]
         if callee in _LOOKUPS:
@@ -209,7 +209,7 @@ class Reach:
             yield each, callee in _FACTORIES
 
     def _search(self, owner: Target | None, key: ast.expr) -> None:
-        """Note the names that a lookup such as ``getattr(owner, key)`` can find."""
+        """Record the names that a dynamic lookup such as ``getattr(owner, key)`` can match."""
         match key:
             case ast.Constant(str(text)):
                 pattern = "|".join(map(re.escape, text.split(".")))
@@ -225,7 +225,7 @@ class Reach:
             self._any_string = True
 
     def _resolve(self, node: ast.expr, names: Names) -> Target | None:
-        """Return what `Names.target` does, or a nested class."""
+        """Like `Names.target`, but also resolves nested classes."""
         found = names.target(node)
         if found is None and isinstance(node, ast.Attribute):
             owner = self._resolve(node.value, names)
@@ -249,14 +249,14 @@ class Reach:
 
     # -------------------------------------------------------------- types
     def _result(self, step: Target | None) -> None:
-        """Note the classes that an activity or another workflow returns; its code is free."""
+        """Record the classes that an activity or another workflow returns. Its code is not included."""
         if isinstance(step, Variable) and (made := made_as(step, self._top)):
             step = self._top.top(step.module, made[1])
         if isinstance(step, Function):
             self._annotation(step.node.returns, self._scope(step.module))
 
     def _annotation(self, note: ast.AST | None, names: Names, owner: Class | None = None) -> None:
-        """Note the classes in a type, also behind strings and aliases; ``owner`` is the class around it."""
+        """Record the classes in an annotation, following strings and aliases. ``owner`` is the enclosing class."""
         for node in ast.walk(note) if note is not None else ():
             match node:
                 case ast.Constant(str(text)):
@@ -276,7 +276,7 @@ class Reach:
     def _aliased(
         self, node: ast.expr, found: Target | None, names: Names
     ) -> Iterator[tuple[Module, ast.expr]]:
-        """Yield the types that an alias stands for: ``X = A | B``, or ``type X = A | B``."""
+        """Yield the values of an alias: ``X = A | B``, or ``type X = A | B``."""
         if isinstance(found, Variable):
             yield from ((found.module, each) for each in found.values if each is not None)
             return
@@ -293,7 +293,7 @@ class Reach:
 
     # -------------------------------------------------------------- classes
     def _class(self, owner: Class) -> None:
-        """Note that objects of a class may come to the workflow."""
+        """Record that the workflow may receive instances of a class."""
         if self._first(owner):
             self.specials[owner] = sorted(
                 {
@@ -337,7 +337,7 @@ class Reach:
         return None
 
     def _members(self, owner: Class) -> None:
-        """Count the special methods of a class; its other members wait until their names are used."""
+        """Include a class's special methods. Its other members are deferred until their names are used."""
         taken: set[str] = set()
         for home in self._lineage(owner):
             members = [(name, part) for part in home.node.body for name in self._binds(part, home)]
@@ -354,11 +354,11 @@ class Reach:
     def _count(self, name: str, owner: Class, home: Class, part: ast.stmt) -> None:
         if home is owner:
             self._member(part, owner, name)
-        else:  # So that an override which is added later is a change.
+        else:  # Record the inheritance, so that adding an override later counts as a change.
             self._fact(owner, name, f"from {home.node.name}")
 
     def _binds(self, part: ast.stmt, owner: Class) -> list[str]:
-        """Return the methods and class attributes that a statement defines; fields are data."""
+        """Return the methods and class attributes that a statement defines. Fields are data, so excluded."""
         match part:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
                 return [name]
@@ -371,7 +371,7 @@ class Reach:
                 return []
 
     def _is_plain(self, owner: Class) -> bool:
-        """Return whether no decorator and no base from a library can turn annotations into fields."""
+        """Return whether the class has no decorator or library base that could turn annotations into fields."""
         return not any(
             each.node.decorator_list
             or any(
@@ -390,7 +390,7 @@ class Reach:
             # Not `owner.methods`, where a property's setter has replaced its getter.
             method = next(each for each in owner.module.functions if each.node is part)
             if owner in self.pieces and part.name.startswith("__"):
-                self._function(method)  # The piece of the class has its text.
+                self._function(method)  # The class's piece already contains its source.
             else:
                 self._add(method)
         elif not self._is_data(part, owner):
@@ -406,7 +406,7 @@ class Reach:
                 return False
 
     def _in_class(self, part: ast.AST, owner: Class) -> None:
-        """Read a statement of a class body, where a plain name may be another member."""
+        """Process a statement in a class body, where a bare name may refer to another member."""
         value = getattr(part, "value", None)
         for node in ast.walk(value) if isinstance(value, ast.AST) else ():
             if isinstance(node, ast.Name):
@@ -419,7 +419,7 @@ class Reach:
 
     # -------------------------------------------------------------- tables
     def _registrations(self, module: Module) -> None:
-        """Count what a module puts into a table that is reached: by a decorator, a call or an assignment."""
+        """Include a module's statements that add to a reachable table: by decorator, call or assignment."""
         for statement in module.tree.body:
             if statement in self._seen:
                 continue
@@ -444,7 +444,7 @@ class Reach:
                 self._code(statement, self._scope(module))
 
     def _fills(self, node: ast.expr, module: Module) -> bool:
-        """Return whether a decorator, call or target at the top of a module changes a reached piece."""
+        """Return whether a module-level decorator, call or assignment target modifies a reachable piece."""
         while isinstance(node, ast.Call):
             node = node.func
         if isinstance(found := self._top.top(module, node), Function):
@@ -461,13 +461,13 @@ class Reach:
 
 
 def _is_special(name: str) -> bool:
-    """Return whether Python or `enum` calls a method by itself."""
+    """Return whether Python or `enum` calls a method implicitly."""
     is_dunder = name.startswith("__") and name.endswith("__")
     return (is_dunder or name == "_missing_") and not _VALIDATORS.fullmatch(name)
 
 
 def _is_chained(call: ast.Call) -> bool:
-    """Return whether this is an option of an effect, such as ``.retry(3)``."""
+    """Return whether a call sets an option on an effect, such as ``.retry(3)``."""
     return isinstance(call.func, ast.Attribute) and isinstance(call.func.value, ast.Call)
 
 
@@ -478,7 +478,7 @@ def _dotted(found: Target | None) -> str:
 
 
 def _pattern(text: ast.expr) -> str:
-    """Return a regular expression for the strings that an f-string or a concatenation can give."""
+    """Return a regular expression for the strings that an f-string or a concatenation can produce."""
     match text:
         case ast.Constant(str(literal)):
             return re.escape(literal)

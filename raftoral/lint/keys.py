@@ -1,7 +1,7 @@
-"""Which literal keys the steps of a function have, along each way through its code.
+"""Find duplicate literal step keys along each control-flow path of a function (RPY03 and RPY04).
 
-Owns RPY03 and RPY04. The two sides of an `if` may use one key; two steps behind each other may not,
-and the body of a loop is behind itself. A helper's steps count where it is called.
+The two branches of an `if` may use the same key. Two consecutive steps may not, and a loop body follows itself. A
+helper's steps count at its call site.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ if TYPE_CHECKING:
 
 Path: TypeAlias = tuple[str, ...]
 Seen: TypeAlias = "dict[Path, Step]"
-"""The steps so far, by their paths relative to the function."""
+"""The steps seen so far, keyed by their paths relative to the function."""
 
 _KEYED_FIRST: Final = frozenset(
     {"Compute", "Checkpoint", "CallWorkflow", "StartWorkflow", "Callback", *GROUPS}
 )
 _ANY: Final = "{}"
-"""What begins the name of a scope that is worked out: another one each time."""
+"""Prefix for a computed scope name, which is assumed to differ each time."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Where a step is yielded, and what it is called in a report."""
+    """Where a step is yielded, and how diagnostics describe it."""
 
     node: ast.expr
     what: str
 
 
 class Keys:
-    """One walk through one function; without a ``visitor`` it only collects.
+    """Collects the step paths of one function, and reports duplicates to ``visitor`` if there is one.
 
-    ``helpers`` is what was collected of others on the way here.
+    ``helpers`` caches the paths of the helpers that were already analysed.
     """
 
     def __init__(
@@ -54,12 +54,12 @@ class Keys:
         self._continued: Seen = {}
 
     def read(self) -> Seen:
-        """Return the paths that the function may use where it is called; report repeated ones."""
+        """Return the paths that a call of the function may use, and report duplicates."""
         seen = self._block(self._names.function.node.body, {}, ())
         return {**self._returned, **(seen or {})}
 
     def _block(self, body: list[ast.stmt], seen: Seen, here: Path) -> Seen | None:
-        """Return what is used behind ``body``; None if nothing comes behind it."""
+        """Return the paths in use after ``body``, or None if control never reaches its end."""
         now: Seen | None = seen
         for statement in body:
             if now is None:
@@ -108,7 +108,7 @@ class Keys:
     def _try(self, node: ast.Try, seen: Seen, here: Path) -> Seen | None:
         tried = dict(seen)
         whole = self._block(node.body, tried, here)
-        # Any step of the body may be the one that failed, so all of them may have been before.
+        # Any step of the body may be the one that failed, so a handler may run after all of them.
         failed = {**tried, **(whole or {})}
         if whole is not None:
             whole = self._block(node.orelse, dict(whole), here)
@@ -120,7 +120,7 @@ class Keys:
         return None if whole is None else behind
 
     def _loop(self, node: ast.For | ast.While, seen: Seen, here: Path) -> Seen | None:
-        # What a `for` goes through is worked out once, the test of a `while` in each turn.
+        # A `for` evaluates its iterable once; a `while` evaluates its test in each iteration.
         before = seen
         if isinstance(node, ast.For):
             before = seen = self._expression(node.iter, seen, here)
@@ -138,7 +138,7 @@ class Keys:
         return {**seen, **(behind or {}), **broken}
 
     def _repeated(self, loop: ast.For | ast.While, before: Seen, again: Seen, depth: int) -> None:
-        """Report the steps of a turn that the next turn would repeat under the same path."""
+        """Report the steps that the next iteration would repeat under the same path."""
         for path, step in again.items():
             changing = any(part.startswith(_ANY) for part in path[depth:])
             if self._visitor is not None and before.get(path) is not step and not changing:
@@ -154,7 +154,7 @@ class Keys:
                 )
 
     def _scope(self, items: list[ast.withitem], here: Path) -> Path:
-        """Return the place inside of a `with`: a literal scope is part of the path."""
+        """Return the path inside a `with`, extended by each scope that it opens."""
         for item in items:
             match item.context_expr:
                 case ast.Call(func, [name, *_]) if _is_scope(self._names, func):
@@ -192,9 +192,9 @@ class Keys:
                 self._helper(target, value, seen, here)
 
     def _helper(self, target: Function, value: ast.expr, seen: Seen, here: Path) -> None:
-        """Take over the keys that a helper uses: it has no scope of its own."""
+        """Add a helper's keys to the caller's, since a helper has no scope of its own."""
         if target not in self._helpers:
-            self._helpers[target] = {}  # For those that call themselves: each is read once.
+            self._helpers[target] = {}  # Ends recursion: each helper is analysed once.
             names = Names(self._names.project, target)
             self._helpers[target] = Keys(names, None, self._helpers).read()
         for path in self._helpers[target]:
@@ -216,7 +216,7 @@ class Keys:
 
 
 def _key_of(value: ast.expr, effect: str) -> str | None:
-    """Return the literal key of an effect; None if it has none, or one that is worked out."""
+    """Return an effect's literal key, or None if its key is missing or computed."""
     call = made_by(value)
     if call is None:
         return None
@@ -227,7 +227,7 @@ def _key_of(value: ast.expr, effect: str) -> str | None:
 
 
 def _only_values(function: Function) -> dict[str, ast.expr]:
-    """Return what each variable is that is assigned once."""
+    """Return the value of each variable that is assigned exactly once."""
     found: dict[str, ast.expr] = {}
     twice: set[str] = set()
     for node in own_nodes(function.node):
@@ -242,7 +242,7 @@ def _only_values(function: Function) -> dict[str, ast.expr]:
 
 
 def _in_order(node: ast.AST) -> list[ast.AST]:
-    """Return the parts of an expression, inner ones first, without those of inner functions."""
+    """Return the nodes of an expression in post-order, skipping lambdas and generator expressions."""
     if isinstance(node, ast.Lambda | ast.GeneratorExp):
         return []
     found = [part for child in ast.iter_child_nodes(node) for part in _in_order(child)]
@@ -269,7 +269,7 @@ def _is_true(test: ast.expr) -> bool:
 
 
 def _breaks(loop: ast.For | ast.While) -> bool:
-    """Return whether a `break` leaves this loop."""
+    """Return whether a `break` exits this loop."""
     waiting: list[ast.AST] = list(loop.body)
     while waiting:
         node = waiting.pop()

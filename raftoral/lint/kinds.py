@@ -1,7 +1,6 @@
-"""What kind of value an expression has, as far as the text shows: sets, effects, cells, classes.
+"""Infer the kind of an expression's value from the source: set, effect, checkpoint, class and so on.
 
-Owns the guesses. They come from literals, annotations and what a variable is given; where they do not
-agree, nothing is known, and nothing is reported.
+Kinds come from literals, annotations and assignments. If these disagree, the kind is unknown and nothing is reported.
 """
 
 from __future__ import annotations
@@ -41,14 +40,14 @@ EFFECTS: Final = frozenset(
         *("SleepUntil", "StartWorkflow", "Update", "Uuid"),
     }
 )
-"""The effects of `raftoral`, by the last part of their names."""
+"""The unqualified names of the effects in `raftoral`."""
 
 GROUPS: Final = frozenset({"ForEach", "Parallel", "Race"})
 _FLOWS: Final = frozenset({"undo_now"})
 
 
 class Names(Targets):
-    """Resolves expressions inside one function; ``kinds`` are those of its own variables."""
+    """Resolves names and infers kinds inside one function. ``kinds`` holds those of its local variables."""
 
     def __init__(self, project: Project, function: Function) -> None:
         super().__init__(project, function)
@@ -57,12 +56,12 @@ class Names(Targets):
 
     @classmethod
     def at_top(cls, project: Project, module: Module) -> Names:
-        """Return what resolves names at the top of a module, in no function."""
+        """Return a resolver for the top level of a module."""
         nothing = ast.FunctionDef("", _NO_ARGUMENTS, [], [], lineno=1)
         return cls(project, Function(module, nothing, "", None, None))
 
     def kind(self, node: ast.expr | None) -> Kind | None:
-        """Return the kind of value an expression has; None if the text does not show it."""
+        """Return the kind of an expression's value, or None if it cannot be inferred."""
         match node:
             case ast.Name(name):
                 if name in self.kinds:
@@ -142,10 +141,10 @@ class Names(Targets):
         return self.annotated(function.node.returns, function.module)
 
     def is_flow(self, function: Function) -> bool:
-        """Return whether a generator yields effects: by its annotation, else by what it yields."""
+        """Return whether a generator yields effects, judging by its annotation or else by its yields."""
         known = self.project.flows.get(function)
         if known is None:
-            self.project.flows[function] = False  # What calls itself is found by its other yields.
+            self.project.flows[function] = False  # Ends recursion; the other yields decide.
             known = self.project.flows[function] = self._is_flow(function)
         return known
 
@@ -166,7 +165,7 @@ class Names(Targets):
         )
 
     def effect(self, node: ast.expr) -> str | None:
-        """Return the name of the effect that an expression makes, for example ``Compute``."""
+        """Return the name of the effect that an expression creates, such as ``Compute``."""
         match node:
             case ast.Call(func):
                 target = self.target(func)
@@ -201,7 +200,7 @@ class Names(Targets):
                 return None
 
     def _promised(self, node: ast.expr | None) -> Kind | None:
-        """Return the kind of an answer, by the annotation of the function that gives it."""
+        """Return the kind of a step's result, from the annotation of the function that produces it."""
         call = made_by(node)
         if call is None:
             return None
@@ -276,11 +275,11 @@ class Names(Targets):
                     pass
         return None
 
-    # -------------------------------------------------------------- what its own variables hold
+    # -------------------------------------------------------------- local variables
     def _learn(self) -> None:
-        """Take the kinds of parameters from their annotations, of others from what they are given.
+        """Infer the kinds of parameters from their annotations, and of other locals from their assignments.
 
-        A variable that is given two kinds of value has none.
+        A variable that is assigned two different kinds has none.
         """
         node = self.function.node
         for argument in arguments_of(node):
@@ -317,7 +316,7 @@ _SET_METHODS: Final = frozenset(
 
 
 def made_by(node: ast.expr | None) -> ast.Call | None:
-    """Return the innermost call of a chain such as ``Compute(...).retry(3)``: what makes it."""
+    """Return the innermost call of a chain such as ``Compute(...).retry(3)``."""
     while isinstance(node, ast.Call):
         match node.func:
             case ast.Attribute(ast.Call() as inner):

@@ -1,6 +1,6 @@
-"""Which signals and updates a Python workflow takes, as far as its code shows.
+"""Find the signals, updates and callbacks that a Python workflow receives.
 
-Owns the search, which reads text only: `raftoral.registry.mail` looks up what the expressions name.
+This module only reads the source; `raftoral.registry.mail` resolves the expressions that it finds.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _NOUNS: Final = {"ReceiveSignal": "signal", "Update": "update", "Callback": "cal
 
 @dataclass(frozen=True, slots=True)
 class Receiver:
-    """One place that takes a signal, an update or the value of a callback; name and type are expressions of ``function``."""
+    """An effect that receives a signal, update or callback. ``name`` and ``kind`` are expressions in ``function``."""
 
     noun: str
     name: ast.expr | None
@@ -30,10 +30,10 @@ class Receiver:
 
 
 class Mail:
-    """What the functions of a workflow take.
+    """The receivers in all functions of a workflow.
 
-    It is ``complete`` if everything that they yield was made in functions that were read: then no
-    other name is ever taken.
+    ``complete`` is true if every yielded effect is created in a function that was analysed, so that the workflow
+    can receive no other name.
     """
 
     def __init__(self) -> None:
@@ -41,10 +41,10 @@ class Mail:
         self.complete = True
 
     def read(self, names: Names, *, flow: bool) -> None:
-        """Add what one function takes; ``flow`` if it yields effects."""
+        """Add the receivers in one function. ``flow`` is true if the function yields effects."""
         function = names.function
         if flow:
-            # Another decorator, or a class that inherits this one, may have it yield something else.
+            # Another decorator, or an override in a subclass, could yield other effects.
             known = made_by_decorator(function, names) == "workflow"
             self.complete &= len(function.node.decorator_list) == known and function.owner is None
         for node in _nodes(function):
@@ -80,7 +80,7 @@ def _nodes(function: Function) -> Iterator[ast.AST]:
 
 
 def _is_read(value: ast.expr | None, names: Names) -> bool:
-    """Return whether all that ``value`` may yield is made in functions that the lint reads."""
+    """Return whether everything that ``value`` may yield is created in functions that the lint analyses."""
     match value:
         case None:
             return False

@@ -1,7 +1,7 @@
-"""The fields of a project's models and the members of its enums, read from the source.
+"""Extract the fields of a project's models, and the members of its enums, from the source.
 
-A version records them one by one, so that adding one with a default, reordering them or changing a limit
-leaves the version as it is. What does change the behaviour of the workflow is still part of a digest.
+A version records them individually, so that adding a field with a default, reordering fields or changing a
+constraint does not require a new version. Anything that does change the workflow's behaviour is still hashed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _LIMITS: Final = frozenset(
         "deprecated", "json_schema_extra", "metadata", "doc",
     }
 )  # fmt: skip
-"""The options of a field that only refuse values or describe them."""
+"""Field options that only validate or document values."""
 _EMPTY: Final = (
     "list",
     "dict",
@@ -50,7 +50,7 @@ _CALLERS: Final = frozenset({"map", "starmap", "partial"})
 
 
 class Member(NamedTuple):
-    """A field, or a member of an enum. ``sort`` is one of the four above; ``text`` its type, or its value."""
+    """A field or enum member. ``sort`` is one of the four constants above; ``text`` is its type or its value."""
 
     name: str
     text: str
@@ -58,7 +58,7 @@ class Member(NamedTuple):
 
 
 class Model:
-    """A class of fields or an enum, with what its bases in the project add."""
+    """A record class or an enum, including what it inherits from bases in the project."""
 
     def __init__(self, owner: Class, top: Names) -> None:
         self._top = top
@@ -75,7 +75,7 @@ class Model:
         )
 
     def members(self) -> list[Member]:
-        """Return the fields in their order, inherited ones too; or the members of an enum."""
+        """Return the fields in order, including inherited ones, or the members of an enum."""
         found: dict[str, Member] = {}
         for each in reversed(self._lineage):
             total = not any(_is_not_total(one) for one in each.node.keywords)
@@ -84,7 +84,10 @@ class Model:
         return [*found.values()]
 
     def lines(self, bare: ast.ClassDef, code: Sequence[ast.AST]) -> Iterator[tuple[str, str]]:
-        """Yield name and line of each piece. ``bare`` is the class without methods, ``code`` all that may call it."""
+        """Yield (name, line to hash) for each piece of the model.
+
+        ``bare`` is the class without its methods, and ``code`` is all code that may call it.
+        """
         name, own = bare.name, dict(self._declared(bare))
         members = {each.name: each for each in self.members()}
         rest = copy(bare)
@@ -94,7 +97,7 @@ class Model:
         for key, statement in own.items():
             place = members[key].text if _is_automatic(statement.value) else ""
             yield f"{name}.{key}", f"{name}.{key} {normal(*_meant(statement.value))} {place}"
-        # Where arguments go by position, the order of the fields is part of the code.
+        # If fields are passed by position, their order is part of the code.
         is_tuple = any(each.endswith(".NamedTuple") for each in self._outside)
         count = len(members) if is_tuple else 0 if self._is_enum else _positions(name, code)
         for at, key in enumerate([*members][:count]):
@@ -146,7 +149,7 @@ class Model:
         return Member(name, text, CONSTANT if name.startswith("_") else REQUIRED)
 
     def _makes_constant(self, factory: ast.expr, owner: Class) -> bool:
-        """Return whether a default factory makes the same value each time, as `raftoral.convert.layouts` judges."""
+        """Return whether a default factory is constant, by the rules of `raftoral.convert.layouts`."""
         if isinstance(factory, ast.Lambda):
             return not any(isinstance(each, ast.Name) for each in ast.walk(factory.body))
         found = self._top.top(owner.module, factory)
@@ -176,7 +179,7 @@ def _unsubscripted(node: ast.expr) -> ast.expr:
 
 
 def _last(node: ast.AST) -> str:
-    """Return the last name of ``a.b``, ``b`` or ``b(...)``; empty for anything else."""
+    """Return the last name in ``a.b``, ``b`` or ``b(...)``, or "" for anything else."""
     match node:
         case ast.Name(name) | ast.Attribute(attr=name):
             return name
@@ -187,7 +190,7 @@ def _last(node: ast.AST) -> str:
 
 
 def _parsed(note: ast.expr) -> ast.expr:
-    """Return an annotation that may be written as text."""
+    """Parse an annotation if it is a string."""
     if isinstance(note, ast.Constant) and isinstance(note.value, str):
         try:
             return ast.parse(note.value, mode="eval").body
@@ -209,7 +212,7 @@ def _is_automatic(value: ast.expr | None) -> bool:
 
 
 def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
-    """Return the default that a field is declared with, and its default factory."""
+    """Return a field's declared default and default factory."""
     if isinstance(value, ast.Call) and _is_field_call(value):
         named = {each.arg: each.value for each in value.keywords}
         if factory := next((named[name] for name in _FACTORIES if name in named), None):
@@ -222,7 +225,7 @@ def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
 
 
 def _meant(value: ast.expr | None) -> list[ast.AST | None]:
-    """Return what of a field's declaration decides the objects that a workflow makes: all but its limits."""
+    """Return the parts of a field's declaration that affect constructed objects: all but its constraints."""
     if not isinstance(value, ast.Call) or not _is_field_call(value):
         return [*_default(value)]
     apart = {*_LIMITS, *_FACTORIES, "default"}
@@ -233,7 +236,7 @@ def _meant(value: ast.expr | None) -> list[ast.AST | None]:
 
 
 def _positions(name: str, code: Sequence[ast.AST]) -> int | None:
-    """Return how many fields of a class some code gives or matches by position; None for any number."""
+    """Return how many of a class's fields ``code`` passes or matches by position, or None if unbounded."""
     most = 0
     for node in (node for tree in code for node in ast.walk(tree)):
         match node:

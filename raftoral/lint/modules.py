@@ -1,7 +1,7 @@
-"""The project's modules as read from their files: imports, functions, classes and variables.
+"""Find and parse a project's modules, and index their imports, functions, classes and variables.
 
-Owns finding and parsing. A module is found by its file, beside the file that imports it or in a
-folder around it; nothing is imported, so reading a project starts none of its code.
+Modules are located as files, next to the importing file or in an enclosing folder. Nothing is imported, so none
+of the project's code runs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
 
 @dataclass(slots=True, eq=False)
 class Function:
-    """One function of a project: where it is, and what it is inside of."""
+    """A function in the project, with its enclosing function (``outer``) or class (``owner``)."""
 
     module: Module
     node: FunctionNode
@@ -33,17 +33,17 @@ class Function:
     outer: Function | None
     owner: Class | None
     names: dict[str, Named] = field(default_factory=dict)
-    """What it names itself: inner functions and classes, imports; None for other variables."""
+    """Its local names: inner functions, classes and imports. Other local variables map to None."""
 
     @property
     def is_generator(self) -> bool:
-        """Whether it yields."""
+        """Whether the function contains a ``yield``."""
         return any(isinstance(node, ast.Yield | ast.YieldFrom) for node in own_nodes(self.node))
 
 
 @dataclass(slots=True, eq=False)
 class Class:
-    """One class of a project, with the functions that it defines."""
+    """A class in the project, with the methods that it defines."""
 
     module: Module
     node: ast.ClassDef
@@ -52,21 +52,21 @@ class Class:
 
 @dataclass(slots=True, eq=False)
 class Variable:
-    """A name that a module assigns at its top: each value and how it was bound."""
+    """A module-level variable, with each value that is assigned to it."""
 
     module: Module
     name: str
     values: list[ast.expr | None] = field(default_factory=list)
     annotation: ast.expr | None = None
     statements: list[ast.stmt] = field(default_factory=list)
-    """Those that bind it."""
+    """The statements that bind it."""
     changed: ast.AST | None = None
-    """Where the file changes it after the first assignment, if it does."""
+    """A node in the file that modifies it after the first assignment, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """A name that an import binds: what it stands for, and the statement."""
+    """An imported name: the dotted name that it refers to, and the import statement."""
 
     dotted: str
     node: ast.Import | ast.ImportFrom
@@ -77,7 +77,7 @@ Named: TypeAlias = "Function | Class | Variable | Imported | None"
 
 @dataclass(slots=True, eq=False)
 class Module:
-    """One file, read."""
+    """A parsed source file."""
 
     name: str
     path: Path
@@ -87,10 +87,10 @@ class Module:
     names: dict[str, Named] = field(default_factory=dict)
     functions: list[Function] = field(default_factory=list)
     stars: list[Imported] = field(default_factory=list)
-    """The modules that it imports everything from."""
+    """Its ``from ... import *`` statements."""
 
     def span(self, node: ast.AST) -> Span:
-        """Return the place of a node in the text."""
+        """Return the source span of a node."""
         first, last = getattr(node, "lineno", 1), getattr(node, "end_lineno", None)
         start = self._offset(first, getattr(node, "col_offset", 0))
         end = start + 1 if last is None else self._offset(last, getattr(node, "end_col_offset", 0))
@@ -103,7 +103,7 @@ class Module:
 
 
 def own_nodes(function: ast.AST) -> list[ast.AST]:
-    """Return the nodes of a function's body, without those of functions and classes inside it."""
+    """Return the nodes of a function's body, without descending into nested functions and classes."""
     found: list[ast.AST] = []
     waiting: list[ast.AST] = list(getattr(function, "body", []))
     while waiting:
@@ -115,9 +115,9 @@ def own_nodes(function: ast.AST) -> list[ast.AST]:
     return found
 
 
-# ------------------------------------------------------------------ reading
+# ------------------------------------------------------------------ parsing
 def read_module(path: Path, name: str) -> Module:
-    """Return the module of a file; raises `SyntaxError` or `OSError` if it cannot be read."""
+    """Parse a file into a `Module`. Raises `SyntaxError` or `OSError`."""
     source = Source.from_bytes(str(path), path.read_bytes())
     source = Source(str(path), source.text.replace("\r\n", "\n").replace("\r", "\n"))
     tree = ast.parse(source.text, filename=str(path))
@@ -127,7 +127,7 @@ def read_module(path: Path, name: str) -> Module:
 
 
 class _Reader:
-    """Fills in the names of a module and of each function in it."""
+    """Indexes the names of a module and of each function in it."""
 
     def __init__(self, module: Module) -> None:
         self._module = module
@@ -139,7 +139,7 @@ class _Reader:
             _note_changes(self._module, function.node)
 
     def _top(self, node: ast.stmt) -> None:
-        """Read a statement of the module itself, also inside of an `if` or a `try`."""
+        """Index a module-level statement, including those nested in an `if` or a `try`."""
         module = self._module
         match node:
             case ast.FunctionDef() | ast.AsyncFunctionDef():
@@ -233,7 +233,7 @@ class _Reader:
 
 
 def arguments_of(node: FunctionNode | ast.Lambda) -> list[ast.arg]:
-    """Return the parameters of a function, in any position."""
+    """Return all parameters of a function, of every kind."""
     given = node.args
     extra = [one for one in (given.vararg, given.kwarg) if one is not None]
     return [*given.posonlyargs, *given.args, *given.kwonlyargs, *extra]
@@ -256,7 +256,7 @@ _CHANGERS: Final = frozenset(
 
 
 def _note_changes(module: Module, function: FunctionNode) -> None:
-    """Note which module variables the functions of the file change."""
+    """Record which module variables a function modifies."""
     shared: set[str] = set()
     for node in ast.walk(function):
         name: str | None = None
@@ -278,7 +278,7 @@ def _note_changes(module: Module, function: FunctionNode) -> None:
 
 
 def _imported(node: ast.Import | ast.ImportFrom, module: Module) -> dict[str, Named]:
-    """Return the names that an import binds; those of ``import *`` are looked up when asked for."""
+    """Return the names that an import binds. Names from ``import *`` are resolved on demand."""
     if isinstance(node, ast.Import):
         return {
             alias.asname or alias.name.partition(".")[0]: Imported(
@@ -304,16 +304,16 @@ def _imported(node: ast.Import | ast.ImportFrom, module: Module) -> dict[str, Na
 
 # ------------------------------------------------------------------ finding
 class Project:
-    """All files read so far, and where further modules are looked for."""
+    """Locates modules, and caches the files parsed so far."""
 
     def __init__(self) -> None:
         self._by_path: dict[Path, Module | None] = {}
         self._found: dict[tuple[str, Path], tuple[Module, str] | None] = {}
         self.flows: dict[Function, bool] = {}
-        """Which functions are known to yield effects, or known not to."""
+        """Caches whether each function yields effects."""
 
     def module_at(self, path: Path) -> Module:
-        """Return the module of a file; raises `SyntaxError` or `OSError` if it cannot be read."""
+        """Return the parsed module of a file. Raises `SyntaxError` or `OSError`."""
         path = path.resolve()
         known = self._by_path.get(path)
         if known is None:
@@ -321,9 +321,9 @@ class Project:
         return known
 
     def find(self, dotted: str, beside: Module) -> tuple[Module, str] | None:
-        """Return the project's module that ``dotted`` lies in, and the rest of the name.
+        """Return the project module that contains ``dotted``, and the rest of the name.
 
-        None if it is not a module of the project: of Python, installed, or not there.
+        Returns None for the standard library, installed packages and modules that do not exist.
         """
         key = (dotted, beside.path.parent)
         if key not in self._found:
@@ -365,10 +365,10 @@ def _module_name(path: Path) -> str:
 
 
 def _roots(path: Path) -> list[Path]:
-    """Return the folders that modules beside ``path`` are looked for in, the innermost first.
+    """Return the folders to search for the imports of ``path``, innermost first.
 
-    They are the folders around it that are no packages, up to the one of the project; without a
-    project, the first one.
+    These are the enclosing folders that are not packages, up to the project root. Without a project root, only
+    the first such folder is used.
     """
     found: list[Path] = []
     for folder in path.parents:

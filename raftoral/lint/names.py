@@ -1,7 +1,7 @@
-"""What an expression names: something of the project, of Python, or of a library outside.
+"""Resolve an expression to what it names: part of the project, a builtin, or something in a library.
 
-Owns the way from a dotted expression, through imports and the scopes around it, to a function, class
-or variable of the project, or to the dotted name of something that is not of it.
+Follows a dotted expression through enclosing scopes and imports, to a function, class or variable of the project,
+or else to an external dotted name.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Outside:
-    """Something that the project does not define: its dotted name, and the import it came by."""
+    """A name defined outside the project: its dotted name, and the import that binds it."""
 
     dotted: str
     module: Module
@@ -29,7 +29,7 @@ class Outside:
 
 @dataclass(frozen=True, slots=True)
 class Builtin:
-    """A name that Python itself has."""
+    """A Python builtin."""
 
     name: str
 
@@ -38,7 +38,7 @@ Target: TypeAlias = "Function | Class | Variable | Module | Outside | Builtin"
 
 
 def _gives(library: str, name: str) -> bool:
-    """Return whether ``from library import *`` binds a name. Nothing is imported to find out."""
+    """Return whether ``from library import *`` binds a name. Only already imported libraries are checked."""
     known = sys.modules.get(library)
     public = getattr(known, "__all__", None)
     return name in public if public is not None else name[0] != "_" and hasattr(known, name)
@@ -49,18 +49,18 @@ Kind: TypeAlias = "str | Class"
 
 
 class Targets:
-    """Resolves the names of one function; `raftoral.lint.kinds.Names` adds what values are."""
+    """Resolves the names in one function. `raftoral.lint.kinds.Names` adds the inference of kinds."""
 
     def __init__(self, project: Project, function: Function) -> None:
         self.project = project
         self.function = function
 
     def kind(self, node: ast.expr | None) -> Kind | None:
-        """Return the kind of value an expression has; None if the text does not show it."""
+        """Return the kind of an expression's value, or None if it cannot be inferred."""
         raise NotImplementedError
 
     def target(self, node: ast.expr) -> Target | None:
-        """Return what a name or a dotted name stands for; None for local values and the unknown."""
+        """Resolve a name or dotted name. Returns None for local values and unknown names."""
         match node:
             case ast.Name(name):
                 return self._name(name)
@@ -78,7 +78,7 @@ class Targets:
         return self.in_module(self.function.module, name)
 
     def in_module(self, module: Module, name: str) -> Target | None:
-        """Return what ``name`` stands for at the top of ``module``."""
+        """Resolve ``name`` at the top level of ``module``."""
         found = self._exported(module, name, 0)
         if found is None and hasattr(builtins, name) and name not in module.names:
             return Builtin(name)
@@ -105,7 +105,7 @@ class Targets:
         return found
 
     def _exported(self, module: Module, name: str, depth: int) -> Target | None:
-        """Return what a module gives under a name, its own or from an import of everything."""
+        """Resolve a name that a module defines or imports with ``*``."""
         if name in module.names:
             return self._named(module.names[name], module, depth)
         for star in module.stars:
@@ -134,7 +134,7 @@ class Targets:
                 return self.method(kind, name) if isinstance(kind, Class) else None
 
     def method(self, owner: Class, name: str, depth: int = 0) -> Function | None:
-        """Return the method of a project's class, its own or inherited."""
+        """Return a method of a project class, which may be inherited."""
         if name in owner.methods:
             return owner.methods[name]
         for base in owner.node.bases:
@@ -146,14 +146,14 @@ class Targets:
         return None
 
     def top(self, module: Module, node: ast.expr | None) -> Target | None:
-        """Return what an expression at the top of ``module`` names."""
+        """Resolve an expression at the top level of ``module``."""
         match node:
             case ast.Name(name):
                 return self.in_module(module, name)
             case ast.Attribute(value, name):
                 return self._member(self.top(module, value), name, None)
             case ast.Constant(str(text)):
-                # An annotation may be written as text.
+                # An annotation may be a string.
                 try:
                     return self.top(module, ast.parse(text, mode="eval").body)
                 except SyntaxError:
@@ -163,5 +163,5 @@ class Targets:
 
 
 def called(module: Module, node: ast.expr) -> str:
-    """Return an expression as it is written, on one line."""
+    """Return the source of an expression, on one line."""
     return " ".join(module.source.text[slice(*module.span(node))].split())

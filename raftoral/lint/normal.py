@@ -1,8 +1,8 @@
-"""A piece of Python as one line that says what it does, and nothing of how it is written.
+"""Normalize Python code to a single line that captures its behaviour but not its formatting.
 
-The lines are equal for what a formatter, a comment, a docstring, a type hint or another name of a local
-variable changes, and under every supported Python. Stored hashes are made of them: a change here makes
-all deployed code look changed, so `tests/lint/test_normal.py` holds lines that must stay as they are.
+The line is unaffected by formatting, comments, docstrings, type hints and the names of local variables, and is
+the same on every supported Python version. Stored hashes are computed from it, so any change to the output makes
+all deployed code look changed. `tests/lint/test_normal.py` pins the output.
 """
 
 from __future__ import annotations
@@ -23,26 +23,27 @@ _Comprehension: TypeAlias = ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.
 _SILENT: Final = frozenset(
     {"annotation", "ctx", "kind", "returns", "simple", "type_comment", "type_params"}
 )
-"""Fields that change nothing at run."""
+"""AST fields that have no effect at run time."""
 
 _VARIABLES: Final = (
     *(ast.Name, ast.arg, ast.ExceptHandler),
     *(ast.MatchAs, ast.MatchStar, ast.MatchMapping),
 )
-"""Nodes whose text is the name of a variable."""
+"""Nodes whose string fields are variable names."""
 
 
 def normal(*nodes: ast.AST | None) -> str:
-    """Return the line of pieces of code that stand at the top of a module."""
+    """Return the normalized line of module-level nodes."""
     writer = _Writer()
     writer.many(nodes)
     return " ".join(writer.words)
 
 
 def normal_workflow(node: FunctionNode, decorators: list[ast.expr]) -> str:
-    """Return the line of a workflow's function, without its Python name.
+    """Return the normalized line of a workflow function, without its Python name.
 
-    ``decorators`` are those that belong to the code. The types of its parameters count: they say how the stored input is read.
+    ``decorators`` are the decorators to include. Parameter types are included too, because they determine how the
+    stored input is read.
     """
     bare = copy(node)
     bare.name = "-"
@@ -59,16 +60,16 @@ def _unquoted(note: ast.expr | None) -> ast.expr | None:
 
 
 class _Writer:
-    """Writes nodes as words. Empty fields are left out: a new Python may add some."""
+    """Serializes nodes as words. Empty fields are omitted, because a new Python version may add fields."""
 
     def __init__(self) -> None:
         self.words: list[str] = []
         self._scopes: list[dict[str, str]] = []
-        """The names that each scope around binds, and how they are written; see `_bound`."""
+        """For each enclosing scope, the names that it binds and their normalized forms; see `_bound`."""
         self._locals = 0
 
     def many(self, values: Iterable[Any]) -> None:
-        """Write several values, without the statements that do nothing."""
+        """Write several values, skipping no-op statements."""
         self.words.append("[")
         for value in values:
             if not _is_idle(value):
@@ -81,9 +82,9 @@ class _Writer:
             case None:
                 self.words.append("-")
             case ast.Constant(int(number)) if not isinstance(number, bool):
-                self.words.append(hex(number))  # A long one cannot be written in decimal.
+                self.words.append(hex(number))  # Python limits the length of decimal conversions.
             case ast.Constant(constant):
-                self.words.append(ascii(constant))  # `repr` follows the Unicode of its Python.
+                self.words.append(ascii(constant))  # `repr` depends on Python's Unicode version.
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.Lambda():
                 self._function(value)
             case ast.ListComp() | ast.SetComp() | ast.GeneratorExp() | ast.DictComp():
@@ -112,7 +113,7 @@ class _Writer:
         self.words.append(")")
 
     def _variable(self, name: str) -> str:
-        """Return a name as it is written: that of a local variable is a number."""
+        """Return a name's normalized form. Local variables are numbered."""
         for scope in reversed(self._scopes):
             if name in scope:
                 if not scope[name]:
@@ -129,10 +130,10 @@ class _Writer:
             body: list[Any] = [node.body]
         else:
             body = node.body
-            bound = {name: name for name in bound}  # A caller may name a parameter.
+            bound = {name: name for name in bound}  # Callers may pass these by keyword.
             self.words.append(node.name)
             self.many(node.decorator_list)
-        # The scope around works the defaults out.
+        # Defaults are evaluated in the enclosing scope.
         self.many(given.defaults)
         self.many(given.kw_defaults)
         self._scopes.append({**_bound(body), **bound})
@@ -151,7 +152,7 @@ class _Writer:
     def _comprehension(self, node: _Comprehension) -> None:
         first, *more = node.generators
         self.words.append(f"({type(node).__name__}")
-        self._one(first.iter)  # The scope around works it out.
+        self._one(first.iter)  # Evaluated in the enclosing scope.
         self._scopes.append(_bound([one.target for one in node.generators]))
         self.many([first.target, first.is_async, *first.ifs])
         self.many(more)
@@ -161,10 +162,10 @@ class _Writer:
 
 
 def _bound(nodes: Iterable[ast.AST]) -> dict[str, str]:
-    """Return the names that a scope binds, and how they are written.
+    """Return the names that a scope binds, and their normalized forms.
 
-    Variables get a number when they are written first, until then it is empty. What is defined or
-    imported keeps its name: it shows in results and errors.
+    A variable maps to "" until it is first written out, and then to a number. Functions, classes and imports keep
+    their names, which can appear in results and errors.
     """
     found: dict[str, str] = {}
     outer: set[str] = set()
@@ -184,7 +185,7 @@ def _bound(nodes: Iterable[ast.AST]) -> dict[str, str]:
             case ast.Nonlocal(names):
                 outer.update(names)
             case ast.comprehension(_, source, tests):
-                waiting += [source, *tests]  # What it counts through is its own.
+                waiting += [source, *tests]  # Its target is local to the comprehension.
                 continue
             case ast.Name(name, ast.Store() | ast.Del()) | ast.ExceptHandler(name=str(name)):
                 found.setdefault(name, "")
@@ -199,7 +200,7 @@ def _bound(nodes: Iterable[ast.AST]) -> dict[str, str]:
 
 
 def _is_idle(statement: ast.AST) -> bool:
-    """Return whether a statement does nothing: a docstring, `pass`, the type of a variable."""
+    """Return whether a statement is a no-op: a docstring, `pass` or a bare annotation."""
     match statement:
         case ast.Pass() | ast.Expr(ast.Constant()) | ast.AnnAssign(value=None):
             return True
@@ -208,7 +209,7 @@ def _is_idle(statement: ast.AST) -> bool:
 
 
 def _plain(node: Any) -> Any:
-    """Return a node in the one form that stands for all that do the same."""
+    """Return the canonical form of a node that can be written in several equivalent ways."""
     match node:
         case ast.JoinedStr(parts):
             return _joined(parts)
@@ -225,7 +226,7 @@ def _plain(node: Any) -> Any:
 
 
 def _joined(parts: list[ast.expr]) -> ast.expr:
-    """Join the texts between the values of an f-string, which each Python cuts otherwise."""
+    """Merge adjacent literal parts of an f-string, which Python versions split differently."""
     found: list[ast.expr] = [ast.Constant("")]
     for part in parts:
         match found[-1], part:
@@ -239,13 +240,13 @@ def _joined(parts: list[ast.expr]) -> ast.expr:
 
 
 def _flat(targets: Iterable[ast.expr]) -> Iterator[ast.expr]:
-    """Yield what `del` removes: a formatter may put it into parentheses."""
+    """Yield the targets of a `del`, which a formatter may have put in parentheses."""
     for one in targets:
         yield from _flat(one.elts) if isinstance(one, ast.Tuple) else [one]
 
 
 def _field(statement: ast.stmt) -> Any:
-    """Return what stands for a declared name of a class: a field, if it is a dataclass."""
+    """Return a placeholder for an annotated name in a class body, which may be a dataclass field."""
     match statement:
         case ast.AnnAssign(target, _, value):
             return ast.Slice(target, value)

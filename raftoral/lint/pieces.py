@@ -1,8 +1,8 @@
-"""The pieces of a project's code that decide what a workflow does, each with a digest.
+"""Hash the pieces of a project's code that determine what a workflow does.
 
-Owns what counts: the workflow, the functions that the lint follows from it, the constants that they read,
-and the classes that they make objects of or look into. Activities, other workflows and what is installed
-do not count. `pieces_of` is the list of release 0.3 and must not change; `all_pieces_of` adds what
+The pieces are the workflow, the functions that the lint reaches from it, the constants that they read, and the
+classes that they instantiate or access. Activities, other workflows and installed packages are excluded.
+`pieces_of` returns the same list as in release 0.3 and must not change; `all_pieces_of` adds what
 `raftoral.lint.indirect` finds.
 """
 
@@ -37,19 +37,20 @@ _DIGEST_BYTES: Final = 8
 
 
 def pieces_of(read: Sequence[Names]) -> _Digests:
-    """Return name and digest of each piece, the workflow first.
+    """Return (name, digest) for each piece, the workflow first.
 
-    ``read`` are the functions that the lint read for it. A digest knows nothing of modules, so a piece
-    may move to another file.
+    ``read`` are the functions that the lint checked for the workflow. Digests do not depend on the module, so a
+    piece may move to another file.
     """
     return _digests(_named(read))
 
 
 def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
-    """Return `pieces_of` with the code that is reached indirectly, the special methods of each class, and the models.
+    """Return a workflow's pieces including indirect ones, its classes' special methods, and its models.
 
-    A model is several pieces here, see `raftoral.lint.models`. The second is a digest of the methods' names by the
-    name of the class, to notice one that is added. The third has the fields of all models that the workflow meets.
+    In the first result, a model is several pieces (see `raftoral.lint.models`). The second holds a digest of each
+    class's special method names, to detect an added method. The third holds the fields of every model that the
+    workflow can encounter.
     """
     found = _named(read)
     reach = Reach(read, found)
@@ -74,7 +75,7 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
 
 
 def _named(read: Sequence[Names]) -> dict[Piece, str]:
-    """Return the line of each piece that the workflow or one of those pieces names."""
+    """Return the normalized line of each piece that the workflow references by name, transitively."""
     workflow = read[0].function
     found: dict[Piece, str] = {names.function: _line(names.function) for names in read}
     found[workflow] = normal_workflow(workflow.node, _decorators(read[0]))
@@ -82,7 +83,7 @@ def _named(read: Sequence[Names]) -> dict[Piece, str]:
     for names in read:
         node = names.function.node
         waiting.append((names.target, [node.args, *node.body], (Variable,)))
-        # The lint has not read what follows, so it has not read either what that calls.
+        # The lint does not check decorators or the pieces below, so follow the functions that they call too.
         top = partial(names.top, names.function.module)
         waiting.append((top, _decorators(names), (Variable, Function)))
     for resolve, code, kinds in waiting:
@@ -103,7 +104,7 @@ def _digests(found: dict[Piece, str]) -> _Digests:
 
 
 def typed(name: str, source: str) -> tuple[str, bytes]:
-    """Return name and digest of a workflow that is in no file; `SyntaxError` for a piece of a line."""
+    """Return (name, digest) of a workflow without a file. Raises `SyntaxError` if ``source`` is a fragment."""
     return name, _digest(normal(*ast.parse(source).body))
 
 
@@ -112,14 +113,14 @@ def _digest(line: str) -> bytes:
 
 
 def source_of(function: Function) -> str:
-    """Return the text of a function with its decorators, as if it stood at the left."""
+    """Return the dedented source of a function, with its decorators."""
     last = function.node.end_lineno or function.node.lineno
     lines = range(first_line(function), last + 1)
     return dedent("".join(f"{function.module.source.line(one)}\n" for one in lines))
 
 
 def _decorators(names: Names) -> list[ast.expr]:
-    """Return the decorators of a function but the one that makes it a workflow."""
+    """Return a function's decorators, except the one that declares it a workflow."""
     made = maker_of(names.function, names)
     return [one for one in names.function.node.decorator_list if made is None or one is not made[1]]
 
@@ -127,7 +128,7 @@ def _decorators(names: Names) -> list[ast.expr]:
 def _used(
     code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds, names: Names
 ) -> Iterator[Piece]:
-    """Yield what some code names of ``kinds``, and the classes that it takes something from."""
+    """Yield the pieces of ``kinds`` that ``code`` references, and the classes that it calls, accesses or extends."""
     apart: set[ast.AST] = set()
     for node in (node for tree in code for node in ast.walk(tree)):
         if node in apart:
@@ -149,9 +150,9 @@ def _used(
 
 
 def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterator[ast.expr]:
-    """Yield the arguments such as ``shop.price`` that name an activity: its object and class do not count.
+    """Yield the arguments that name an activity method, such as ``shop.price``, whose class is not a piece.
 
-    They do if the workflow hands over the object itself, as in ``Compute("total", Order.total, order)``.
+    The class is a piece if the workflow passes the instance itself, as in ``Compute("total", Order.total, order)``.
     """
     for at, argument in enumerate(call.args, 1):
         if isinstance(argument, ast.Attribute) and isinstance(found := resolve(argument), Function):
@@ -174,7 +175,7 @@ def _name(piece: Piece) -> str:
 
 
 def _code(piece: Piece) -> list[ast.AST]:
-    """Return the code of a piece: of a class all but its methods, which are pieces of their own."""
+    """Return the code of a piece. For a class, this excludes ordinary methods, which are separate pieces."""
     match piece:
         case Function():
             return [piece.node]
@@ -191,7 +192,7 @@ def _bare(owner: Class) -> ast.ClassDef:
 
 
 def _is_method(statement: ast.stmt) -> bool:
-    """Return whether this is a method that is called by its name, not by Python itself."""
+    """Return whether a statement defines an ordinary method, which Python does not call implicitly."""
     return isinstance(statement, ast.FunctionDef) and not statement.name.startswith("__")
 
 

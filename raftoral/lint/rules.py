@@ -1,7 +1,7 @@
-"""Which names of Python and its libraries a workflow may use, and what to use in their place.
+"""The names that a workflow may or may not use, and what to use instead.
 
-Owns the table that the lint (before a run) and the guard (at run) share: dotted names, never
-objects. What is on no list is an outside module that was not examined.
+The lint and the run-time guard share this table. It holds dotted names, never objects. A name on neither list
+belongs to an external module that has not been vetted.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 
 class Rule(NamedTuple):
-    """Why a name is refused: the code, what the name does, and what to write."""
+    """Why a name is refused: the lint code, what the name does, and what to write instead."""
 
     code: str
     does: str
@@ -142,7 +142,7 @@ _ALLOWED: Final = frozenset(
         *("hmac", "html", "ipaddress", "itertools", "json", "keyword", "math", "numbers"),
         *("operator", "pprint", "re", "reprlib", "statistics", "string", "struct", "textwrap"),
         *("types", "typing", "unicodedata", "urllib.parse", "uuid", "zlib", "__future__"),
-        # Names of files are only text, and what goes wrong elsewhere arrives here as an error.
+        # Pure paths are just strings, and exceptions from activities can be caught by class.
         *("pathlib.PurePath", "pathlib.PurePosixPath", "pathlib.PureWindowsPath"),
         *("os.PathLike", "os.fspath", "os.sep", "os.path.basename", "os.path.dirname"),
         *("os.path.join", "os.path.normpath", "os.path.split", "os.path.splitext"),
@@ -150,7 +150,7 @@ _ALLOWED: Final = frozenset(
         *("subprocess.CalledProcessError", "subprocess.TimeoutExpired", "socket.timeout"),
         *("http.HTTPStatus", "http.HTTPMethod", "sys.maxsize", "sys.intern"),
         *("time.struct_time", "sqlite3.Error", "sqlite3.IntegrityError", "logging.Logger"),
-        # Types of data, made by libraries that do nothing else.
+        # Libraries that only define data types.
         *("attr", "attrs", "msgspec", "pydantic", "typing_extensions", "raftoral"),
     }
 )
@@ -171,19 +171,19 @@ _BUILTINS: Final[dict[str, Rule]] = {
 }
 
 AT_RUN: Final = ("open", "input", "print", "id", "hash")
-"""The builtins that the guard refuses at run, too."""
+"""The builtins that the guard also refuses at run time."""
 
 TYPES: Final = frozenset({"pathlib.Path", "zoneinfo.ZoneInfo"})
 """Refused classes that a workflow may name as the type of a value: ``ReceiveSignal("file", Path)``."""
 
 NEEDS_ZONE: Final = frozenset({"datetime.datetime.fromtimestamp"})
-"""Functions that ask the machine for its time zone if no second argument names one."""
+"""Functions that use the machine's time zone unless a second argument specifies one."""
 
 
 def rule_of(dotted: str) -> Rule | None:
-    """Return why a name such as ``time.time`` is refused; None if it may be used.
+    """Return the rule that refuses a name such as ``time.time``, or None if it is allowed.
 
-    The longest entry that is the name or a module around it decides.
+    The longest matching prefix of the name decides.
     """
     name = dotted
     while name:
@@ -197,7 +197,7 @@ def rule_of(dotted: str) -> Rule | None:
 
 
 def rule_of_builtin(name: str) -> Rule | None:
-    """Return why a builtin function is refused; None if it may be used."""
+    """Return the rule that refuses a builtin function, or None if it is allowed."""
     return _BUILTINS.get(name)
 
 
@@ -207,6 +207,6 @@ _HOMES: Final = frozenset(
 
 
 def refuses_in(module: str) -> bool:
-    """Return whether a module is refused, or a name inside of it."""
+    """Return whether a module, or any name in it, is refused."""
     rule = rule_of(module)
     return module in _HOMES or (rule is not None and rule is not UNKNOWN)

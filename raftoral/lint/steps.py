@@ -1,6 +1,6 @@
-"""Reads the steps of one function: effects that are made and lost, and yields of no effect.
+"""Check how a function uses effects.
 
-Owns RPY01, RPY02 and RPY07.
+Reports effects that are never yielded (RPY01), yields of non-effects (RPY02), and numbers used as durations (RPY07).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _NO_EFFECT: Final = {
 
 
 class Steps:
-    """The walk through one function, for what it does with effects."""
+    """Checks the effects in one function."""
 
     def __init__(self, names: Names, visitor: Visitor, *, flow: bool) -> None:
         self._names = names
@@ -35,7 +35,7 @@ class Steps:
         self._function = names.function
 
     def read(self) -> None:
-        """Report everything about the steps of the function."""
+        """Check the function and report all diagnostics."""
         nodes = own_nodes(self._function.node)
         parents = {id(child): node for node in nodes for child in ast.iter_child_nodes(node)}
         for node in nodes:
@@ -59,7 +59,7 @@ class Steps:
 
     # -------------------------------------------------------------- durations
     def _durations(self, node: ast.Call) -> None:
-        """Report a number where an effect takes a duration."""
+        """Report a number where an effect expects a duration."""
         match node.func:
             case ast.Attribute(_, "timeout" | "deadline" | "heartbeat"):
                 given = node.args[:1]
@@ -78,7 +78,7 @@ class Steps:
                     help=(f'write the unit, such as `"{text}s"`, or give a `timedelta`',),
                 )
 
-    # -------------------------------------------------------------- made and lost
+    # -------------------------------------------------------------- effects that are never yielded
     def _lost(self, value: ast.expr, label: str) -> None:
         effect = self._names.effect(value)
         if effect is None and self._names.kind(value) != "flow":
@@ -91,7 +91,7 @@ class Steps:
         self._visitor.report("RPY01", message, value, label, help=(f"write `yield from {text}`",))
 
     def _is_handed_on(self, name: str, nodes: list[ast.AST], parents: dict[int, ast.AST]) -> bool:
-        """Return whether a variable is ever used as something that could be yielded."""
+        """Return whether a variable is used anywhere in a way that could lead to it being yielded."""
         for node in nodes:
             if not (isinstance(node, ast.Name) and node.id == name):
                 if isinstance(node, ast.FunctionDef | ast.Lambda) and _mentions(node, name):
@@ -104,7 +104,7 @@ class Steps:
                 return True
         return False
 
-    # -------------------------------------------------------------- yields of something else
+    # -------------------------------------------------------------- yields of non-effects
     def _yielded(self, node: ast.Yield | ast.YieldFrom) -> None:
         value = node.value
         if value is None:
@@ -113,7 +113,7 @@ class Steps:
             return
         match node:
             case ast.YieldFrom(ast.Tuple([]) | ast.List([])):
-                return  # yields nothing: it makes a function without effects a generator
+                return  # Only there to make a function without effects a generator.
             case _:
                 pass
         text = _short(self._text(value))

@@ -1,7 +1,6 @@
-"""Reads what one function uses: names, calls and the arguments of effects.
+"""Check the names, calls and effect arguments in one function (RPY05, RPY06, RPY10 to RPY16, RPY19).
 
-Owns the reports about what is named (RPY05, RPY06, RPY10 to RPY16, RPY19). The functions of the
-project that it calls are handed to the `Visitor`, which reads them later.
+Project functions that it calls are passed to the `Visitor`, which checks them later.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Visitor(Protocol):
-    """Where a body's findings go."""
+    """Receives the diagnostics and the callees of the function being checked."""
 
     def report(
         self,
@@ -32,14 +31,14 @@ class Visitor(Protocol):
         help: tuple[str, ...] = (),
         imported: Outside | None = None,
     ) -> None:
-        """Report something at a node of the function that is being read.
+        """Report a diagnostic at a node of the function being checked.
 
-        ``imported`` is the outside name that it is about: a comment at its import counts, too.
+        ``imported`` is the external name concerned, if any. An allow comment on its import applies too.
         """
         ...
 
     def follow(self, function: Function, node: ast.AST, *, flow: bool = False) -> None:
-        """Read a function that is called (or handed on) at ``node``, too."""
+        """Queue a function that is called or referenced at ``node`` for checking."""
         ...
 
 
@@ -47,7 +46,7 @@ ACTIVITY: Final = 'have the owner run it: `yield from Compute("key", {0}, ...)`'
 
 
 class Uses(ast.NodeVisitor):
-    """The half of `raftoral.lint.body.Body` that judges names and calls."""
+    """The base class of `raftoral.lint.body.Body`, which checks names and calls."""
 
     def __init__(self, names: Names, visitor: Visitor) -> None:
         self._names = names
@@ -57,29 +56,29 @@ class Uses(ast.NodeVisitor):
     def _text(self, node: ast.expr) -> str:
         return called(self._module, node)
 
-    # -------------------------------------------------------------- what is not looked into here
+    # -------------------------------------------------------------- nodes that are skipped
     def visit_FunctionDef(self, node: ast.FunctionDef) -> None:
-        """Leave an inner function until it is used."""
+        """Skip an inner function; it is checked where it is used."""
 
     def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> None:
-        """Leave an inner function until it is used."""
+        """Skip an inner function; it is checked where it is used."""
 
     def visit_ClassDef(self, node: ast.ClassDef) -> None:
-        """Leave an inner class until it is used."""
+        """Skip an inner class; it is checked where it is used."""
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> None:
-        """Read the value; annotations name types, which is not a use of them."""
+        """Check only the value: naming a type in an annotation does not use it."""
         if node.value is not None:
             self.visit(node.value)
 
     # -------------------------------------------------------------- names
     def visit_Name(self, node: ast.Name) -> None:
-        """Judge a name that is read."""
+        """Check a name that is read."""
         if isinstance(node.ctx, ast.Load):
             self._use(self._names.target(node), node)
 
     def visit_Attribute(self, node: ast.Attribute) -> None:
-        """Judge a dotted name as a whole; of another value, look into the value."""
+        """Check a dotted name as a whole. For an attribute of any other value, check that value."""
         found = self._names.target(node)
         if found is None or isinstance(node.ctx, ast.Store | ast.Del):
             self.visit(node.value)
@@ -128,7 +127,7 @@ class Uses(ast.NodeVisitor):
 
     # -------------------------------------------------------------- calls
     def visit_Call(self, node: ast.Call) -> None:
-        """Judge a call, and what it is given."""
+        """Check a call and its arguments."""
         effect = self._names.effect(node)
         if effect is not None:
             self._effect(node, effect)
@@ -152,7 +151,7 @@ class Uses(ast.NodeVisitor):
             case Outside(dotted) if dotted in rules.TYPES:
                 self._use(found, node.func, called=True)
             case Builtin("isinstance" | "issubclass"):
-                # To name a type is not a use of it.
+                # Naming a type does not use it.
                 for argument in node.args[:1]:
                     self.visit(argument)
                 return
@@ -194,7 +193,7 @@ class Uses(ast.NodeVisitor):
         )
 
     def _instance(self, made: Class, node: ast.Call) -> None:
-        """Read what runs when an object of a project's class is made."""
+        """Check the code that runs when a project class is instantiated."""
         for name in ("__new__", "__init__", "__post_init__"):
             method = self._names.method(made, name)
             if method is not None:
@@ -220,7 +219,7 @@ class Uses(ast.NodeVisitor):
             self._visitor.follow(found, node)
 
     def _effect(self, node: ast.Call, effect: str) -> None:
-        """Read an effect's arguments, but not the functions that its owner or a child runs."""
+        """Check an effect's arguments, except the activity or child workflow that it calls."""
         if isinstance(node.func, ast.Attribute) and isinstance(node.func.value, ast.Call):
             self.visit(node.func.value)
             if node.func.attr == "compensate":
@@ -244,10 +243,10 @@ class Uses(ast.NodeVisitor):
             self.visit(keyword.value)
 
     def arguments(self, node: ast.Call, found: Target | None) -> None:
-        """Judge what a call of ``found`` is given."""
+        """Hook for checking the arguments of a call of ``found``."""
 
     def ordered(self, value: ast.expr, node: ast.AST) -> None:
-        """Judge a value that is gone through, one item after the other."""
+        """Hook for checking a value whose iteration order matters."""
 
 
 def _arguments(node: ast.Call) -> int:
@@ -259,13 +258,13 @@ def _is_activity(function: Function, names: Names) -> bool:
 
 
 def made_by_decorator(function: Function, names: Names) -> str | None:
-    """Return ``activity`` or ``workflow`` if a decorator makes that of the function."""
+    """Return ``activity`` or ``workflow`` if the function is decorated as one, otherwise None."""
     made = maker_of(function, names)
     return None if made is None else made[0]
 
 
 def maker_of(function: Function, names: Names) -> tuple[str, ast.expr] | None:
-    """Return what a decorator makes of the function, and the decorator."""
+    """Return (``activity`` or ``workflow``, decorator) if the function is decorated as one."""
     for decorator in function.node.decorator_list:
         func = decorator.func if isinstance(decorator, ast.Call) else decorator
         match func, names.top(function.module, func):

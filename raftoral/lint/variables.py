@@ -1,4 +1,4 @@
-"""Which module variables are constants: assigned once, never changed, and the same on every node."""
+"""Decide whether a module variable is a constant: assigned once, never modified, and equal on every node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FROZEN: Final = ("Enum", "IntEnum", "StrEnum", "Flag", "NamedTuple", "Protocol"
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """Why a variable is not a constant, where that shows, and what to write instead."""
+    """Why a variable is not a constant, the node that shows it, and what to write instead."""
 
     why: str
     node: ast.AST | None
@@ -35,7 +35,7 @@ _INSTEAD: Final = (
 
 
 def doubt_about(variable: Variable, names: Names, depth: int = 0) -> Doubt | None:
-    """Return why ``variable`` may differ between two replays; None if it is a constant."""
+    """Return why ``variable`` may differ between two replays, or None if it is a constant."""
     if variable.changed is not None:
         return Doubt("is changed while the program runs", variable.changed, _INSTEAD)
     given = [value for value in variable.values if value is not None]
@@ -54,7 +54,7 @@ def doubt_about(variable: Variable, names: Names, depth: int = 0) -> Doubt | Non
 
 
 def _source_of(value: ast.expr, variable: Variable, names: Names, depth: int) -> Doubt | None:
-    """Return the doubt that comes from what the value is made of."""
+    """Return why an assigned value is not constant, judging by the names that it uses."""
     module = variable.module
     for node in ast.walk(value):
         if not isinstance(node, ast.Name | ast.Attribute) or depth > 10:
@@ -119,7 +119,7 @@ def _can_change(value: ast.expr, variable: Variable, names: Names) -> bool:
 
 
 def _is_frozen(made: Class) -> bool:
-    """Return whether the objects of a class cannot be changed, as its text says."""
+    """Return whether a class's source declares its instances immutable."""
     if any(ast.unparse(base).rpartition(".")[2] in _FROZEN for base in made.node.bases):
         return True
     return any("frozen=True" in ast.unparse(one) for one in made.node.decorator_list)

@@ -1,7 +1,7 @@
-"""Speaks the Language Server Protocol over stdio for `.rwf` files; `lang.editor.completion` knows the answers.
+"""A Language Server Protocol server for `.rwf` files, over stdio. `raftoral.lang.editor` does the analysis.
 
-The only pygls. Texts are read again at every change, which takes some milliseconds; while one does
-not parse, names come from the last that did.
+This is the only module that imports pygls. A document is reparsed on every change, which takes a few
+milliseconds. While it has syntax errors, names come from the last version that parsed.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 _LINE: Final = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-"""A line with its end, as the protocol counts them."""
+"""Matches a line with its terminator, as the protocol defines lines."""
 
 _KINDS: Final = {
     "keyword": lsp.CompletionItemKind.Keyword,
@@ -60,9 +60,9 @@ _SYMBOLS: Final = {
 
 
 class _Open:
-    """A text that an editor has open: as it is, and as it last parsed.
+    """A document that is open in the editor: its current version, and the last version that parsed.
 
-    ``units`` returns the length of a string in the encoding in which the editor counts columns.
+    ``units`` returns the length of a string in the encoding that the editor uses for columns.
     """
 
     def __init__(self, path: Path, text: str, units: Callable[[str], int]) -> None:
@@ -72,14 +72,14 @@ class _Open:
         self.known = self.now
 
     def change(self, path: Path, text: str) -> None:
-        """Take a new text."""
+        """Replace the document's text."""
         self.raw = text
         self.now = Document(str(path), text, beside(path))
         if self.now.index is not None:
             self.known = self.now
 
     def offset(self, position: lsp.Position) -> int:
-        """Return the offset of a position, at most the end of its line."""
+        """Convert a protocol position to an offset, clamped to the end of its line."""
         source = self.now.source
         line = min(position.line, len(source.starts) - 1)
         text = source.line(line + 1)
@@ -91,18 +91,18 @@ class _Open:
         return source.starts[line] + len(text)
 
     def position(self, offset: int) -> lsp.Position:
-        """Return the position of an offset."""
+        """Convert an offset to a protocol position."""
         source = self.now.source
         line, column = source.place(min(offset, len(source.text)))
         before = source.line(line)[: column - 1]
         return lsp.Position(line - 1, self.units(before))
 
     def range(self, span: Span) -> lsp.Range:
-        """Return the range of a piece of the text."""
+        """Convert a span to a protocol range."""
         return lsp.Range(self.position(span.start), self.position(span.end))
 
     def tokens(self) -> list[int]:
-        """Return what is painted as the protocol wants it: five numbers each, seen from the last."""
+        """Return the semantic tokens: five integers each, with positions relative to the previous token."""
         text = self.now.source.text
         found: list[int] = []
         column = last = at = 0
@@ -118,7 +118,7 @@ class _Open:
         return found
 
     def edits(self, fix: Fix) -> list[lsp.TextEdit]:
-        """Return the changes of a fix."""
+        """Convert a fix to protocol edits."""
         return [lsp.TextEdit(self.range(edit.span), edit.text) for edit in fix.edits]
 
 
@@ -127,7 +127,7 @@ def _path(uri: str) -> Path:
 
 
 class Server(LanguageServer):
-    """The server, with the texts that are open."""
+    """The language server and its open documents."""
 
     def __init__(self, version: str) -> None:
         # pygls applies incremental changes with `str.splitlines`, which also ends a line at U+2028.
@@ -135,7 +135,7 @@ class Server(LanguageServer):
         self.open: dict[str, _Open] = {}
 
     def take(self, uri: str) -> None:
-        """Read a text again, and report what is wrong with it."""
+        """Reparse a document and publish its diagnostics."""
         document = self.workspace.get_text_document(uri)
         if uri in self.open:
             self.open[uri].change(_path(uri), document.source)
@@ -149,7 +149,7 @@ class Server(LanguageServer):
         )
 
     def at(self, place: Any) -> tuple[_Open, int]:
-        """Return the open text of a request, and the offset that it asks about."""
+        """Return the document and the offset that a request refers to."""
         text = self.open[place.text_document.uri]
         return text, text.offset(place.position)
 
@@ -177,7 +177,7 @@ def _reported(one: Diagnostic, text: _Open, uri: str) -> lsp.Diagnostic:
 
 
 def make(version: str) -> Server:
-    """Return a server that is ready to be started."""
+    """Return a server with all features registered."""
     server = Server(version)
     _register_texts(server)
     _register_names(server)
@@ -335,7 +335,7 @@ def _register_changes(server: Server) -> None:
 
 
 def _check_rename(text: _Open, fix: Fix, name: str) -> None:
-    """Refuse a name with which the text would have more mistakes than it has."""
+    """Reject a rename that would increase the number of errors in the document."""
     new, _ = applied(text.now.source.text, [fix])
     path = Path(text.now.source.path)
     found = read(Source(str(path), new).clean(), beside(path)).diagnostics.all()
@@ -346,7 +346,7 @@ def _check_rename(text: _Open, fix: Fix, name: str) -> None:
 
 
 def _formatted(text: _Open) -> list[lsp.TextEdit]:
-    """Return the changes of lines that give the canonical layout; none while it does not parse."""
+    """Return the line edits that format the document, or none if it does not parse."""
     new = format_source(modernized(text.now.source), Diagnostics())
     if new is None or any(one.code == "RWF0001" for one in text.now.read.diagnostics.all()):
         return []

@@ -1,1 +1,1 @@
-"""Versioned definitions: what is deployed, and what this application can run."""
+"""Versioned workflow definitions: the cluster's catalog, and the application's registry of code."""

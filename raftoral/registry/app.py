@@ -1,7 +1,7 @@
-"""What this application can run: its activities and its Python workflows, by name.
+"""The registry of an application's activities and Python workflows.
 
-Owns the names. It never imports a module named in a log: a definition is looked up here, in the
-object that the application passed, or it is not run by this node.
+A node never imports a module that a log entry names. It looks definitions up in the `Registry` that the
+application passed, and does not run those that are missing from it.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.registry")
 
 _sound: WeakKeyDictionary[Workflow[Any, Any], Mail] = WeakKeyDictionary()
-"""What the workflows take that passed the lint: one is registered more than once in tests."""
+"""The signals and updates of each workflow that passed the lint. Cached because tests register workflows repeatedly."""
 
 _unchecked: ContextVar[bool] = ContextVar("unchecked", default=False)
 
 
 @contextmanager
 def unchecked() -> Iterator[None]:
-    """Let workflows be registered without the lint; for callers that check them themselves."""
+    """Skip the lint for workflows registered inside this context, for callers that run it themselves."""
     token = _unchecked.set(True)
     try:
         yield
@@ -48,12 +48,13 @@ def unchecked() -> Iterator[None]:
 class Registry:
     """The activities and Python workflows of one application.
 
-    ``Registry(workflows=[order], activities=[charge, ship])``, or by decorator:
-    ``@registry.activity("payments.charge")`` and ``@registry.workflow("order", version=1)``.
-    ``queues`` are those that no activity names as its own; ``interceptors`` are plugins.
-    A name that is taken is a `UsageError`. A workflow whose code no replay could repeat is a
-    `DefinitionRefused` that shows the lines (see `raftoral lint`); where you know better, say so at
-    the line: ``# raftoral: allow RPY10 because ...``. ``lint=False`` registers without looking.
+    Pass them as ``Registry(workflows=[order], activities=[charge, ship])``, or use the decorators
+    ``@registry.activity("payments.charge")`` and ``@registry.workflow("order", version=1)``. ``queues`` declares
+    additional queues that no activity declares; ``interceptors`` are plugins.
+
+    Registering a name twice raises `UsageError`. Registering a workflow whose code is not deterministic raises
+    `DefinitionRefused` with the offending lines (see `raftoral lint`). To suppress a false positive, comment the
+    line with ``# raftoral: allow RPY10 because ...``. With ``lint=False``, lint errors are ignored.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class Registry:
         self.warn_of_unresolved_types()
 
     def warn_of_unresolved_types(self) -> None:
-        """Log each annotation that is needed and cannot be resolved, once. A node does this when it starts."""
+        """Log a warning, once, for each required annotation that cannot be resolved. Called at node startup."""
         registered: list[Any] = [*self.workflows.values(), *self.activities.values()]
         for one in registered:
             if one not in self._looked_at:
@@ -91,14 +92,14 @@ class Registry:
                     log.warning("%s", warning)
 
     def add_queue(self, queue: Queue) -> None:
-        """Add a queue; the same again changes nothing."""
+        """Add a queue. Adding an identical queue again has no effect."""
         if not isinstance(queue, Queue):
             raise UsageError(f'{queue!r:.60} is not a queue: write Queue("name", concurrency=10)')
         if self.queues.setdefault(queue.name, queue) != queue:
             raise UsageError(f"queue {queue.name} is declared twice, with different limits")
 
     def add_workflow(self, one: Workflow[Any, Any], *, replace: bool = False) -> None:
-        """Add a workflow made by `raftoral.workflow`; with ``replace`` also under a name that is taken."""
+        """Add a workflow created by `raftoral.workflow`. With ``replace``, overwrite the same name and version."""
         if not isinstance(one, Workflow):
             raise UsageError(
                 f'{one!r} is not a workflow: decorate it with @workflow("name", version=1)'
@@ -111,9 +112,9 @@ class Registry:
         self.mailboxes[one.name, one.version] = Mailboxes(one, _sound.get(one))
 
     def _check(self, one: Workflow[Any, Any]) -> None:
-        """Read a workflow's code as it is now; refuse it if the lint finds errors.
+        """Lint a workflow's current source, and raise `DefinitionRefused` if it has errors.
 
-        Its warnings are for `raftoral lint`.
+        Warnings are only shown by `raftoral lint`.
         """
         from raftoral.lang.render import render_all
         from raftoral.lint.check import check_workflow
@@ -135,12 +136,12 @@ class Registry:
         )
 
     def add_activity(self, one: Activity[Any, Any]) -> None:
-        """Add an activity made by `raftoral.activity`."""
+        """Add an activity created by `raftoral.activity`."""
         one = as_bound(one)
         if not isinstance(one, Activity):
             raise UsageError(f'{one!r} is not an activity: decorate it with @activity("name")')
         known = self.activities.get(one.name)
-        # `@registry.activity` on a method has added it without an object.
+        # `@registry.activity` on a method registered the unbound function, which the bound method may replace.
         if known is not None and known.function is not getattr(one.function, "__func__", None):
             raise UsageError(f"activity {one.name} is registered twice")
         one.check_process()
@@ -149,7 +150,7 @@ class Registry:
             self.add_queue(one.place.declared)
 
     def implementation(self, call: Invocation) -> tuple[Callable[..., Any] | None, bool]:
-        """Return the function that carries out a call, None if there is none; and whether it needs a process."""
+        """Return the function that implements a call (None if missing), and whether it runs in a subprocess."""
         if call.function is not None and not call.unbound:
             return call.function, call.process
         one = self.activities.get(call.activity)
@@ -160,7 +161,7 @@ class Registry:
     def activity(
         self, name: str, *, process: bool = False, queue: Queue | str | None = None
     ) -> Callable[[Callable[..., Any]], Activity[..., Any]]:
-        """Make a function an activity and add it; the options are those of `raftoral.activity`."""
+        """Return a decorator that registers a function as an activity. See `raftoral.activity` for the options."""
 
         def add(function: Callable[..., Any]) -> Activity[..., Any]:
             made = activity(name, process=process, queue=queue)(function)
@@ -170,7 +171,7 @@ class Registry:
         return add
 
     def workflow(self, name: str, *, version: int) -> Callable[[Any], Workflow[..., Any]]:
-        """Make a generator function a workflow and add it."""
+        """Return a decorator that registers a generator function as a workflow."""
 
         def add(function: Any) -> Workflow[..., Any]:
             made: Workflow[..., Any] = workflow(name, version=version)(function)

@@ -1,7 +1,7 @@
-"""`--app`: finds the registry object of the user's application, by file or by module.
+"""Load the application's registry from the file or module that `--app` names.
 
-This is the only place where code is imported by name, and the name comes from the command line of
-this process, never from a log or a peer.
+This is the only place that imports application code by name. The name comes from this process's command line,
+never from a log entry or a peer.
 """
 
 from __future__ import annotations
@@ -24,13 +24,14 @@ if TYPE_CHECKING:
 
 
 def load_app(spec: str, prefix: str = "--app: ") -> Registry:
-    """Return the registry that ``FILE.py:NAME`` or ``MODULE:NAME`` names.
+    """Return the registry named by ``FILE.py:NAME`` or ``MODULE:NAME``.
 
-    ``FILE.py`` alone is the registry in that file or, if it has none, one of its workflows and activities.
-    A file is loaded by its path, with its folder importable for what lies beside it; a module is
-    imported with the current folder on the path, as ``python -m`` does. Raises `UsageError` for
-    what cannot be found or is no `Registry`, and for a module that fails, with its line; ``prefix`` begins the
-    message.
+    A bare ``FILE.py`` means the file's only registry or, if it has none, a new registry of its workflows and
+    activities. A file is loaded by path, with its folder on ``sys.path``. A module is imported with the current
+    folder on ``sys.path``, as with ``python -m``.
+
+    Raises `UsageError`, starting with ``prefix``, if the object is not found or is not a `Registry`, or if
+    importing the module fails.
     """
     from raftoral.registry.app import Registry
 
@@ -63,9 +64,9 @@ def _only_registry(module: ModuleType, spec: str, prefix: str) -> Registry:
 
 
 def load_workflows(spec: str) -> list[Workflow[Any, Any]]:
-    """Return the workflows that ``FILE.py:NAME`` or ``MODULE:NAME`` names, without the lint.
+    """Return the workflows named by ``FILE.py:NAME`` or ``MODULE:NAME``, without linting them.
 
-    The name is that of a workflow or of a registry; `UsageError` as for `load_app`.
+    ``NAME`` is a workflow or a registry. Raises `UsageError` like `load_app`.
     """
     from raftoral.registry.app import Registry, unchecked
     from raftoral.replay.effects import Workflow
@@ -83,14 +84,14 @@ def load_workflows(spec: str) -> list[Workflow[Any, Any]]:
 
 
 def load_file(path: Path) -> ModuleType:
-    """Return the module of a Python file, run from its path; `UsageError` if there is none."""
+    """Execute a Python file and return its module. Raises `UsageError` if the file does not exist."""
     return _file(path, "")
 
 
 def _named(spec: str, prefix: str) -> tuple[str, str, object]:
-    """Return place, name and object of ``FILE.py:NAME`` or ``MODULE:NAME``.
+    """Resolve ``FILE.py:NAME`` or ``MODULE:NAME`` to (file or module, name, object).
 
-    ``prefix`` begins each message: the option that the text was given with.
+    Error messages start with ``prefix``, which names the command-line option.
     """
     place, colon, name = spec.rpartition(":")
     if not colon or not place or not name.isidentifier():
@@ -105,26 +106,26 @@ def _named(spec: str, prefix: str) -> tuple[str, str, object]:
 
 
 def _loaded(place: str, prefix: str) -> ModuleType:
-    """Return the module of a file or of a module's name."""
+    """Import a module by file path or by name."""
     try:
         return _file(Path(place), prefix) if place.endswith(".py") else _module(place, prefix)
     except RaftoralError:
         raise
     except Exception as error:
-        # It is the user's own code that fails, so what counts is where.
+        # The error is in the user's code, so report its location.
         raise UsageError(
             f"{prefix}{place} fails at {_where(error)}: {type(error).__name__}: {error}"
         ) from error
 
 
 def source_folders() -> set[Path]:
-    """Return the folders from which this process has loaded code of the user's project."""
+    """Return the folders from which this process has imported the user's code."""
     files = (getattr(module, "__file__", None) for module in [*sys.modules.values()])
     return {Path(file).parent for file in files if file and not file.startswith(INSTALLED)}
 
 
 def _where(error: Exception) -> str:
-    """Return file and line of what failed: the innermost one that is not of an installed package."""
+    """Return ``file:line`` of an error: the innermost frame outside installed packages."""
     if isinstance(error, SyntaxError):
         return f"{error.filename}:{error.lineno}"
     frames = traceback.extract_tb(error.__traceback__)
@@ -148,12 +149,12 @@ def _file(path: Path, prefix: str) -> ModuleType:
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    # Dataclasses and annotations of the file look their module up by name.
+    # Dataclasses and annotations look up their module in `sys.modules`.
     sys.modules[path.stem] = module
     try:
         spec.loader.exec_module(module)
     except BaseException:
-        del sys.modules[path.stem]  # A module that failed to load is not kept.
+        del sys.modules[path.stem]  # Do not cache a module that failed to load.
         raise
     return module
 

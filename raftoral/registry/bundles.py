@@ -1,4 +1,4 @@
-"""Bundles: deployed definitions in a file, with their signature, to bring them to another cluster."""
+"""Bundle files, which carry deployed definitions and their signature to another cluster."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ MARK: Final = "raftoral bundle 1"
 
 
 class Bundle(NamedTuple):
-    """Definitions, and the signature of all of them together; empty if they have none."""
+    """A list of definitions and one signature over all of them (empty if unsigned)."""
 
     definitions: Sequence[Definition]
     signature: bytes = b""
 
     def encode(self) -> bytes:
-        """Return the bytes of the file."""
+        """Return the contents of the bundle file."""
         return pack_record([MARK, [each.encode() for each in self.definitions], self.signature])
 
 
 def read_bundle(data: bytes) -> Bundle:
-    """Return the bundle of a file; `UsageError` if it is none."""
+    """Parse a bundle file. Raises `UsageError` if it is not a valid bundle."""
     try:
         mark, definitions, signature = unpack_record(data)
         found = [Definition.decode(cast("bytes", each)) for each in definitions]

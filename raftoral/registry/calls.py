@@ -1,4 +1,4 @@
-"""Whether this application can make a call at all. What it cannot is a fault of the deployment, not of the step."""
+"""Check that this application can call an activity. If it cannot, the deployment is at fault, not the step."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def obstacle(registry: Registry, call: Invocation) -> str:
-    """Return why an activity cannot be called here, to follow its name; empty if it can."""
+    """Return why an activity cannot be called here, or "" if it can. The phrase follows the activity's name."""
     function, _ = registry.implementation(call)
     if function is None:
         if call.unbound or call.activity in registry.activities:
@@ -28,17 +28,17 @@ def obstacle(registry: Registry, call: Invocation) -> str:
 
 
 def unbound(function: Callable[..., Any], count: int, names: Iterable[str]) -> str:
-    """Return why a function takes no such arguments, like `obstacle`: ``count`` by position, and ``names``."""
+    """Return why a function rejects ``count`` positional arguments plus the keywords ``names``, or ""."""
     check = _cached if isinstance(function, (FunctionType, MethodType)) else _unbound
     return check(function, count, tuple(names))
 
 
 def _unbound(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
     try:
-        # Not the wrapped function's signature: a decorator may add arguments.
+        # Ignore the wrapped function's signature: a decorator may add arguments.
         signature = signature_of(_bare(function), follow_wrapped=False)
     except (TypeError, ValueError):
-        return ""  # It has none to look at, so only the call can tell.
+        return ""  # No signature is available, so only the call itself can fail.
     try:
         signature.bind(*[None] * count, **dict.fromkeys(names))
     except TypeError as error:
@@ -53,7 +53,7 @@ _cached = lru_cache(1024)(_unbound)
 
 
 def _bare(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function without the ``__signature__`` that a decorator advertises: its code decides."""
+    """Return a copy of a function without the ``__signature__`` that a decorator may have set."""
     if isinstance(function, MethodType):
         return MethodType(_bare(function.__func__), function.__self__)
     if not isinstance(function, FunctionType):
@@ -64,5 +64,5 @@ def _bare(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def refusal(activity: str, path: str, why: str) -> str:
-    """Return the reason of a run that waits for a deployment."""
+    """Return the reason to report for a run that cannot continue until a fix is deployed."""
     return f"activity {activity} (step `{path}`) {why}; the run resumes when a node restarts with the fix"

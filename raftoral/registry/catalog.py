@@ -1,13 +1,17 @@
-"""Which definitions are deployed: the rules of deploying, over the ordered keys of group 0.
+"""The catalog of deployed definitions in group 0's key-value store, and the rules for changing it.
 
-Versions of a workflow only grow, and the code of one never changes. New runs take the newest version that is
-*active*. A Python version is a *draft* until enough nodes have its code. One that is *retiring* takes no new runs, and its runs go on; so going back to version 1 is to retire
-version 2. One that is *removed* has no code any more, but its number is never given to other code.
+Version numbers only increase, and a deploy never changes a version's code. A version is in one of four states:
 
-A correction (`amend`) adds a *revision* to a version. The earlier revisions of a `.rwf` version are kept, because runs
-stay on them until their owners have compared them with the new code, and histories are shown with them.
+- *draft*: a Python version whose code is not yet on enough nodes.
+- *active*: new runs start on the newest active version.
+- *retiring*: existing runs continue, but no new runs start. To go back to version 1, retire version 2.
+- *removed*: the code is deleted, but the number is never reused for different code.
 
-Pure state: no clock, no I/O. A refusal is a value, since every node must end in the same state.
+`amend` adds a *revision* to a version. Earlier revisions of a `.rwf` version are kept: a run stays on its
+revision until its owner has checked it against the new code, and histories are displayed with them.
+
+This code runs in the replicated ``apply``, so it uses no clock and no I/O. Refusals are returned rather than
+raised, because every node must reach the same state.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
 
 PREFIXES: Final = (b"d/", b"s/", b"r/")
-"""All keys of the registry begin with one of these."""
+"""The prefixes of all catalog keys."""
 
 VERSION_MAX: Final = 2**31 - 1
 NOTE_LENGTH_MAX: Final = 1_000
@@ -51,12 +55,12 @@ REMOVED: Final = "removed"
 
 
 class Standing(NamedTuple):
-    """What a version is now, since when (milliseconds since 1970), and who said so.
+    """A version's state, when it was set (milliseconds since 1970), and by whom.
 
-    ``percent`` of the new runs take it while it is active; the others take the active version before it.
-    ``meaning_hash`` is kept of a removed version, so that nothing else gets its number. ``check`` is what
-    came of replaying runs on it before it was deployed. ``limit`` and ``rollback`` are empty, or the fields of
-    those types of `raftoral.registry.canary`.
+    While the version is active, it receives ``percent`` of the new runs; the rest go to the previous active
+    version. ``meaning_hash`` is set for a removed version, so that different code cannot reuse its number.
+    ``check`` summarizes the replay check before the deploy. ``limit`` and ``rollback`` are empty, or hold the
+    fields of `raftoral.registry.canary.Limit` and `raftoral.registry.canary.Rollback`.
     """
 
     state: State = ACTIVE
@@ -71,16 +75,16 @@ class Standing(NamedTuple):
 
 
 _decoded: Final = lru_cache(16)(Definition.decode)
-"""Each start reads a definition."""
+"""Cached, because every start of a run reads a definition."""
 
 
 def _key(name: str, version: int, kind: bytes = b"d") -> bytes:
-    """Return the key of a version's definition, with ``s`` of its standing, with ``r`` of its revisions."""
+    """Return a version's key. ``kind`` is ``d`` for its definition, ``s`` for its state, ``r`` for revisions."""
     return kind + b"/" + name.encode() + b"/" + version.to_bytes(4, "big")
 
 
 def find(reader: Reader, name: str, version: int) -> Definition | None:
-    """Return that version of ``name``, or None."""
+    """Return the given version of a workflow, or None."""
     if not 0 < version < 2**32:
         return None
     data = reader.get(_key(name, version))
@@ -88,7 +92,7 @@ def find(reader: Reader, name: str, version: int) -> Definition | None:
 
 
 def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Definition | None:
-    """Return the code for a run that is pinned to this meaning: its own revision if that is kept, else the newest."""
+    """Return the revision with this meaning hash if it is still stored, otherwise the newest revision."""
     newest = find(reader, name, version)
     if newest is None or newest.meaning_hash == meaning_hash:
         return newest
@@ -97,15 +101,16 @@ def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Defi
 
 
 def standing(reader: Reader, name: str, version: int) -> Standing:
-    """Return how a version stands. What was deployed by an older release is active."""
+    """Return a version's state. Without a stored state, as after a deploy by release 0.2, it is active."""
     data = reader.get(_key(name, version, b"s")) if 0 <= version < 2**32 else None
     return Standing(*unpack_record(data)) if data is not None else Standing()
 
 
 def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | None:
-    """Return the version that a new run takes: the newest active one, or None.
+    """Return the version for a new run: the newest active version, or None.
 
-    If that takes a share of the runs, the id decides, so that the same start gets the same version.
+    If that version receives only a share of the runs, a hash of the run id decides, so a repeated start selects
+    the same version.
     """
     found = None
     for version, data in _versions(reader, name):
@@ -118,7 +123,7 @@ def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | No
 
 
 def shares(reader: Reader, name: str) -> dict[int, int]:
-    """Return what percentage of the new runs `for_new_runs` gives each active version, the newest first."""
+    """Return the percentage of new runs that `for_new_runs` assigns to each active version, newest first."""
     found, taken = {}, 0
     for version, _ in _versions(reader, name):
         if (now := standing(reader, name, version)).state == ACTIVE:
@@ -138,14 +143,14 @@ def canary_of(reader: Reader, name: str) -> int | None:
 
 
 def baseline(reader: Reader, name: str, version: int) -> int:
-    """Return the older version to compare one with: that with the largest share, else the newest; or 0."""
+    """Return the version to compare with: the older one with the largest share, else the newest older one, or 0."""
     taken = shares(reader, name)
     older = [each for each, _ in _versions(reader, name) if each < version]
     return max(older, key=lambda each: (taken.get(each, -1), each), default=0)
 
 
 def limited(reader: Reader) -> list[tuple[str, int]]:
-    """Return name and number of the active versions that have a failure limit."""
+    """Return (name, version) of each active version that has a failure limit."""
     return [
         (key[2:-5].decode(), int.from_bytes(key[-4:], "big"))
         for key, data in reader.scan(b"s/")
@@ -154,7 +159,7 @@ def limited(reader: Reader) -> list[tuple[str, int]]:
 
 
 def rolled_back(reader: Reader) -> Iterator[Definition]:
-    """Yield each version that the cluster rolled back, unless a newer one was deployed since."""
+    """Yield each automatically rolled-back version that is still its workflow's newest."""
     for key, data in reader.scan(b"s/"):
         name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
         if Standing(*unpack_record(data)).rollback and version == _newest(reader, name):
@@ -164,7 +169,7 @@ def rolled_back(reader: Reader) -> Iterator[Definition]:
 def roll_back(
     txn: Transaction, name: str, version: int, since: int, seen: Outcomes, at: int
 ) -> bool:
-    """Retire a canary if its share is still the one set at ``since``, and an older version is active."""
+    """Retire a canary and return True, unless its state changed after ``since`` or no older version is active."""
     now = standing(txn, name, version)
     if (now.state, now.at) != (ACTIVE, since) or not now.limit:
         return False
@@ -180,7 +185,7 @@ def _has_older(reader: Reader, name: str, version: int) -> bool:
 
 
 def _bad_share(new: Standing) -> str:
-    """Return why a version cannot have this share and limit; empty if it can."""
+    """Return why a share or its failure limit is invalid, or "" if both are valid."""
     if not 0 <= new.percent <= 100:
         return f"a share is 0 to 100 percent, not {new.percent}"
     if new.limit and not (len(new.limit) == 2 and Limit(*new.limit).is_valid):
@@ -191,7 +196,7 @@ def _bad_share(new: Standing) -> str:
 
 
 def _versions(reader: Reader, name: str) -> Iterator[tuple[int, bytes]]:
-    """Yield each version of a workflow that has its code, the newest first."""
+    """Yield (version, encoded definition) for a workflow, newest first. Removed versions are skipped."""
     for key, data in reader.scan(b"d/" + name.encode() + b"/", reverse=True):
         yield int.from_bytes(key[-4:], "big"), data
 
@@ -202,16 +207,16 @@ def names(reader: Reader) -> list[str]:
 
 
 def all_definitions(reader: Reader) -> Iterator[Definition]:
-    """Yield every definition, by name and version."""
+    """Yield every definition, ordered by name and version."""
     for _, data in reader.scan(b"d/"):
         yield Definition.decode(data)
 
 
 def add(txn: Transaction, new: Definition, begins: Standing) -> tuple[bool, str]:
-    """Deploy ``new``; return whether it was added, and why it was refused (empty if it was not).
+    """Deploy ``new``. Return whether it was added, and the reason if it was refused.
 
-    The same meaning under the same version is no change; another meaning is refused, and so is a
-    version below the newest, since versions only grow.
+    Deploying the same code again has no effect. Different code under a deployed version is refused, and so is a
+    new version below the newest.
     """
     refusal = _refusal(txn, new)
     if refusal or find(txn, new.name, new.version) is not None:
@@ -222,7 +227,7 @@ def add(txn: Transaction, new: Definition, begins: Standing) -> tuple[bool, str]
 
 
 def drafts(reader: Reader) -> list[Definition]:
-    """Return the versions that wait for nodes with their code, by name and version."""
+    """Return the drafts, ordered by name and version."""
     found: list[Definition] = []
     for key, data in reader.scan(b"s/"):
         if Standing(*unpack_record(data)).state == DRAFT:
@@ -232,7 +237,7 @@ def drafts(reader: Reader) -> list[Definition]:
 
 
 def in_use(reader: Reader) -> list[Definition]:
-    """Return the versions that new runs take, and the drafts."""
+    """Return the versions that receive new runs, and the drafts."""
     found: list[Definition] = []
     taken = ""
     for key, data in reader.scan(b"d/", reverse=True):
@@ -245,14 +250,14 @@ def in_use(reader: Reader) -> list[Definition]:
 
 
 def enact(txn: Transaction, name: str, version: int, at: int) -> None:
-    """Let new runs take a draft; any other version stays as it is."""
+    """Activate a draft. Has no effect on a version in any other state."""
     now = standing(txn, name, version)
     if now.state == DRAFT:
         _put_standing(txn, name, version, now._replace(state=ACTIVE, at=at))
 
 
 def _refusal(reader: Reader, new: Definition) -> str:
-    """Return why a definition cannot be deployed; empty if it can, or is."""
+    """Return why a definition cannot be deployed, or "" if it can be or already is."""
     unfit = _unfit(new)
     if unfit:
         return unfit
@@ -277,12 +282,14 @@ def add_all(
     begins: Standing,
     checks: Sequence[str] = (),
 ) -> tuple[list[Definition], str]:
-    """Deploy all of ``new`` or nothing; return what was added, and why it was refused.
+    """Deploy all of ``new`` atomically. Return the added definitions, and the reason if the deploy was refused.
 
-    ``checked_against`` has for each the meaning of the version that new runs took when it was compared with
-    the runs, empty for none: if another one was deployed meanwhile, this has to be checked again. It is
-    empty if nothing was compared. Python versions begin as drafts, since no node may have their code yet.
-    The share and limit of ``begins`` go to those that have an older active version to take the other runs.
+    ``checked_against`` holds, for each definition, the meaning hash of the version that received new runs at the
+    time of the replay check ("" if there was none). If a different version was deployed since then, the deploy is
+    refused and the check must be repeated. The sequence is empty if no check was run.
+
+    Python versions start as drafts, because the nodes may not have their code yet. The share and limit in
+    ``begins`` apply only to workflows that have an older active version to receive the other runs.
     """
     missing = [each for each in new if find(txn, each.name, each.version) is None]
     if refusal := _bad_share(begins):
@@ -305,7 +312,7 @@ def add_all(
                 "command"
             )
     for each in new:
-        # The next deploy compares its models with these.
+        # Update the stored models: the next deploy compares its own with them.
         if (known := find(txn, each.name, each.version)) and (
             kept := with_models(known, each)
         ) != known:
@@ -322,16 +329,16 @@ def _put_standing(txn: Transaction, name: str, version: int, now: Standing) -> N
     key = _key(name, version, b"s")
     now = now._replace(check=now.check or standing(txn, name, version).check)
     if now == Standing():
-        txn.delete(key)  # Release 0.2 writes none.
+        txn.delete(key)  # Release 0.2 does not write this key.
     else:
         txn.put(key, pack_record(trimmed(now)))
 
 
 def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
-    """Activate, retire or remove a version; return why that is refused (empty if it is done).
+    """Activate, retire or remove a version. Return the reason if that is refused, otherwise "".
 
-    To activate one for all runs retires the newer ones, or they would go on to take them. A version keeps its
-    failure limit until it gets another one, or all runs.
+    Activating a version for all runs retires the newer versions, which would otherwise still receive the runs. A
+    version keeps its failure limit until a new limit is set or its share reaches 100 percent.
     """
     definition = find(txn, name, version)
     old = standing(txn, name, version)
@@ -375,10 +382,10 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
 
 
 def amend(txn: Transaction, new: Definition, instead_of: str, *, keep: bool) -> tuple[bool, str]:
-    """Put other code under a version that is deployed; return as `add` does.
+    """Replace the code of a deployed version. Returns the same as `add`.
 
-    ``instead_of`` is the meaning that it had when the histories of its runs were compared with
-    ``new``. With ``keep`` the old `.rwf` code stays as a revision; Python code is only in the processes.
+    ``instead_of`` is the version's meaning hash at the time its runs' histories were checked against ``new``.
+    With ``keep``, the old `.rwf` code is stored as a revision. Python code exists only in the processes.
     """
     unfit = _unfit(new)
     known = find(txn, new.name, new.version)
@@ -396,7 +403,7 @@ def amend(txn: Transaction, new: Definition, instead_of: str, *, keep: bool) -> 
 
 
 def conflict(reader: Reader, new: Definition) -> str:
-    """Return why ``new`` is not what is deployed under its version; empty if it is, or nothing is."""
+    """Return how ``new`` conflicts with the code deployed under its version, or "" if it does not."""
     known = find(reader, new.name, new.version)
     if known is None or known.meaning_hash == new.meaning_hash:
         return ""
@@ -404,16 +411,18 @@ def conflict(reader: Reader, new: Definition) -> str:
 
 
 def parameters_of(definition: Definition) -> tuple[str, ...]:
-    """Return the names of a workflow's parameters, in their order."""
+    """Return the names of a workflow's parameters, in order."""
     if definition.kind == "python":
         return Interface.of(definition).parameters
-    from raftoral.lang.compile import interface  # Late: clients seldom need the language.
+    from raftoral.lang.compile import (
+        interface,
+    )  # Imported lazily: clients rarely need the compiler.
 
     return tuple(name for name, _ in interface(definition.ir).inputs)
 
 
 def difference(known: Definition, new: Definition, newest: int) -> str:
-    """Return `conflict` for the ``known`` code of a workflow whose last version is ``newest``."""
+    """Like `conflict`, given the deployed definition ``known`` and the workflow's ``newest`` version."""
     if known.meaning_hash == new.meaning_hash:
         return ""
     other = f"another meaning ({known.meaning_hash[:12]}, this is {new.meaning_hash[:12]})"
@@ -429,7 +438,7 @@ def difference(known: Definition, new: Definition, newest: int) -> str:
 
 
 def _unfit(new: Definition) -> str:
-    """Return why no definition can look like this; empty if it can."""
+    """Return why a definition is malformed, or "" if it is valid."""
     try:
         for part in new.name.split("."):
             check_key(part)
@@ -450,5 +459,5 @@ def _unfit(new: Definition) -> str:
 
 
 def _newest(reader: Reader, name: str) -> int:
-    """Return the highest version that has its code, 0 if there is none."""
+    """Return the highest version that was not removed, or 0."""
     return next((version for version, _ in _versions(reader, name)), 0)

@@ -1,8 +1,8 @@
-"""Whether an application's activities keep the contracts that `.rwf` workflows declare for them.
+"""Check an application's activities against the signatures that `.rwf` workflows declare for them.
 
-Compares names, parameters and results with the signatures of the functions, as far as those say
-something: what has no annotation fits. A workflow hands arguments over by position and as plain
-values, so a record arrives as a map; a result may also be a dataclass with the record's fields.
+Compares names, parameters and result types; a missing annotation matches any type. A `.rwf` workflow passes
+arguments by position and as plain values, so a record arrives as a dict. A result may also be a dataclass with
+the record's fields.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _ANY: Final = (Any, object, inspect.Parameter.empty)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Breach:
-    """One way in which a function breaks a contract; ``code`` is that of its page."""
+    """A mismatch between a function and its declaration. ``code`` is the diagnostic code."""
 
     code: str
     activity: str
@@ -60,7 +60,7 @@ class Breach:
 
 
 def breaches(unit: Unit, registry: Registry) -> list[Breach]:
-    """Return what is wrong between a workflow's activities and those of an application."""
+    """Return all mismatches between a workflow's declared activities and the application's functions."""
     found: list[Breach] = []
     fields = {name: {field[0]: field for field in rows} for name, rows in unit.records}
     for name, params, result, _, _ in unit.activities:
@@ -80,20 +80,23 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
 
 
 def mismatch(unit: Unit, registry: Registry) -> str:
-    """Return the errors in the signatures of the activities that an application has, in one line."""
+    """Summarize, in one line, up to three signature errors of the activities that the application registers."""
     found = [one for one in breaches(unit, registry) if one.code in _MISMATCHES and not one.warning]
     return "; ".join(f"{one.message}: {one.help} [{one.code}]" for one in found[:3])
 
 
 def is_mismatch(reason: str) -> bool:
-    """Return whether a node's reason for not running a workflow includes a `mismatch`."""
+    """Return whether a node's reason for not running a workflow includes a `mismatch`.
+
+    The reason may come from a node of another release, so only the bracketed codes are matched.
+    """
     return any(f"[{code}]" in reason for code in _MISMATCHES)
 
 
 def broken(found: Read, source: Source, registry: Registry) -> tuple[Diagnostic, ...]:
-    """Return the breaches of everything that a file says, where its activities are declared.
+    """Return a diagnostic for each breach in a file's workflows, located at the activity's declaration.
 
-    For an activity of an imported file that is the import.
+    An activity that is declared in an imported file is reported at the import.
     """
     told = dict.fromkeys(one for unit in found.units for one in breaches(unit, registry))
     places = _places(source, found.sources)
@@ -122,7 +125,7 @@ def _places(source: Source, imported: Mapping[str, Source]) -> dict[str, Span]:
     return found
 
 
-# ------------------------------------------------------------------ what goes in
+# ------------------------------------------------------------------ parameters
 def _parameters(name: str, params: list[Any], function: Any) -> Iterator[Breach]:
     try:
         taken = list(signature_of(function).parameters.values())
@@ -169,7 +172,7 @@ def _parameters(name: str, params: list[Any], function: Any) -> Iterator[Breach]
 
 
 def _advice(kind: list[Any]) -> str:
-    """Return what to do about a parameter of the wrong type, with the class that would arrive."""
+    """Return the help for a parameter of the wrong type, naming the Python class that would be passed."""
     while kind[0] in ("optional", "list", "map"):
         kind = kind[1]
     if kind[0] not in _PLAIN:
@@ -182,7 +185,7 @@ def _advice(kind: list[Any]) -> str:
 
 
 def _takes(kind: list[Any], annotation: Any) -> bool:
-    """Return whether a function that declares ``annotation`` can be handed such a value."""
+    """Return whether a parameter with this ``annotation`` accepts values of the `.rwf` type ``kind``."""
     annotation, maybe = _required(annotation)
     if annotation in _ANY or isinstance(annotation, (typing.TypeVar, str)):
         return True
@@ -208,7 +211,7 @@ def _takes(kind: list[Any], annotation: Any) -> bool:
 
 
 def _is_record(kind: list[Any], annotation: Any) -> bool:
-    """Return whether records would arrive where the function takes objects."""
+    """Return whether a record would arrive as a dict where the annotation expects an object."""
     annotation, _ = _required(annotation)
     match kind:
         case ["record", _]:
@@ -222,9 +225,9 @@ def _is_record(kind: list[Any], annotation: Any) -> bool:
             return False
 
 
-# ------------------------------------------------------------------ what comes out
+# ------------------------------------------------------------------ results
 def _result(kind: list[Any], annotation: Any, fields: dict[str, dict[str, list[Any]]]) -> str:
-    """Return how a function's result does not fit; empty if it does, or says nothing."""
+    """Describe a return annotation that does not match ``kind``. Return "" if it matches or is missing."""
     if kind == ["none"] or annotation in _ANY or isinstance(annotation, (typing.TypeVar, str)):
         return ""
     inner, maybe = _required(annotation)
@@ -235,7 +238,7 @@ def _result(kind: list[Any], annotation: Any, fields: dict[str, dict[str, list[A
     if maybe and kind[0] != "json":
         return f"{type_text(annotation)}, which may be None"
     if isinstance(inner, tuple):
-        return ""  # one of several: only the value shows which
+        return ""  # A union: only the actual value can be checked.
     match kind:
         case ["list", item]:
             outer, parts = _parts(inner)
@@ -274,7 +277,7 @@ def _record(fields: dict[str, list[Any]], kind: Any) -> str:
 
 # ------------------------------------------------------------------ annotations
 def _required(annotation: Any) -> tuple[Any, bool]:
-    """Return the type without None (a tuple of several), and whether None is one of them."""
+    """Return the type without None (a tuple, for a union), and whether it allows None."""
     annotation = _underlying(annotation)
     if typing.get_origin(annotation) not in (typing.Union, types.UnionType):
         return annotation, annotation is type(None)
@@ -284,7 +287,7 @@ def _required(annotation: Any) -> tuple[Any, bool]:
 
 
 def _underlying(annotation: Any) -> Any:
-    """Return the type that the values of a `NewType`, a `Literal` or a ``type`` alias have at run time."""
+    """Return the run-time type of the values of a `NewType`, a `Literal` or a ``type`` alias."""
     if isinstance(annotation, typing.NewType):
         return _underlying(annotation.__supertype__)
     if type(annotation).__name__ == "TypeAliasType":

@@ -1,7 +1,7 @@
-"""A versioned definition as it is stored: name, version, kind, body and hashes.
+"""The stored form of a workflow version: name, number, kind, body and hashes.
 
-A `.rwf` definition carries its canonical source and its checked IR, so every node runs the same
-meaning; a Python definition carries digests of its code, so a node whose code differs knows where.
+A `.rwf` definition contains its canonical source and its checked IR, so all nodes run the same program. A Python
+definition contains digests of its code, so a node with different code can report what differs.
 """
 
 from __future__ import annotations
@@ -30,15 +30,16 @@ KINDS: Final[tuple[str, ...]] = get_args(Kind)
 SOURCE_BYTES_MAX: Final = 256 * 1024
 
 Pieces: TypeAlias = tuple[tuple[str, bytes], ...]
-"""Name and digest of each piece of code."""
+"""(name, digest) of each piece of code: a function, class or constant."""
 
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """One version of one workflow. ``meaning_hash`` is what runs are pinned to.
+    """One version of one workflow. Runs are pinned to its ``meaning_hash``.
 
-    ``amends`` are the meanings whose place it took: their runs go on with it. ``reach`` is the stored `Reach`
-    of a Python workflow, in format 3; it is empty if it would add nothing to the `Interface`.
+    ``amends`` lists the meaning hashes of the revisions that this one replaced; their runs continue on it.
+    ``reach`` is the encoded `Reach` of a Python workflow (since format 3), or empty if that would add nothing to
+    the `Interface`.
     """
 
     name: str
@@ -52,7 +53,7 @@ class Definition:
     reach: bytes = b""
 
     def in_format(self, format_: int) -> Definition:
-        """Return this code as a cluster of that format stores it: before 3, as release 0.3 defines it."""
+        """Return this definition as a cluster in ``format_`` stores it. Below format 3, that is as in release 0.3."""
         has_reach = supports(format_, "code_reach")
         if not has_reach and self.kind == "rwf":
             from raftoral.lang.verify import decode
@@ -65,11 +66,11 @@ class Definition:
         return replace(self, meaning_hash=_meaning(interface, interface.pieces), reach=b"")
 
     def runs(self, meaning_hash: str) -> bool:
-        """Return whether a run that is pinned to that meaning goes on with this code."""
+        """Return whether this definition can run a run that is pinned to ``meaning_hash``."""
         return meaning_hash == self.meaning_hash or meaning_hash in self.amends
 
     def encode(self) -> bytes:
-        """Return the stored bytes."""
+        """Serialize the definition for storage."""
         return pack_record(
             [
                 self.name,
@@ -86,7 +87,7 @@ class Definition:
 
     @classmethod
     def decode(cls, data: bytes) -> Definition:
-        """Return the definition of stored bytes."""
+        """Parse a stored definition. Raises `CorruptionError` if it is malformed."""
         match unpack_record(data):
             case [
                 str(name), int(version), str(kind), str(meaning), str(text), str(src), bytes(ir), *more
@@ -118,11 +119,10 @@ _defined: WeakKeyDictionary[Workflow[Any, Any], Definition] = WeakKeyDictionary(
 
 
 def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = None) -> Definition:
-    """Return the definition of a Python workflow: its source for people, its code by digests.
+    """Return the definition of a Python workflow: its source for display, and digests of its code.
 
-    It is made once, when the workflow is registered: files that change later do not change what runs.
-    ``checked`` is what the lint found, if it has just read the workflow. `UsageError` if there is no
-    source to read.
+    The definition is built once, at registration, so later edits to the files do not affect it. ``checked`` is
+    the lint result, if the caller already has it. Raises `UsageError` if the source is not available.
     """
     known = _defined.get(workflow)
     if known is None:
@@ -151,13 +151,13 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
 
 
 def _meaning(interface: Interface, pieces: Pieces) -> str:
-    # Where the code stands is not part of its meaning.
+    # Moving code does not change the hash, so sort the digests and omit the names.
     meaning = [*interface._replace(pieces=()), sorted(digest for _, digest in pieces)]
     return sha256(pack_record(meaning)).hexdigest()
 
 
 def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, Reach]:
-    """Return a workflow's source, the pieces that it names, and all that it reaches."""
+    """Return a workflow's source, the pieces that it references directly, and its full `Reach`."""
     from raftoral.lint import pieces
 
     if read := checked.read:
@@ -166,9 +166,9 @@ def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, 
     function = inspect.unwrap(workflow.function)
     try:
         if not Path(function.__code__.co_filename).exists():
-            # It was typed into a prompt or a notebook, where nothing else can be followed.
+            # Defined at a prompt or in a notebook, so its references cannot be followed.
             source = dedent(inspect.getsource(function))
-            # What `exec` runs is called "<string>", and since 3.13 so is the text behind `python -c`.
+            # Code from `exec` has the file name "<string>", and since Python 3.13 so does `python -c`.
             if f"def {function.__name__}(" in source:
                 own = (pieces.typed(function.__qualname__, source),)
                 return source, own, Reach(own)
@@ -182,12 +182,12 @@ def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, 
 
 
 class Interface(NamedTuple):
-    """What of a Python workflow every node has to know, also one without its code.
+    """The metadata of a Python workflow that every node needs, even without the code. Stored as the ``ir``.
 
-    ``parameters`` are their names in their order, ``search`` the cells that runs are listed by.
-    ``retention`` and ``id_retention`` are milliseconds, 0 for those of the node that starts a run.
-    ``pieces`` are the functions, classes and constants that it is made of (`raftoral.lint.pieces`),
-    ``raises`` the errors that end a run. It is the ``ir`` of the definition.
+    ``parameters`` are the parameter names in order, and ``search`` the checkpoints that runs can be listed by.
+    ``retention`` and ``id_retention`` are in milliseconds; 0 means the default of the node that starts the run.
+    ``pieces`` are the workflow's functions, classes and constants (see `raftoral.lint.pieces`), and ``raises``
+    names the errors that fail a run.
     """
 
     parameters: tuple[str, ...] = ()
@@ -198,7 +198,7 @@ class Interface(NamedTuple):
     raises: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
-        """Return the stored bytes."""
+        """Serialize the interface for storage."""
         return pack_record(trimmed(self))
 
     @classmethod
@@ -213,11 +213,11 @@ class Interface(NamedTuple):
 
 
 class Reach(NamedTuple):
-    """All code of a Python workflow, with what it runs indirectly (`raftoral.lint.indirect`).
+    """All code of a Python workflow, including the code that it runs indirectly (see `raftoral.lint.indirect`).
 
-    Its ``pieces`` take the place of those of the `Interface`. ``specials`` has, by the name of a class whose
-    objects come to the workflow, a digest of the names of its special methods. ``models`` are the fields of
-    those classes when it was last deployed; they are not part of its meaning.
+    ``pieces`` supersedes `Interface.pieces`. For each class whose instances the workflow receives, ``specials``
+    holds a digest of the names of its special methods. ``models`` holds the fields of those classes as of the
+    last deploy; they are not part of the meaning hash.
     """
 
     pieces: Pieces
@@ -226,7 +226,7 @@ class Reach(NamedTuple):
 
     @classmethod
     def of(cls, definition: Definition) -> Reach:
-        """Return the reach of a Python definition; of one from release 0.3, the pieces that it names."""
+        """Return a Python definition's reach. Definitions from release 0.3 have only their direct pieces."""
         if not definition.reach:
             return cls(Interface.of(definition).pieces)
         try:
@@ -240,20 +240,20 @@ _read_reach: Final = record_reader(Reach)
 
 
 def changes(deployed: Definition, here: Definition) -> str:
-    """Return what of a Python workflow is other code here than where it was deployed; empty if nothing.
+    """Name the parts of a Python workflow that differ from the deployed definition, or return "".
 
-    A piece that only this node knows is no change: what is equal names the same things, so a later
-    release has learnt to follow one more.
+    A piece that exists only locally is not a change: identical code references the same things, so an extra piece
+    only means that a later release follows more references.
     """
     old, new = Interface.of(deployed), Interface.of(here)
-    if not old.pieces and deployed.source:  # Commit a8fbda7 deployed it.
+    if not old.pieces and deployed.source:  # Deployed by commit a8fbda7, which stored no pieces.
         from raftoral.registry.legacy import is_same_code
 
         return "" if is_same_code(deployed.source, here.source) else f"`{deployed.name}`"
     was, now = Reach.of(deployed), Reach.of(here)
     known = {digest for _, digest in (*new.pieces, *now.pieces)}
     names = [name for name, digest in was.pieces if digest not in known]
-    if names:  # Of a model that has changed, name the field.
+    if names:  # For a changed model, name the field.
         unsafe = [each.field for each in model_changes(was.models, now.models) if not each.safe]
         fields = {field.partition(".")[0]: field.partition(".")[2] for field in reversed(unsafe)}
         names = [
@@ -261,7 +261,7 @@ def changes(deployed: Definition, here: Definition) -> str:
             for name in names
         ]
     found = [f"`{name}`" for name in dict.fromkeys(names)]
-    classes = dict(now.specials)  # One that is gone was only named in a type hint.
+    classes = dict(now.specials)  # A class that is missing here was only used in a type hint.
     added = [each for each in was.specials if each[0] in classes and each not in now.specials]
     found = found or [f"`{name}`" for name, _ in added]
     options = ("search", "raises", "retention", "id_retention")
@@ -270,14 +270,14 @@ def changes(deployed: Definition, here: Definition) -> str:
 
 
 def changed_models(deployed: Definition, here: Definition) -> list[ModelChange]:
-    """Return how the models of a Python workflow differ from those that it was last deployed with."""
+    """Return how a Python workflow's models have changed since it was last deployed."""
     if not deployed.kind == here.kind == "python":
         return []
     return model_changes(Reach.of(deployed).models, Reach.of(here).models)
 
 
 def with_models(deployed: Definition, here: Definition) -> Definition:
-    """Return a deployed definition with the models of the same code as it is ``here``."""
+    """Return ``deployed`` with its models replaced by those of ``here``, which has the same code."""
     if (
         not here.reach
         or not deployed.kind == here.kind == "python"

@@ -1,4 +1,4 @@
-"""`.rwf` files on the disk of the user who deploys them: a file, and those that it imports."""
+"""Read `.rwf` files and their imports from the local disk."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 BYTES_MAX: Final = 1024 * 1024
-"""How much of a file is read: four times a program's limit, so that a report has the size."""
+"""Maximum number of bytes read. Four times the size limit of a program, so that the error can state the size."""
 
 
 def read_file(path: Path) -> bytes:
-    """Return the bytes of a plain file, the first `BYTES_MAX` of a larger one.
+    """Return the first `BYTES_MAX` bytes of a regular file.
 
-    `OSError` if it cannot be read. What is not a plain file (a pipe, a device) may never end, or
-    never begin, so it is not opened.
+    Raises `OSError` if it cannot be read. Pipes and devices are not opened, because reading them may block or
+    never end.
     """
     if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "not a plain file", str(path))
@@ -28,12 +28,12 @@ def read_file(path: Path) -> bytes:
 
 
 def beside(file: Path) -> Callable[[str], Source | None]:
-    """Return what reads the files that ``file`` imports, by their paths from its folder."""
+    """Return a function that loads the imports of ``file``, by paths relative to its folder."""
 
     def load(path: str) -> Source | None:
         try:
             return Source.from_bytes(path, read_file(file.parent / path))
-        except (OSError, ValueError):  # no path has a NUL in it
+        except (OSError, ValueError):  # ValueError: the path contains a NUL.
             return None
 
     return load

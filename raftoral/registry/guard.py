@@ -1,13 +1,14 @@
-"""Runs workflow code with a copy of its module's names in which what no replay repeats is refused.
+"""Run workflow code against a copy of its module's globals that rejects non-deterministic calls.
 
-Owns the copies. Clocks, chance, input, output and threads are replaced by objects that raise
-`NotRepeatable` (RPY15) and name the effect to use; everything else is the very object of the
-module. It is not a sandbox: it finds mistakes that the lint cannot see, and does not stop code that
-works around it.
+In the copy, clocks, randomness, I/O and threads are replaced by objects that raise `NotRepeatable` (RPY15) and
+name the effect to use instead. All other objects are shared with the module. This is not a sandbox: it catches
+errors that the lint cannot see, but does not stop code that deliberately bypasses it.
 
-The rules it keeps: nothing outside of the copies changes, so activities, other threads and the module
-itself never notice; classes of data stay what they are, so `isinstance`, `match` and pickled data
-work; code objects are shared, so breakpoints, `pdb` and tracebacks see the author's lines.
+Invariants:
+
+- Only the copies change, so activities, other threads and the module itself are unaffected.
+- Data classes are not replaced, so `isinstance`, `match` and pickling work.
+- Code objects are shared, so breakpoints, `pdb` and tracebacks show the original lines.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ _ALIASES: Final = {
 
 
 def guarded(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return ``function`` as it runs inside a workflow; what is not a plain function is unchanged.
+    """Return the guarded copy of ``function``. Other kinds of callable are returned unchanged.
 
-    The copy is kept with the function, and made again when the names of its module have changed.
+    The copy is cached on the function, and rebuilt when the module's globals change.
     """
     if not isinstance(function, FunctionType):
         return function
@@ -48,7 +49,7 @@ def guarded(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class _Guard:
-    """One workflow's copy, and the names that it was made from."""
+    """A workflow function's guarded copy, with a snapshot of the globals that it was built from."""
 
     def __init__(self, function: FunctionType) -> None:
         self._function = function
@@ -67,7 +68,7 @@ class _Guard:
 
 
 def _same(now: Mapping[str, Any], then: Mapping[str, Any]) -> bool:
-    """Return whether both hold the very same objects; does not call their ``__eq__``."""
+    """Return whether two mappings hold identical objects, without calling their ``__eq__``."""
     return (
         len(now) == len(then)
         and all(map(is_, now.values(), then.values()))
@@ -76,7 +77,7 @@ def _same(now: Mapping[str, Any], then: Mapping[str, Any]) -> bool:
 
 
 def _guarded_names(names: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of a module's names with guarded modules, functions and builtins."""
+    """Return a copy of a module's globals with guarded modules, functions and builtins."""
     copy = dict(names)
     for name, value in names.items():
         if isinstance(value, FunctionType) and value.__globals__ is names:
@@ -95,7 +96,7 @@ def _guarded_names(names: dict[str, Any]) -> dict[str, Any]:
 
 
 def _copied(function: FunctionType, names: dict[str, Any]) -> FunctionType:
-    """Return a function that runs the same code over other global names."""
+    """Return a function that runs the same code with different globals."""
     cells = function.__closure__
     if cells is not None:
         cells = tuple(_guarded_cell(function, cell, names) for cell in cells)
@@ -103,7 +104,7 @@ def _copied(function: FunctionType, names: dict[str, Any]) -> FunctionType:
     copy.__kwdefaults__ = function.__kwdefaults__
     copy.__qualname__ = function.__qualname__
     copy.__module__ = function.__module__
-    # From Python 3.14 on annotations are worked out late, which must not happen here.
+    # Python 3.14 evaluates annotations lazily; do not trigger that here.
     late = "__annotate__" if hasattr(function, "__annotate__") else "__annotations__"
     setattr(copy, late, getattr(function, late))
     vars(copy).update(vars(function))
@@ -113,12 +114,12 @@ def _copied(function: FunctionType, names: dict[str, Any]) -> FunctionType:
 
 
 def _guarded_cell(function: FunctionType, cell: CellType, names: dict[str, Any]) -> CellType:
-    """Return the cell, or a new one if it holds the function that ``function`` decorates."""
+    """Return the closure cell, or a guarded copy if it holds the function that ``function`` decorates."""
     inner = getattr(function, "__wrapped__", None)
     try:
         decorates = isinstance(inner, FunctionType) and cell.cell_contents is inner
     except ValueError:
-        return cell  # It is empty yet.
+        return cell  # The cell is still empty.
     if not decorates:
         return cell
     assert isinstance(inner, FunctionType)
@@ -127,7 +128,7 @@ def _guarded_cell(function: FunctionType, cell: CellType, names: dict[str, Any])
 
 
 def _guarded_value(value: object) -> object:
-    """Return what stands for a value in a copy: itself, or an object that refuses to be used."""
+    """Return the value itself or, if workflows may not use it, a proxy that refuses every use."""
     if isinstance(value, ModuleType):
         return guarded_module(value, _ALIASES.get(value.__name__, value.__name__))
     name = _dotted(value)
@@ -138,22 +139,22 @@ def _guarded_value(value: object) -> object:
 
 
 def guarded_module(module: ModuleType, name: str) -> ModuleType:
-    """Return a module as workflows see it: itself, if nothing in it is refused."""
+    """Return a guarding proxy for a module, or the module itself if nothing in it is refused."""
     return RefusedModule(name, module) if rules.refuses_in(name) else module
 
 
 def _dotted(value: object) -> str | None:
-    """Return the dotted name of a function, method or class of a library; None for other values."""
+    """Return the dotted name of a library function, method or class, or None for other values."""
     owner = getattr(value, "__self__", None)
     name = getattr(value, "__name__", None)
     if isinstance(owner, type) and name is not None:
-        return f"{owner.__module__}.{owner.__qualname__}.{name}"  # A class's own constructor.
+        return f"{owner.__module__}.{owner.__qualname__}.{name}"  # A class method, such as `datetime.now`.
     if isinstance(value, type) and issubclass(value, BaseException):
         return None
     if callable(value) and name is not None:
         home = getattr(value, "__module__", None)
         if home is None:
-            home = type(owner).__module__  # `random.random` belongs to a hidden generator.
+            home = type(owner).__module__  # `random.random` is a method of a hidden generator.
         return f"{_ALIASES.get(home, home)}.{name}"
     kind = type(value)
     return "os.environ" if (kind.__module__, kind.__name__) == ("os", "_Environ") else None
@@ -166,6 +167,6 @@ def _import(
     wanted: tuple[str, ...] | None = None,
     level: int = 0,
 ) -> ModuleType:
-    """Import as Python does, and return the module as workflows see it."""
+    """Replacement for ``__import__`` that returns the guarded module."""
     module = builtins.__import__(name, names, local, wanted or (), level)
     return guarded_module(module, _ALIASES.get(module.__name__, module.__name__))

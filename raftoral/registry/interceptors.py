@@ -1,4 +1,4 @@
-"""Plugins: code of the application around starts, messages and activities, and after the end of a run."""
+"""Interceptors: application hooks around starts, messages and activities, and after a run ends."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
 
 incoming: ContextVar[Mapping[str, str]] = ContextVar("incoming")
-"""The trace headers of the request that is being answered."""
+"""The trace headers of the request being handled."""
 
 INTERCEPTED: Final = "raftoral-intercepted"
-"""The header by which a worker process says that it has run the interceptors, so that the node does not again."""
+"""Header that a worker process sets after running the interceptors, so that the node does not run them again."""
 
 
 class Sending(NamedTuple):
-    """A ``start``, ``signal`` or ``update`` on its way to a run; ``name`` is that of the workflow or the message.
+    """A ``start``, ``signal`` or ``update`` being sent to a run. ``name`` is the workflow's or message's name.
 
-    ``headers`` has ``traceparent`` and ``tracestate``, if it came by HTTP or gRPC with them.
+    ``headers`` contains ``traceparent`` and ``tracestate`` if the HTTP or gRPC request carried them.
     """
 
     kind: str
@@ -34,7 +34,7 @@ class Sending(NamedTuple):
 
 
 class Attempting(NamedTuple):
-    """One attempt of a step; ``generation`` is the one that the run's history started with."""
+    """One attempt of a step. ``generation`` is the generation in which the run's history started."""
 
     run: str
     workflow: str
@@ -48,29 +48,35 @@ attempting: ContextVar[Attempting] = ContextVar("attempting")
 
 
 class Interceptor:
-    """Override what you need, and register it: ``Registry(interceptors=[Mine()])``. Workflow code is never intercepted."""
+    """Base class for interceptors. Workflow code itself is never intercepted.
+
+    Override the hooks that you need, and register an instance: ``Registry(interceptors=[Mine()])``.
+    """
 
     def send(self, message: Sending) -> AbstractContextManager[object]:
-        """Return a context around a start, signal or update at this node. If it raises at first, nothing is sent."""
+        """Return a context manager that wraps a start, signal or update on this node.
+
+        If entering it raises, nothing is sent.
+        """
         return nullcontext()
 
     def activity(self, attempt: Attempting) -> AbstractContextManager[object]:
-        """Return a context around an attempt, in its own task or thread. What it raises fails the attempt.
+        """Return a context manager that wraps an attempt, in the attempt's own task or thread.
 
-        Activities with ``process=True`` are not intercepted.
+        An exception from it fails the attempt. Activities with ``process=True`` are not intercepted.
         """
         return nullcontext()
 
     def ended(self, history: HistoryView) -> None:
-        """Take the committed history of a run that has ended or continued as new; called in a thread, on its owner.
+        """Receive the committed history of a run that ended or continued as new. Runs in a thread on the owner.
 
-        If the owner is lost within a minute, another member repeats the call. What it raises is logged.
+        If the owner is lost within a minute, another member repeats the call. Exceptions are logged.
         """
 
 
 @contextmanager
 def nested(contexts: Iterable[AbstractContextManager[object]]) -> Iterator[None]:
-    """Enter all contexts, the first one outermost. None of them can swallow an error."""
+    """Enter all contexts, the first one outermost. None of them can suppress an exception."""
     swallowed = None
     with ExitStack() as stack:
         for each in contexts:
@@ -87,7 +93,7 @@ def nested(contexts: Iterable[AbstractContextManager[object]]) -> Iterator[None]
 def intercepted(
     call: Callable[[], Any], plugins: Sequence[Interceptor], attempt: Attempting
 ) -> Callable[[], Any]:
-    """Return the call of an activity inside of the contexts of all plugins."""
+    """Wrap an activity call in the contexts of all interceptors."""
 
     def around() -> AbstractContextManager[None]:
         return nested(each.activity(attempt) for each in plugins)
@@ -99,16 +105,17 @@ def intercepted(
     def in_thread() -> Any:
         with around():
             result = call()
-        # A plain function around a coroutine function does its work only when that is awaited.
+        # A sync wrapper around a coroutine function only does its work when the result is awaited.
         return on_loop(lambda: result) if inspect.isawaitable(result) else result
 
     return on_loop if inspect.iscoroutinefunction(call) else in_thread
 
 
 def log_fields(record: logging.LogRecord) -> bool:
-    """A filter for a log handler: gives each record ``run``, ``workflow``, ``step`` and ``attempt``, or None for them.
+    """Logging filter that adds ``run``, ``workflow``, ``step`` and ``attempt`` to each record.
 
-    So the lines that an activity logs say which run they belong to: ``handler.addFilter(log_fields)``.
+    Install it with ``handler.addFilter(log_fields)`` to see which run an activity's log lines belong to. Outside
+    an activity, the fields are None.
     """
     now = attempting.get(None)
     for name in ("run", "workflow", "step", "attempt"):

@@ -1,6 +1,6 @@
-"""Python definitions that commit a8fbda7 deployed: it knew a workflow by the tokens of its function.
+"""Compare Python definitions deployed by commit a8fbda7, which identified a workflow by its tokens.
 
-Imported only for such a definition.
+This module is only imported for such definitions.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ _RENAMED: Final = {
     "Receive": "ReceiveSignal",
     "Restart": "ContinueAsNew",
 }
-"""Replacing a deprecated name is no change of the code."""
+"""Replacing a deprecated name does not count as a code change."""
 
 
 @lru_cache(256)
 def is_same_code(deployed: str, here: str) -> bool:
-    """Return whether two texts of a function differ only in comments, layout and deprecated names.
+    """Return whether two function sources differ only in comments, layout and deprecated names.
 
-    The stored hash is not used: it depends on the Python version if the function has an f-string.
+    The stored hash is not used, because for functions with f-strings it depends on the Python version.
     """
     try:
         return _tokens(deployed) == _tokens(here)

@@ -1,4 +1,4 @@
-"""From a definition to a started generator: the one place where the two front ends meet."""
+"""Start and validate runs of a definition: the common interface to `.rwf` and Python workflows."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Loader:
-    """Finds what a definition needs in this application, and says what is missing."""
+    """Resolves definitions against this application's registry, and reports what is missing."""
 
     def __init__(self, registry: Registry) -> None:
         registry.warn_of_unresolved_types()
@@ -35,7 +35,7 @@ class Loader:
         self.interceptors = registry.interceptors
 
     def place_of(self, effect: Compute[Any]) -> Place | None:
-        """Return the place in a queue where each attempt of a call waits; None if it waits in none."""
+        """Return the queue placement for a call's attempts, or None if they are not queued."""
         place = effect.options.place or effect.call.place
         if place is None and effect.call.function is None:
             activity = self._registry.activities.get(effect.call.activity)
@@ -43,13 +43,13 @@ class Loader:
         return place
 
     def refusal(self, wait: ComputeWait) -> str:
-        """Return why this application cannot start an attempt of a step; empty if it can."""
+        """Return why this application cannot start an attempt of a step, or "" if it can."""
         call = wait.effect.call
         why = calls.obstacle(self._registry, call)
         return why and calls.refusal(call.activity, wait.path, why)
 
     def breaches(self, definition: Definition) -> str:
-        """Return how the signatures of this application break what a `.rwf` definition declares; empty if not."""
+        """Describe how the application's activity signatures conflict with a `.rwf` definition, or return ""."""
         if definition.kind != "rwf":
             return ""
         from raftoral.lang.verify import decode
@@ -66,19 +66,19 @@ class Loader:
         return [*self._registry.queues.values()]
 
     def python_definitions(self) -> list[Definition]:
-        """Return the definitions of the application's own Python workflows."""
+        """Return the definitions of the application's Python workflows."""
         return [python_definition(workflow) for workflow in self._registry.workflows.values()]
 
     def schemas(self, definition: Definition) -> Schemas:
-        """Return the JSON schemas of a workflow, as far as this application knows its types."""
+        """Return a workflow's JSON schemas, to the extent that its types are available here."""
         return schemas_of(definition, self._registry)
 
     def own(self, name: str, version: int) -> Workflow[Any, Any] | None:
-        """Return the application's own Python workflow of that name and version, if it has one."""
+        """Return the application's Python workflow with this name and version, or None."""
         return self._registry.workflows.get((name, version))
 
     def start(self, definition: Definition) -> Begin:
-        """Return the function that starts a run of ``definition``; see `can_run` for errors."""
+        """Return the function that starts a run. Raises `UnknownDefinition` for missing or changed code."""
         if definition.kind == "rwf":
             ir = definition.ir
 
@@ -116,7 +116,7 @@ class Loader:
         return workflow
 
     def missing(self, definition: Definition) -> str:
-        """Return why this node cannot own runs of ``definition``; empty if it can."""
+        """Return why this node cannot own runs of ``definition``, or "" if it can."""
         if definition.kind == "python":
             try:
                 self._python(definition)
@@ -133,9 +133,9 @@ class Loader:
         )
 
     def checked_result(self, definition: Definition, activity: str, value: Value) -> Value:
-        """Return an activity's result, checked against what a `.rwf` definition declares for it.
+        """Return an activity's result, validated against the type that a `.rwf` definition declares.
 
-        Raises `WorkflowFailed` named ``BadResult``.
+        Raises `WorkflowFailed` with the name ``BadResult`` if it does not match.
         """
         if definition.kind == "rwf":
             return language.decode_result(definition.ir, activity, value)
@@ -144,10 +144,10 @@ class Loader:
     def checked_mail(
         self, definition: Definition, noun: str, name: str, payload: object, rules: Rules = CURRENT
     ) -> Value:
-        """Return the payload of a ``signal``, an ``update`` or a ``callback`` as a run with these rules stores it.
+        """Validate the payload of a signal, update or callback (``noun``), and return its stored form under ``rules``.
 
-        `InvalidInput` if the workflow takes none of that name, or if it does not fit the declared
-        type. `UnknownDefinition` if this node does not have the workflow's code.
+        Raises `InvalidInput` if the workflow does not accept that name or the payload has the wrong type, and
+        `UnknownDefinition` if this node does not have the workflow's code.
         """
         if definition.kind == "rwf":
             plain = EARLIER_VALUES.data(payload)
@@ -163,9 +163,9 @@ class Loader:
     def answer(
         self, definition: Definition, query: str, cells: Mapping[str, Value], rules: Rules = CURRENT
     ) -> Value:
-        """Return what a query of ``definition`` makes of a run's committed cells, by path.
+        """Evaluate a query on a run's committed checkpoints, which are keyed by path.
 
-        `UnknownQuery` names those that there are; an error inside the query is a `QueryFailed`.
+        Raises `UnknownQuery`, listing the available queries, or `QueryFailed` if the query raises.
         """
         if definition.kind == "rwf":
             queries: Mapping[str, Any] = language.queries(definition.ir)
@@ -183,15 +183,15 @@ class Loader:
             ) from error
         try:
             return (rules.values if definition.kind == "python" else EARLIER_VALUES).data(answer)
-        except Exception as error:  # A serializer of the application may raise anything.
+        except Exception as error:  # An application's serializer may raise anything.
             what = f"the answer of query {query} of {definition} cannot be stored"
             raise QueryFailed(what).quoting(str(error)) from None
 
     def checked_input(self, definition: Definition, given: object, rules: Rules = CURRENT) -> Value:
-        """Return a run's input as it is stored: a map from parameter to value.
+        """Validate a run's input and return its stored form, a map from parameter name to value.
 
-        ``given`` may be a map of names or a list of positional values. Checked against the declared
-        types where this node knows them; `InvalidInput` names the place.
+        ``given`` is a map of named values or a list of positional values. Types are checked if this node has
+        them. Raises `InvalidInput` with the path of the invalid value.
         """
         if definition.kind == "rwf":
             return language.decode_input(definition.ir, EARLIER_VALUES.data(given))
@@ -201,20 +201,20 @@ class Loader:
         return rules.values.unchecked(rules.values.input(_named(definition, given)))
 
     def check_started(self, definition: Definition, started: RunStarted) -> None:
-        """Raise `InvalidInput` unless ``definition`` takes the stored input of a run."""
+        """Raise `InvalidInput` unless ``definition`` accepts the stored input of a run."""
         if definition.kind == "rwf":
             self.checked_input(definition, started.input)
         elif (workflow := self.own(definition.name, definition.version)) is not None:
             check_started(workflow, started)
 
     def search(self, definition: Definition) -> list[str]:
-        """Return the names of the cells that runs of ``definition`` are listed by."""
+        """Return the names of the checkpoints that runs of ``definition`` can be listed by."""
         if definition.kind == "rwf":
             return [*language.interface(definition.ir).search]
         return [*Interface.of(definition).search]
 
     def retention(self, definition: Definition) -> tuple[int, int]:
-        """Return for how many milliseconds histories and ids are kept, 0 where it does not say."""
+        """Return the retention of histories and of ids in milliseconds, 0 if the definition sets none."""
         if definition.kind == "rwf":
             return 0, 0
         interface = Interface.of(definition)
@@ -222,7 +222,7 @@ class Loader:
 
 
 def _named(definition: Definition, given: object) -> dict[str, object]:
-    """Return an input by name, for a Python workflow whose code is not here."""
+    """Map an input to parameter names, for a Python workflow whose code is not on this node."""
     parameters = Interface.of(definition).parameters
     takes = f"{definition} takes ({', '.join(parameters)})"
     if not isinstance(given, dict):

@@ -1,7 +1,8 @@
-"""Which signals and updates a Python workflow takes, and their types, so that others are rejected.
+"""Validate signals, updates and callbacks against the names and types that a Python workflow accepts.
 
-Owns the look-ups of what `raftoral.lint.mail` found in the text. They happen when the first one comes:
-a workflow may be registered before the rest of its module is there. Nothing is evaluated or imported.
+`raftoral.lint.mail` finds the expressions in the source; this module resolves them to objects, without executing
+or importing anything. It does so when the first message arrives, because a workflow may be registered before the
+rest of its module has loaded.
 """
 
 from __future__ import annotations
@@ -24,20 +25,20 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 _UNKNOWN: Final = object
-"""Stands for a type that the text does not show."""
+"""Placeholder for a type that cannot be determined from the source."""
 _COMPUTED: Final = ""
-"""Stands for the key of a callback that the text does not show."""
+"""Placeholder for a callback key that cannot be determined from the source."""
 
 
 class Boxes(NamedTuple):
-    """The names that a workflow takes, each with its types; ``complete`` if it takes no other one."""
+    """The message names that a workflow accepts, with their types. ``complete`` means that there are no others."""
 
     kinds: dict[str, list[Any]]
     complete: bool
 
 
 class Mailboxes:
-    """What one workflow takes. ``found`` is what the lint read; None if it did not look."""
+    """The messages that one workflow accepts. ``found`` is the lint's result, or None if there is none."""
 
     def __init__(self, workflow: Workflow[Any, Any], found: Mail | None) -> None:
         self._workflow = workflow
@@ -45,13 +46,13 @@ class Mailboxes:
         self._boxes: dict[str, Boxes] = {}
 
     def checked(self, noun: str, name: str, payload: object, values: Values) -> Value:
-        """Return the payload of a signal, an update or a callback (``noun``) as it is stored.
+        """Validate the payload of a signal, update or callback (``noun``), and return its stored form.
 
-        `InvalidInput` says what was expected. Where the type is not known, the run checks it later.
+        Raises `InvalidInput` with the expected type. If the type is unknown here, the run checks it later.
         """
         kinds, complete = self.boxes(noun)
         if noun == "callback":
-            # Its key may be computed, so it may be any of those too.
+            # Callback keys may be computed, so the types of those callbacks are candidates too.
             wanted = [*kinds.get(name, ()), *kinds.get(_COMPUTED, ())]
         elif name not in kinds and complete:
             from raftoral.lang.boundary import unknown_mail
@@ -73,7 +74,7 @@ class Mailboxes:
             self._boxes[noun] = self._look(noun)
         return self._boxes[noun]
 
-    # -------------------------------------------------------------- from the text to the types
+    # -------------------------------------------------------------- resolving expressions to types
     def _look(self, noun: str) -> Boxes:
         kinds: dict[str, list[Any]] = {}
         complete = self._found is not None and self._found.complete
@@ -96,10 +97,10 @@ class Mailboxes:
         return Boxes(kinds | {name: [kind] for name, kind in said.items()}, complete=True)
 
     def _value(self, node: ast.expr | None, function: Function) -> Any:
-        """Return what an expression of ``function`` names for this workflow, or `_UNKNOWN`."""
+        """Resolve an expression in ``function`` to the object that it names, or to `_UNKNOWN`."""
         try:
             return self._found_at(node, function)
-        except Exception:  # a type of the application may raise anything: the kind is unknown then
+        except Exception:  # Application types may raise anything.
             return _UNKNOWN
 
     def _found_at(self, node: ast.expr | None, function: Function) -> Any:
@@ -133,7 +134,7 @@ class Mailboxes:
 
 
 def _names_of(path: Path, own: Any) -> dict[str, Any]:
-    """Return the names of the module that was imported from ``path``; none if there is none."""
+    """Return the globals of the module imported from ``path``, or an empty dict if there is none."""
     modules = [getattr(module, "__dict__", {}) for module in [*sys.modules.values()]]
     for names in [own.__globals__, *modules]:
         file = names.get("__file__")

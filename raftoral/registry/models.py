@@ -1,6 +1,7 @@
-"""How the models of a Python workflow differ from those that were deployed, and whether stored values survive it.
+"""Compare a Python workflow's models with the deployed ones, and flag changes that break stored values.
 
-It compares what `raftoral.lint.models` read from the source, so it needs neither code.
+The comparison uses the descriptions that `raftoral.lint.models` extracts from the source, so it needs neither
+version's code.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 Models: TypeAlias = tuple[tuple[str, tuple[tuple[str, str, str], ...]], ...]
-"""The name of each class, and its `raftoral.lint.models.Member` s."""
+"""For each class, its name and a tuple of `raftoral.lint.models.Member`."""
 
 _LIMITED: Final = re.compile(r"con([a-z]+)|(?:Strict|Finite|(?:Non)?(?:Positive|Negative))(\w+)")
 _WRAPPERS: Final = ("Annotated", "Final", "Required", "NotRequired", "ReadOnly")
@@ -29,7 +30,7 @@ _PLAIN: Final = frozenset(
 
 
 class ModelChange(NamedTuple):
-    """One change of one field or member, called ``Order.count``."""
+    """A change to one field or enum member. ``field`` is qualified, as in ``Order.count``."""
 
     field: str
     what: str
@@ -40,7 +41,7 @@ class ModelChange(NamedTuple):
 
 
 def model_changes(deployed: Models, here: Models) -> list[ModelChange]:
-    """Return the changes of the classes that both have, the unsafe ones first."""
+    """Return the changes to the classes that exist on both sides, unsafe changes first."""
     now, found = dict(here), list[ModelChange]()
     for name, members in deployed:
         if name in now and sum(each == name for each, _ in (*deployed, *here)) == 2:
@@ -80,9 +81,9 @@ _ADDED: Final = {
 }
 
 
-# ------------------------------------------------------------------ types as they are written
+# ------------------------------------------------------------------ parsing and comparing annotations
 class _Type(NamedTuple):
-    """One member of a union: ``dict[str, int]`` has two parts, each a union itself."""
+    """One member of a union. ``dict[str, int]`` has two parts, each of which is a union itself."""
 
     name: str
     parts: tuple[list[_Type], ...] = ()
@@ -120,7 +121,7 @@ def _generic(name: str, given: list[ast.expr]) -> list[_Type]:
 
 
 def _name(node: ast.expr) -> str:
-    """Return the name of a type without its module and its limits: ``int`` for ``conint(gt=0)``."""
+    """Return a type's name without its module and constraints: ``int`` for ``conint(gt=0)``."""
     name = (
         ast.unparse(node.func if isinstance(node, ast.Call) else node).rpartition(".")[2] or "..."
     )
@@ -130,13 +131,13 @@ def _name(node: ast.expr) -> str:
 
 
 def _is_within(narrow: list[_Type], wide: list[_Type]) -> bool:
-    """Return whether every value of one union is one of the other."""
+    """Return whether every value of the union ``narrow`` is also a value of ``wide``."""
     return all(any(_covers(other, each) for other in wide) for each in narrow)
 
 
 def _covers(wide: _Type, narrow: _Type) -> bool:
     if wide.name in ("Any", "object"):
-        # Without a declared class an object would come back as plain data.
+        # Without a declared class, an object would be read back as plain data.
         inside = narrow.name == "Literal" or all(_is_within(part, [wide]) for part in narrow.parts)
         return narrow.name in (*_PLAIN, "Any", "object") and inside
     if narrow.name == "Literal" and wide.name != narrow.name:

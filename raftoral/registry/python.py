@@ -1,4 +1,4 @@
-"""Python workflows as the interpreter sees them: a started generator, its input by type."""
+"""Adapt Python workflows to the interpreter: start the generator, and convert its input by declared types."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _LIBRARY = str(Path(__file__).parent.parent)
 
 @dataclass(frozen=True, slots=True)
 class PythonBody:
-    """A started Python workflow, seen from outside."""
+    """A started Python workflow, with the introspection that the interpreter needs."""
 
     generator: Generator[Effect[Any], Any, Any]
     workflow: Workflow[Any, Any]
@@ -43,11 +43,11 @@ class PythonBody:
         return hints.to_store(function, "return", hints.flow_result(function))
 
     def new_input(self, given: object) -> Value:
-        """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
+        """Return the stored input for the next generation. Raises `InvalidInput` if it is invalid."""
         return python_input(self.workflow, given, self.rules)
 
     def bug(self, error: BaseException, generator: Any = None) -> str:
-        """Return what is wrong, with the innermost line of the user's own code."""
+        """Describe an unexpected exception, with the innermost line of user code. Return "" for an expected failure."""
         if isinstance(error, (WorkflowFailed, Cancelled, *self.workflow.raises)):
             return ""
         frames = [
@@ -60,7 +60,7 @@ class PythonBody:
         return f"{name!s}: {message!s} at {file}:{line}"
 
     def _frame(self, generator: Any) -> tuple[Any, Any]:
-        """Return the innermost generator of the user's own code and its frame."""
+        """Return the innermost generator that runs user code, and its frame."""
         inner: Any = self.generator if generator is None else generator
         found = inner
         while inner is not None and hasattr(inner, "gi_frame"):
@@ -71,19 +71,19 @@ class PythonBody:
         return found, found.gi_frame
 
     def variables(self, generator: Any = None) -> dict[str, object]:
-        """Return the local variables of the statement it stands at."""
+        """Return the local variables where the workflow is suspended."""
         _, frame = self._frame(generator)
         return {} if frame is None else dict(frame.f_locals)
 
     def where(self, generator: Any = None) -> tuple[str, int]:
-        """Return the file and line it stands at."""
+        """Return the file and line where the workflow is suspended."""
         found, frame = self._frame(generator)
         code = found.gi_code
         return code.co_filename, 0 if frame is None else frame.f_lineno
 
 
 def start_python(workflow: Workflow[Any, Any], started: RunStarted) -> PythonBody:
-    """Return the started generator of one run; its code runs guarded, see `registry.guard`."""
+    """Create the generator for one run. Its code runs with guarded globals (see `raftoral.registry.guard`)."""
     rules = rules_of(started.rules)
     generator = guarded(workflow.function)(**python_arguments(workflow, started.input, rules))
     floats = rules.values.allows_floats(rules.hints.of(workflow.function).get("return", Any))
@@ -91,10 +91,10 @@ def start_python(workflow: Workflow[Any, Any], started: RunStarted) -> PythonBod
 
 
 def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CURRENT) -> Value:
-    """Return a run's input as it is stored, checked against the types the workflow declares."""
+    """Validate a run's input against the workflow's declared types, and return its stored form."""
     kinds = rules.hints.of(workflow.function)
     if outer_tag(given)[:1] == RECORD:
-        # An object is the only argument if the workflow takes one; else its fields are the arguments.
+        # If the workflow's only parameter is a record, pass the object; otherwise spread its fields.
         first, *more = [*workflow.signature.parameters] or [""]
         takes_one = not more and any(map(has_fields, parts_of(kinds.get(first, Any), lambda _: {})))
         given = [given] if takes_one else rules.values.fields(given)
@@ -108,7 +108,7 @@ def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
 
 
 def check_started(workflow: Workflow[Any, Any], started: RunStarted) -> None:
-    """Raise `InvalidInput` unless a workflow takes the stored input of a run."""
+    """Raise `InvalidInput` unless a workflow accepts the stored input of a run."""
     _bind(workflow, started.input)
     python_arguments(workflow, started.input, rules_of(started.rules))
 
@@ -132,7 +132,7 @@ def _bind(workflow: Workflow[Any, Any], given: object) -> BoundArguments:
 def python_arguments(
     workflow: Workflow[Any, Any], stored: Value, rules: Rules = CURRENT
 ) -> dict[str, Any]:
-    """Return the keyword arguments of a run, by the types that the workflow declares."""
+    """Convert a run's stored input to keyword arguments of the workflow's declared types."""
     if not isinstance(stored, dict):
         raise UsageError(f"the input of {workflow.name} is no map")
     kinds = rules.hints.of(workflow.function)
@@ -140,7 +140,7 @@ def python_arguments(
 
 
 def as_input(args: Sequence[object], kwargs: Mapping[str, object]) -> object:
-    """Return call arguments as one input: a list, or a map if any is named."""
+    """Combine call arguments into one input: a list if positional, a map if named."""
     if kwargs and args:
         raise UsageError("give the input by position or by name, not both")
     return dict(kwargs) if kwargs else list(args)

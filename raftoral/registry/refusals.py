@@ -1,4 +1,4 @@
-"""What stands in a workflow's names for a clock, a die or a file: it can be named, and not be used."""
+"""Proxies for clocks, randomness and I/O in a workflow's globals: they can be referenced, but not used."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _allowed = AllowedLines()
 
 
 class RefusedName:
-    """A function, a class or a variable whose use is refused.
+    """A proxy for a function, class or variable that workflows may not use.
 
-    It still serves `isinstance`, `except` and annotations, and pickles as what it stands for.
+    It still works in `isinstance`, `except` and annotations, and pickles as the real object.
     """
 
     __slots__ = ("__weakref__", "_dotted", "_real", "_rule")
@@ -37,7 +37,7 @@ class RefusedName:
         return self._real if isinstance(self._real, type) else self
 
     def __call__(self, *args: object, **kwargs: object) -> Any:
-        """Refuse the call, or make it where a comment allows it."""
+        """Refuse the call, unless a comment allows it."""
         _pass_or_refuse(self._dotted, self._rule)
         return self._real(*args, **kwargs)
 
@@ -83,7 +83,7 @@ def _itself(value: Any) -> Any:
 
 
 class RefusedModule(ModuleType):
-    """A module of which some names are refused; the others are the module's own."""
+    """A proxy for a module that refuses some attributes and passes the others through."""
 
     def __init__(self, dotted: str, real: ModuleType) -> None:
         super().__init__(real.__name__, real.__doc__)
@@ -116,7 +116,7 @@ class RefusedModule(ModuleType):
 
 
 def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
-    """Refuse a use, unless it is typed into a debugger or allowed by a comment at its line."""
+    """Raise `NotRepeatable`, unless the use was typed into a debugger or a comment on its line allows it."""
     here = inspect.currentframe()
     assert here is not None
     assert here.f_back is not None

@@ -1,7 +1,7 @@
-"""What a workflow takes and gives, as JSON schemas: its input, result, signals and updates.
+"""Build JSON schemas for a workflow's input, result, signals and updates.
 
-Those of Python code come from its types, those of a `.rwf` program from what it declares. Where a node does
-not have the code, only the names of the parameters are known.
+The schemas come from a Python workflow's annotations or a `.rwf` program's declarations. A node that lacks a
+Python workflow's code has only the parameter names.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Schemas(NamedTuple):
 
 def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     """Return the schemas of a deployed workflow."""
-    # The names of its types are its own: two workflows may call different ones `Order`.
+    # Prefix type names with the workflow's name: two workflows may each define a different `Order`.
     prefix = re.sub(r"[^\w.-]", "_", definition.name, flags=re.ASCII) + "."
     if definition.kind == "rwf":
         return _Program(definition, prefix).schemas()
@@ -48,7 +48,7 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
         found, more = schema_of(kind, f"#/components/schemas/{prefix}{{name}}")
         components.update({f"{prefix}{name}": _portable(each) for name, each in more.items()})
         for name, each in more.items():
-            if each == _MONEY_AS_A_CLASS:  # In JSON it is a string.
+            if each == _MONEY_AS_A_CLASS:  # Money is a string in JSON.
                 components[f"{prefix}{name}"] = {"type": "string", "examples": ["9.99EUR"]}
         return cast("Schema", _portable(found))
 
@@ -76,9 +76,9 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
 
 
 def _portable(schema: Any) -> Any:
-    """Return an equivalent schema without two forms at which generators of clients stop.
+    """Return an equivalent schema without two constructs that break client generators.
 
-    They are ``"items": false`` of a tuple, and an enum with values of several types.
+    These are ``"items": false`` in a tuple, and an enum with values of several types.
     """
     if isinstance(schema, list):
         return [*map(_portable, schema)]
@@ -95,7 +95,7 @@ def _portable(schema: Any) -> Any:
 
 
 def _record(fields: Iterable[tuple[str, Schema, bool]]) -> Schema:
-    """Return the schema of an object, of name, schema and "is required" of each field."""
+    """Return an object schema, given (name, schema, is required) for each field."""
     named = list(fields)
     return {
         "type": "object",
@@ -124,7 +124,7 @@ _SIMPLE: Final[dict[str, Schema]] = {
 
 
 class _Program:
-    """The schemas of a `.rwf` program."""
+    """Builds the schemas of a `.rwf` program."""
 
     def __init__(self, definition: Definition, prefix: str) -> None:
         self._unit = load(definition.ir).unit

@@ -1,4 +1,4 @@
-"""Finds the annotations that a node needs and cannot resolve, such as a class imported under ``TYPE_CHECKING``."""
+"""Find annotations that a node needs but cannot resolve, such as classes imported under ``TYPE_CHECKING``."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 
 def unresolved(one: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[str]:
-    """Yield a warning for each annotation whose values would come back as plain data.
+    """Yield a warning for each unresolved annotation whose values would be read back as plain data.
 
-    An activity is handed its arguments as they are, unless it runs in another process.
+    An activity's parameters only matter if it runs in a subprocess; otherwise its arguments are passed unchanged.
     """
     noun = "activity" if isinstance(one, Activity) else "workflow"
     hints, missing = resolve(one.function)
@@ -31,7 +31,7 @@ def unresolved(one: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[str]:
 
     def fields(kind: type) -> dict[str, Any]:
         if hasattr(kind, "model_fields") or not (has_fields(kind) or hasattr(kind, "_fields")):
-            return {}  # Pydantic resolves its own.
+            return {}  # Pydantic resolves its own annotations.
         inner, lost = resolve(kind)
         for name, why in lost.items():
             if inner[name] is Any:

@@ -1,1 +1,1 @@
-"""IR to a generator of effects: the same that a Python workflow yields."""
+"""The `.rwf` evaluator: runs IR as a generator of the same effects that a Python workflow yields."""

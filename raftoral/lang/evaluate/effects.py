@@ -1,4 +1,8 @@
-"""Statements that are one effect: closures that make it, and what takes its answer."""
+"""Compile statements that yield a single effect.
+
+Each statement becomes a closure that builds the effect, and optionally an ``accept`` closure that receives its
+result.
+"""
 
 from __future__ import annotations
 
@@ -53,14 +57,14 @@ T = TypeVar("T")
 
 
 class Waiting(NamedTuple):
-    """A callback that is open, and the type of what completes it."""
+    """An open callback, and the declared type of its result."""
 
     pending: Pending[Any]
     kind: Node
 
 
 def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
-    """Return kind, closure and what takes the answer, of a statement that is one effect."""
+    """Compile a single-effect statement to (kind, closure, accept)."""
     expr = c.expr
     match node:
         case ["checkpoint", slot, name, value]:
@@ -115,7 +119,7 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
 
 
 def store(slot: int) -> Callable[[Frame, Any], None]:
-    """Return what puts an answer into a slot."""
+    """Return an ``accept`` closure that stores the result in a slot."""
 
     def accept(f: Frame, answer: Any) -> None:
         f[slot] = answer
@@ -126,7 +130,7 @@ def store(slot: int) -> Callable[[Frame, Any], None]:
 def _decode_into(
     c: Compiler, slot: int | None, kind: Node, what: str
 ) -> Callable[[Frame, Any], None]:
-    """Return what puts an answer into a slot once it fits its declared type."""
+    """Return an ``accept`` closure that checks the result against its declared type, then stores it."""
 
     def accept(f: Frame, answer: Any) -> None:
         try:
@@ -140,15 +144,15 @@ def _decode_into(
 
 
 def positive(span: timedelta, what: str = "a timeout") -> timedelta:
-    """Refuse a limit that is over before it begins."""
+    """Return ``span``, or fail with ``OutOfRange`` unless it is positive."""
     if span <= timedelta(0):
         raise WorkflowFailed("OutOfRange", f"{what} is longer than nothing")
     return span
 
 
-# ------------------------------------------------------------------ cells
+# ------------------------------------------------------------------ checkpoints
 def checkpoint(name: str, value: Pure) -> Pure:
-    """Return what makes the first record of a cell."""
+    """Return the closure that records a checkpoint's initial value."""
 
     def step(f: Frame) -> Checkpoint[Any]:
         first = value(f)
@@ -159,7 +163,7 @@ def checkpoint(name: str, value: Pure) -> Pure:
 
 
 def set_cell(slot: int, value: Pure) -> Pure:
-    """Return what records the next value of a cell."""
+    """Return the closure that records a checkpoint's next value."""
 
     def step(f: Frame) -> Effect[Any]:
         following = value(f)
@@ -180,7 +184,7 @@ def compute(
     clauses: Node,
     undo: Node | None,
 ) -> Pure:
-    """Return what makes a `Compute`."""
+    """Return the closure that builds a `Compute`."""
     made = options(c, clauses)
     invoked = _invocation(c, activity, args)
     if undo is None:
@@ -191,7 +195,7 @@ def compute(
     reads_result = slot is not None and _reads(undo, slot)
 
     def step(f: Frame) -> Compute[Any]:
-        # As they are now: whether the step is done may be found out when the program is elsewhere.
+        # Snapshot the variables: the compensation may be built after the program has moved on.
         own = beside(f)
 
         def taken_back(_result: Any) -> Compute[Any]:
@@ -210,7 +214,7 @@ def compute(
 
 
 def _reads(node: Any, slot: int) -> bool:
-    """Return whether a piece of IR reads a variable."""
+    """Return whether an IR node reads the variable in ``slot``."""
     if not isinstance(node, list):
         return False
     return node == ["local", slot] or any(_reads(part, slot) for part in node)
@@ -229,7 +233,7 @@ def _invocation(c: Compiler, activity: str, args: Node) -> Callable[[Frame], Inv
 
 
 def options(c: Compiler, clauses: Node) -> Callable[[Frame], Options]:
-    """Return what makes the options of a `Compute`."""
+    """Return the closure that builds the options of a `Compute`."""
     policy, timeout, deadline, heartbeat, key, once, *limit = clauses
     parts = [c.maybe(one) for one in (timeout, deadline, heartbeat)]
     make_policy = _policy(c, policy)
@@ -295,7 +299,7 @@ def _policy(c: Compiler, policy: Node | None) -> Callable[[Frame], RetryPolicy]:
 
 
 def _is(value: T, kind: type[T]) -> T:
-    """Refuse what the engine would stumble over only later, outside of the program."""
+    """Check a value's type now, so that it does not cause an error later, outside the program."""
     if type(value) is not kind:
         raise TypeError(f"{value!r:.40} is no {kind.__name__}")
     return value
@@ -305,7 +309,7 @@ def _is(value: T, kind: type[T]) -> T:
 def _call_within(
     key: str | None, name: str, call: Pure, take: Callable[[Frame, Any], None], limit: Pure
 ) -> tuple[Pure, Callable[[Frame, Any], None]]:
-    """Return a `call` with a timeout, which is a race with a timer, and what takes its answer."""
+    """Return the closures of a `call` with a timeout, which races the child against a timer."""
 
     def accept(f: Frame, won: Won[Any]) -> None:
         if won.index:
@@ -328,7 +332,7 @@ def _given(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
 
 # ------------------------------------------------------------------ signals, updates, callbacks
 def callback(name: str, timeout: Pure | None, heartbeat: Pure | None) -> Pure:
-    """Return what opens a callback."""
+    """Return the closure that opens a callback."""
 
     def step(f: Frame) -> Callback[Any]:
         effect: Callback[Any] = Callback(name)
@@ -342,7 +346,7 @@ def callback(name: str, timeout: Pure | None, heartbeat: Pure | None) -> Pure:
 
 
 def opened(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
-    """Return what keeps an open callback."""
+    """Return an ``accept`` closure that stores an open callback."""
 
     def accept(f: Frame, answer: Pending[Any]) -> None:
         f[slot] = Waiting(answer, kind)
@@ -351,7 +355,7 @@ def opened(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
 
 
 def wait(c: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any], None] | None]:
-    """Return what waits for a signal, an update or a callback, and what takes what comes."""
+    """Return the closure that waits for a signal, an update or a callback, and its ``accept`` closure."""
     match source:
         case ["signal", name, slot]:
             kind: Any = Payload(c.unit, "signal", name)
@@ -375,12 +379,12 @@ def _completed(c: Compiler, place: int, slot: int | None) -> Callable[[Frame, An
 
 
 def update(c: Compiler, name: str, slot: int, answer: Pure | None) -> Pure:
-    """Return what takes a request and answers it; what the answer fails with refuses it."""
+    """Return the closure that receives an update. If computing the response fails, the update is rejected."""
     kind: Any = Payload(c.unit, "update", name)
 
     def step(f: Frame) -> Update[Any]:
         def handler(value: Any) -> Any:
-            # Only the owner asks, so nothing of the run itself may change by it.
+            # Only the owner calls this, so it must not change the run's state.
             own = beside(f)
             own[slot] = value
             if answer is None:
@@ -396,7 +400,7 @@ def update(c: Compiler, name: str, slot: int, answer: Pure | None) -> Pure:
 def receive(
     c: Compiler, slot: int | None, name: str, within: Pure, block: Node | None
 ) -> tuple[int, Any, Any]:
-    """Return an `await` with a timeout, with or without an `else`."""
+    """Compile an `await` with a timeout, with or without an `else`."""
     accept = None if slot is None else store(slot)
     kind: Any = Payload(c.unit, "signal", name)
 
@@ -412,7 +416,10 @@ def receive(
 def _matching(
     c: Compiler, name: str, slot: int, condition: Node
 ) -> Callable[..., Generator[Effect[Any], Any, Any]]:
-    """Return what takes signals until one meets the condition; ``at_once`` only those that are there."""
+    """Return a generator function that receives signals until one meets the condition.
+
+    With ``at_once``, it only considers signals that are already in the mailbox.
+    """
     kind: Any = Payload(c.unit, "signal", name)
     holds = c.expr(condition)
 
@@ -431,7 +438,7 @@ def _matching(
 def receive_where(
     c: Compiler, slot: int, name: str, condition: Node, timeout: Node | None, block: Node | None
 ) -> Flow:
-    """Return an `await` with a condition. One timer covers all the signals that it passes over."""
+    """Compile an `await` with a condition. A single timer covers all the signals that it skips."""
     matching, within = _matching(c, name, slot, condition), c.maybe(timeout)
     accept, in_time, otherwise = _or_timeout(name, store(slot)), nothing, None
     if block is not None:
@@ -459,7 +466,7 @@ def receive_where(
 def _or_timeout(
     name: str, accept: Callable[[Frame, Any], None] | None
 ) -> Callable[[Frame, Any], None]:
-    """Return what takes a signal, and fails if none came in time."""
+    """Return an ``accept`` closure that fails with ``Timeout`` if no signal arrived in time."""
 
     def take(f: Frame, answer: Any) -> None:
         if answer is None:

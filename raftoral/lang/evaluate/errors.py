@@ -1,4 +1,4 @@
-"""Errors at the border of a run: which `catch` takes one, and its fields as the program declares them."""
+"""Match errors to `catch` blocks, and check their fields against the program's declarations."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 
 class Caught(WorkflowFailed):
-    """An error that is bound by ``catch ... as``, with its fields checked against their declaration.
+    """An error bound by ``catch ... as``, with its fields checked against their declaration.
 
-    A field that does not fit is reported when it is read, so a handler that does not need it still runs.
+    An invalid field only fails when it is read, so a handler that does not use it still runs.
     """
 
     def __init__(self, error: WorkflowFailed, name: str, fields: Node, decoder: Decoder) -> None:
@@ -40,19 +40,19 @@ class Caught(WorkflowFailed):
                 self._checked[field[0]] = misfit
 
     def field(self, name: str) -> Any:
-        """Return a declared field; `WorkflowFailed` ``BadValue`` if it is missing or of another type."""
+        """Return a declared field. Fails with ``BadValue`` if it is missing or has the wrong type."""
         value = self._checked.get(name)
         if isinstance(value, Misfit):
             raise WorkflowFailed("BadValue", f"the error's field {value} (the error was {self})")
         return value
 
     def sound_fields(self) -> dict[str, Any]:
-        """Return the declared fields that fit."""
+        """Return the declared fields that are valid."""
         return {name: one for name, one in self._checked.items() if not isinstance(one, Misfit)}
 
 
 class Errors:
-    """The errors that a program declares; ``field_names`` says which attributes of an exception are theirs."""
+    """The errors that a program declares. ``field_names`` lists the exception attributes to record for each."""
 
     def __init__(self, declared: Node, decoder: Decoder) -> None:
         self._fields, self._decoder = dict(declared), decoder
@@ -61,7 +61,7 @@ class Errors:
         }
 
     def caught(self, error: WorkflowFailed, name: str) -> WorkflowFailed:
-        """Return an error as a `catch` of that name binds it."""
+        """Return the error as bound by a `catch` for ``name``."""
         fields = self._fields.get(name)
         return Caught(error, name, fields, self._decoder) if fields else error
 
@@ -69,9 +69,9 @@ class Errors:
 def handler_of(
     error: WorkflowFailed, handlers: Sequence[Collection[str]]
 ) -> tuple[int, str] | None:
-    """Return the index of the `catch` that takes an error, and the name that it takes it by.
+    """Return the index of the `catch` that handles an error and the name that matched, or None.
 
-    The error's own name counts first, then those of its Python base classes, then a bare `catch`.
+    The error's own name has priority, then the names of its Python base classes, then a bare `catch`.
     """
     for name in _names(error):
         for at, names in enumerate(handlers):

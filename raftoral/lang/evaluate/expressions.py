@@ -1,4 +1,4 @@
-"""Expressions as closures over a frame."""
+"""Compile expressions to closures over a frame."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Function:
-    """A pure function; its body is put in once it is compiled."""
+    """A pure function. Its ``body`` is set after compilation."""
 
     __slots__ = ("body", "slots")
 
@@ -38,7 +38,7 @@ class Function:
         self.body: Pure = nothing
 
     def __call__(self, meter: Meter, args: list[Any]) -> Any:
-        """Return what the function gives."""
+        """Call the function and return its result."""
         meter.spend(1)
         frame: Frame = [meter, *args, *[None] * (self.slots - len(args))]
         return meter.result if self.body(frame) == RETURN else None
@@ -51,14 +51,14 @@ def nothing(_: Frame) -> None:
 
 @dataclass(slots=True)
 class Around:
-    """What expressions need of their program: its functions, and how its types are read."""
+    """The parts of a program that expressions need: its functions, and the decoder for its types."""
 
     decoder: Decoder
     functions: list[Function] = field(default_factory=list)
 
 
 def constant_value(node: Node, slots: int) -> Value:
-    """Return the value of an expression without variables but those of its ``slots``."""
+    """Evaluate a constant expression. ``slots`` is the number of variables that it binds itself."""
     around = Around(Decoder({}, {}, strict=False))
     try:
         frame = [Meter(100_000, Shared({})), *[None] * slots]
@@ -147,7 +147,7 @@ def expression(node: Node, around: Around) -> Pure:
 
 
 def primitive(name: str, args: list[Pure]) -> Pure:
-    """Return the closure of an operation; one that takes longer for larger values costs fuel."""
+    """Return the closure of a primitive. Those in `BULK` cost fuel in proportion to the size of their values."""
     function = PRIMITIVES[name][1]
     if name in BULK:
 
@@ -173,7 +173,7 @@ def primitive(name: str, args: list[Pure]) -> Pure:
 
 
 def from_end(items: Pure, index: Pure) -> Pure:
-    """Return the closure of ``xs[-n]``. An index that is negative without the sign stays out of range."""
+    """Return the closure of ``xs[-n]``. Without a literal minus sign, a negative index is out of range."""
     at = PRIMITIVES["at.list"][1]
 
     def run(f: Frame) -> Any:
@@ -189,9 +189,9 @@ SIZED: Final = frozenset({str, list, dict})
 
 
 def weight(value: Any) -> int:
-    """Return what a value costs: one for each part, and one for each 64 characters of text.
+    """Return the fuel cost of a value: one per element, and one per 64 characters of a string.
 
-    A value that is too large to be stored is refused, since it may be a huge tree of few objects.
+    Fails with ``TooLarge`` for a value too large to store, since a few shared objects can form a huge tree.
     """
     if type(value) is str:
         return len(value) >> 6
@@ -212,7 +212,7 @@ def weight(value: Any) -> int:
 
 
 def items_of(source: Any) -> Iterable[tuple[Any, Any]]:
-    """Return the items of a list with their numbers, or of a map with their keys, in order."""
+    """Return (index, item) pairs for a list, or (key, value) pairs in key order for a map."""
     if type(source) is dict:
         return [(key, source[key]) for key in sorted(source)]
     return enumerate(source)
@@ -249,7 +249,7 @@ def each(index: int | None, slot: int, source: Pure, condition: Pure | None, ite
 
 
 def decoded(decoder: Decoder, kind: Node, value: Pure) -> Pure:
-    """Return the closure of a `decode`, which costs fuel by the size of the value."""
+    """Return the closure of a `decode`, which costs fuel in proportion to the size of the value."""
 
     def run(f: Frame) -> Any:
         given = value(f)
@@ -268,7 +268,7 @@ def call(function: Function, args: list[Pure]) -> Pure:
 
 
 def make_error(name: str, message: Pure, pairs: list[tuple[str, Pure]]) -> Pure:
-    """Return the closure that makes an error."""
+    """Return the closure that builds an error."""
     return lambda f: WorkflowFailed(name, message(f), {key: of(f) for key, of in pairs})
 
 

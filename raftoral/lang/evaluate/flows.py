@@ -1,4 +1,4 @@
-"""Blocks, and statements that hold effects: generator functions over a frame."""
+"""Compile blocks, and control-flow statements that contain effects, to generator functions over a frame."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ TURN_KEY_MAX: Final = 150
 
 
 class Lines(NamedTuple):
-    """The lines of the statements of a workflow or a function, by their numbers; none if they are unknown."""
+    """The source line of each statement in a workflow or function, by statement number. Empty if unknown."""
 
     path: str = ""
     lines: Sequence[int] = ()
     inside: str = ""
 
     def mark(self, error: WorkflowFailed, number: int) -> None:
-        """Note on an error the first statement that it leaves. That of an activity has its own origin."""
+        """Record on an error the innermost statement that raised it. An activity's error keeps its own origin."""
         if self.lines and self.path and not error.where and not error.attempts:
             error.where = f"{self.path}:{self.lines[number]}{self.inside}"[-WHERE_MAX:]
 
@@ -51,7 +51,7 @@ def as_flow(kind: int, run: Any) -> Flow:
         return flow
 
     def pure(f: Frame) -> Steps:
-        yield from ()  # makes it a generator
+        yield from ()  # Makes this a generator.
         signal: int | None = run(f)
         return signal
 
@@ -59,7 +59,7 @@ def as_flow(kind: int, run: Any) -> Flow:
 
 
 def pure_block(steps: tuple[tuple[int, Pure], ...], lines: Lines, *, count: bool) -> Pure:
-    """Return the closure of a block without effects; in a function no statement is counted."""
+    """Return the closure of a block without effects. ``count`` tracks the position; functions do not."""
     if not count:
 
         def in_function(f: Frame) -> int | None:
@@ -144,7 +144,7 @@ def if_flow(arms: tuple[tuple[Pure, Flow], ...], otherwise: Flow | None) -> Flow
 def for_flow(
     stem: str, index: int | None, slot: int, source: Pure, by: Pure | None, body: Flow
 ) -> Flow:
-    """Return the generator function of a `for` with effects; each turn has its scope."""
+    """Return the generator function of a `for` with effects. Each iteration has its own scope."""
 
     def run(f: Frame) -> Steps:
         meter = f[0]
@@ -167,9 +167,9 @@ def for_flow(
 
 
 def turn_key(value: Any, seen: set[str], around: int = 0) -> str:
-    """Return what `by` says as the key of a turn; each has its own, or the run fails.
+    """Convert the value of `by` to an iteration's key. Fails with ``BadKey`` if it is invalid or a duplicate.
 
-    ``around`` is how many characters of its part of the path stand around it.
+    ``around`` is the number of other characters in the same path segment.
     """
     key = str(value)
     most = min(TURN_KEY_MAX, KEY_LENGTH_MAX - around)
@@ -184,7 +184,7 @@ def turn_key(value: Any, seen: set[str], around: int = 0) -> str:
 
 
 def while_flow(stem: str, condition: Pure, limit: Pure, body: Flow) -> Flow:
-    """Return the generator function of a `while` with effects; each turn has its scope."""
+    """Return the generator function of a `while` with effects. Each iteration has its own scope."""
 
     def run(f: Frame) -> Steps:
         meter = f[0]
@@ -227,14 +227,14 @@ def catching(
         _, slot, handler = handlers[found[0]]
         if slot is not None:
             f[slot] = errors.caught(failure, found[1]) if f[0].shared.checks_errors else failure
-        # Outside of `except`: what the handler raises has no hidden context.
+        # Run the handler outside `except`, so that its errors have no implicit `__context__`.
         return (yield from handler(f))
 
     return run
 
 
 def finally_(body: Flow, final: Flow) -> Flow:
-    """Return the generator function of a block that is always followed by another."""
+    """Return the generator function of a block with a `finally`."""
 
     def run(f: Frame) -> Steps:
         meter = f[0]

@@ -1,7 +1,7 @@
-"""What the closures of a program share: the frame of a run, and the meter in its first place.
+"""The run-time state of a program: the frame of variables, and the fuel meter in its first slot.
 
-Every pure step costs fuel, which an effect refills; without fuel the run fails with
-``FuelExhausted``, on every node at the same step.
+Every pure operation costs fuel, and every effect refills it. When the fuel runs out, the run fails with
+``FuelExhausted``, at the same point on every node.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Steps: TypeAlias = "Generator[Effect[Any], Any, int | None]"
 Flow: TypeAlias = "Callable[[Frame], Steps]"
 
 NODES_MAX: Final = 256 * 1024
-"""A value with more parts than this cannot be stored, since each part takes a byte."""
+"""A value with more elements than this cannot be stored, since each takes at least a byte."""
 
 DEPTH_MAX: Final = 64
 FUEL_EXHAUSTED: Final = "FuelExhausted"
@@ -34,11 +34,11 @@ PURE, STEP, FLOW = 0, 1, 2
 
 
 class Exhausted(Exception):
-    """No fuel is left. Not a `WorkflowFailed`, so that no `catch` and no `finally` sees it."""
+    """The fuel has run out. Not a `WorkflowFailed`, so that it bypasses every `catch` and `finally`."""
 
 
 class Shared:
-    """What all branches of one run share: what it knows of itself, and where each branch stands."""
+    """State shared by all branches of a run: the fields of ``self``, and each branch's frame."""
 
     __slots__ = ("__weakref__", "checks_errors", "own", "places", "rules")
 
@@ -51,7 +51,7 @@ class Shared:
 
 
 class Meter:
-    """What one branch counts: fuel, where it stands, and what it last returned or gave."""
+    """Per-branch state: remaining fuel, the current statement, and the last value of `return` or `give`."""
 
     __slots__ = ("at", "left", "limit", "result", "shared")
 
@@ -62,14 +62,14 @@ class Meter:
         self.shared = shared
 
     def spend(self, amount: int) -> None:
-        """Use up fuel."""
+        """Consume fuel, and raise `Exhausted` if there is not enough."""
         self.left -= amount
         if self.left < 0:
             raise Exhausted
 
 
 def beside(frame: Frame) -> Frame:
-    """Return a frame for what runs beside the others: it sees their variables and has its own fuel."""
+    """Return a copy of a frame for concurrent code, with the same variables and its own fuel."""
     meter: Meter = frame[0]
     own = Meter(meter.limit, meter.shared)
     own.at = meter.at
@@ -77,10 +77,10 @@ def beside(frame: Frame) -> Frame:
 
 
 class Sound:
-    """What runs inside fails with nothing but errors of the library.
+    """Context manager that converts the evaluator's internal exceptions to library errors.
 
-    Without fuel it is ``FuelExhausted``. A stored program is checked for its form, not for its
-    types; one that does not fit its own, which no compiler makes, is damage.
+    `Exhausted` becomes ``FuelExhausted``. A Python error such as `TypeError` becomes `CorruptionError`: a stored
+    program is checked for structure but not types, and the compiler never produces an ill-typed one.
     """
 
     __slots__ = ("_meter",)
@@ -89,10 +89,10 @@ class Sound:
         self._meter = meter
 
     def __enter__(self) -> None:
-        """Begin."""
+        """Do nothing."""
 
     def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
-        """Exchange what would be a foreign error."""
+        """Translate the exception, if necessary."""
         if isinstance(error, Exhausted):
             limit = f"{self._meter.limit:,}"
             raise WorkflowFailed(
@@ -106,14 +106,14 @@ _FOREIGN: Final = (TypeError, AttributeError, LookupError, ValueError, Recursion
 
 
 def nobody_catches(failure: BaseException) -> bool:
-    """Return whether a failure goes through every `catch` and `finally`."""
+    """Return whether a failure bypasses every `catch` and `finally`."""
     return isinstance(failure, WorkflowFailed) and failure.name == FUEL_EXHAUSTED
 
 
 def bounded(value: Any) -> int:
-    """Return how many parts a value has; refuses more than a history could store.
+    """Count the elements of a value. Fails with ``TooLarge`` if a history could not store it.
 
-    Values are shared, so a short program can make one that is a small graph and a huge tree.
+    Values are shared, so a short program can build a small graph that expands to a huge tree.
     """
     if type(value) is not list and type(value) is not dict:
         return 1

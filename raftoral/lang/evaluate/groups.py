@@ -1,7 +1,7 @@
-"""Statements that run branches: parallel, race, `for ... parallel`, and sagas.
+"""Compile statements that run branches: `parallel`, `race`, `for ... parallel` and sagas.
 
-A branch runs over a copy of the frame, so that branches see what was there before and never each
-other; each has fuel of its own. The block of a race's `on` or `after` runs in the place of the race.
+Each branch runs on a copy of the frame with its own fuel, so it sees earlier variables but never those of other
+branches. The block of a race's `on` or `after` arm runs in the enclosing frame.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
-    """Return kind, closure and what takes the answer, of a statement with branches."""
+    """Compile a statement with branches to (kind, closure, accept)."""
     noting = c.noting
     match node:
         case ["saga", block]:
@@ -60,7 +60,7 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
 
 
 def branch(body: Flow, f: Frame) -> Generator[Effect[Any], Any, Any]:
-    """Return the generator of a branch over its own frame; its result is what it gives."""
+    """Return the generator of a branch with its own frame. Its result is the value of `give`."""
     flow = _branch(body, f)
     meter: Meter = f[0]
     meter.shared.places[flow] = f
@@ -76,7 +76,7 @@ def _branch(body: Flow, f: Frame) -> Generator[Effect[Any], Any, Any]:
 
 # ------------------------------------------------------------------ bounds
 class Bounds:
-    """How many branches run at once, must succeed or may fail; whether outcomes are returned."""
+    """A group's options: concurrency limit, required successes, tolerated failures, and `outcomes`."""
 
     def __init__(self, c: Compiler, limits: Node) -> None:
         limit, least, tolerate, *told = limits
@@ -94,7 +94,7 @@ class Bounds:
         self.tolerant = self.told or least is not None or tolerate is not None
 
     def applied(self, f: Frame, group: Any) -> Effect[Any]:
-        """Return the group of branches with its bounds."""
+        """Apply these options to a group effect."""
         made: Effect[Any] = self._limited(f, self._tolerated(f, group))
         return made
 
@@ -115,9 +115,9 @@ class Bounds:
         return group.enough(least, failures=failures, percent=self.share)
 
     def values(self, f: Frame, outcomes: Outcomes[Any]) -> list[Any]:
-        """Return what each branch gave, none where it failed; fails if too many did.
+        """Return each branch's value, or None for a failed branch. Fails if too many branches failed.
 
-        With ``outcomes`` it is how each ended, and nothing fails.
+        With the `outcomes` option, return each branch's outcome instead, and never fail.
         """
         if self.told:
             return [_outcome(each, self.errors) for each in outcomes]
@@ -130,7 +130,7 @@ class Bounds:
 
 
 def _outcome(one: Outcome[Any], errors: Errors | None) -> Value:
-    """Return how a branch ended, as a case of `types.OutcomeType`; with ``errors`` it has the error's fields."""
+    """Return a branch's outcome as a `types.OutcomeType` case. With ``errors``, include the error's fields."""
     if one.status == DONE:
         return ["Completed", {"value": one.value}]
     if one.status != FAILED or one.error is None:
@@ -152,7 +152,7 @@ def _at_least(value: int, least: int, what: str) -> int:
 
 # ------------------------------------------------------------------ parallel
 def parallel(key: str | None, bounds: Bounds, flows: list[tuple[str, Flow]]) -> Pure:
-    """Return what makes a `Parallel` of named branches."""
+    """Return the closure that builds a `Parallel` of named branches."""
 
     def step(f: Frame) -> Effect[Any]:
         made: dict[str, Any] = {name: branch(flow, beside(f)) for name, flow in flows}
@@ -182,7 +182,7 @@ def fan(
     bounds: Bounds,
     body: Flow,
 ) -> Pure:
-    """Return what makes a `ForEach`."""
+    """Return the closure that builds a `ForEach`."""
 
     def step(f: Frame) -> Effect[Any]:
         items = [*items_of(source(f))]
@@ -206,7 +206,7 @@ def fan(
 
 
 def _check_long(turns: int, bounds: Bounds, rules: Rules) -> None:
-    """Refuse a fan-out with more turns than may run at once, unless it has a limit and fits a history."""
+    """Reject a fan-out with over `BRANCHES_MAX` items, unless it has a limit and at most `ITEMS_MAX`."""
     if bounds.limit is None or not rules.long_fan_outs:
         raise WorkflowFailed("TooLarge", f"{turns:,} turns at once; {BRANCHES_MAX:,} are possible")
     if turns > ITEMS_MAX:
@@ -228,7 +228,7 @@ def _listed(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
 def _way(
     c: Compiler, way: Node, noting: Instrumentation, number: int
 ) -> tuple[str, Any, Any, Flow | None]:
-    """Return the name of an arm, what competes, what takes its value, and what runs if it wins."""
+    """Compile a race arm to (name, closure that builds its effect, accept, block to run if it wins)."""
     match way:
         case ["branch", name, block]:
             flow = c.flow(block)
@@ -244,11 +244,11 @@ def _way(
 
 
 def _dropped(f: Frame, value: Any) -> None:
-    """Take the value of an arm that has no name for it."""
+    """Discard the value of an arm that does not bind it."""
 
 
 def race(slot: int | None, key: str | None, ways: list[tuple[str, Any, Any, Flow | None]]) -> Flow:
-    """Return the flow of a race: it is decided first, then the winner's block runs here."""
+    """Return the flow of a race: wait for the winner, then run its block in the current frame."""
 
     def run(f: Frame) -> Steps:
         meter: Meter = f[0]
@@ -275,7 +275,7 @@ def race(slot: int | None, key: str | None, ways: list[tuple[str, Any, Any, Flow
 
 # ------------------------------------------------------------------ sagas
 def saga(body: Flow) -> Flow:
-    """Return the flow of a saga: a failure that leaves it takes back what its steps have done."""
+    """Return the flow of a saga. A failure that escapes it compensates its completed steps."""
 
     def run(f: Frame) -> Steps:
         return (yield from Saga(body(f)))

@@ -1,6 +1,6 @@
-"""What runs of a program come to: its statements, and at each of those that choose, which way.
+"""Coverage instrumentation: record the statements that runs reach, and the branches that they take.
 
-The ways of a statement are numbered as `lang.branches` lists them.
+A statement's branches are numbered in the order in which `raftoral.lang.branches` lists them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Notes:
-    """The numbers of the statements that were reached, and the ways that were taken from them."""
+    """Coverage data: the statement numbers ``reached``, and the (statement, branch) pairs ``taken``."""
 
     counts_ways: ClassVar[bool] = True
 
@@ -22,7 +22,7 @@ class Notes:
     taken: set[tuple[int, int]] = field(default_factory=set)
 
     def statement(self, number: int, run: Any, accept: Any) -> tuple[Any, Any]:
-        """Return what runs a statement and what takes its answer, so that it is noted."""
+        """Return a statement's closures, instrumented to record that it was reached."""
 
         def noting(f: Frame) -> Any:
             self.reached.add(number)
@@ -31,16 +31,16 @@ class Notes:
         return noting, accept
 
     def function(self, index: int) -> Notes | None:
-        """Return the notes for the statements of one of the unit's functions, if they are wanted."""
+        """Return the notes for one of the unit's functions, or None to leave it uninstrumented."""
         return None
 
     def called(self, body: Pure) -> Pure:
-        """Return what runs the body of the function that these notes are for."""
+        """Hook for wrapping the body of the function that these notes belong to."""
         return body
 
 
 class Instrumentation:
-    """Makes closures of one statement note what they do; without ``notes`` they stay as they are."""
+    """Instruments the closures of one statement. Without ``notes``, it returns them unchanged."""
 
     __slots__ = ("_notes", "_number")
 
@@ -49,17 +49,17 @@ class Instrumentation:
         self._number = number
 
     def __bool__(self) -> bool:
-        """Return whether anything is noted."""
+        """Return whether instrumentation is on."""
         return self._notes is not None
 
     def reached(self, run: Any, accept: Any) -> tuple[Any, Any]:
-        """Return the closures of the statement; see `Notes.statement`."""
+        """Instrument the statement's own closures; see `Notes.statement`."""
         if self._notes is None:
             return run, accept
         return self._notes.statement(self._number, run, accept)
 
     def way(self, way: int, run: Any) -> Any:
-        """Return the closure of a block, which notes that the way to it is taken."""
+        """Wrap the closure of a block to record that its branch was taken."""
         if self._notes is None:
             return run
         seen, taken = self._notes.taken, (self._number, way)
@@ -71,7 +71,7 @@ class Instrumentation:
         return noting
 
     def either(self, test: Pure) -> Pure:
-        """Return an expression that notes way 0 if its value is something, else way 1."""
+        """Wrap an expression to record branch 0 if its value is truthy, otherwise branch 1."""
         if self._notes is None:
             return test
         seen, number = self._notes.taken, self._number
@@ -84,21 +84,21 @@ class Instrumentation:
         return noting
 
     def before(self, test: Pure, run: Any) -> Any:
-        """Return the closure of a loop, which notes what its condition is before the first turn."""
+        """Wrap the closure of a loop to record its condition before the first iteration."""
         if self._notes is None or not self._notes.counts_ways:
             return run
         first = self.either(test)
 
         def noting(f: Frame) -> Any:
             fuel = f[0].left
-            first(f)  # it is pure, so that a second call changes nothing but the fuel
+            first(f)  # The test is pure, so evaluating it twice only affects the fuel.
             f[0].left = fuel
             return run(f)
 
         return noting
 
     def passed(self, way: int, flow: Flow) -> Flow:
-        """Return a flow that notes that its end was reached without a failure."""
+        """Wrap a flow to record that it finished without a failure."""
         if self._notes is None:
             return flow
         seen, taken = self._notes.taken, (self._number, way)

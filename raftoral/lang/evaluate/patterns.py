@@ -1,4 +1,4 @@
-"""Patterns as closures over a frame and the value that is tested."""
+"""Compile patterns to closures that test a value and bind names in a frame."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Test: TypeAlias = "Callable[[Frame, Any], bool]"
 
 
 def tester(node: Node) -> Test:
-    """Return the test of a pattern; the names that it binds are set where it holds."""
+    """Return the test for a pattern. It assigns the pattern's variables as it matches."""
     match node:
         case ["any"]:
             return lambda f, value: True

@@ -1,4 +1,4 @@
-"""A checked program as nested closures, made once and run any number of times."""
+"""Compile a checked program to nested closures, once, for any number of runs."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 
 class Program:
-    """A checked program, ready to run any number of times.
+    """A compiled program, ready to run any number of times.
 
-    ``notes`` take down the statements of the workflow that runs come to, and the ways they go.
+    ``notes`` records the statements that runs reach and the branches that they take.
     """
 
     def __init__(self, unit: Unit, notes: Notes | None = None) -> None:
@@ -40,21 +40,21 @@ class Program:
 
 @functools.lru_cache(maxsize=512)
 def load(data: bytes) -> Program:
-    """Return the program of stored bytes; the last 512 are kept."""
+    """Decode and compile a stored program. The last 512 are cached."""
     return Program(decode(data))
 
 
 class Compiler:
-    """Turns the statements of one unit into closures; numbers them as the side table does.
+    """Compiles the statements of one unit to closures, numbering them as the unit's ``spans`` table does.
 
-    A statement becomes its kind, its closure and, for an effect, what takes its answer.
+    A statement compiles to (kind, closure, accept), where ``accept`` receives the result of its effect.
     """
 
     def __init__(self, unit: Unit, notes: Notes | None = None) -> None:
         self.unit = unit
         self.notes = notes
         self.noting = Instrumentation(None, 0)
-        """What the statement that is compiled notes."""
+        """The instrumentation for the statement being compiled."""
         self.decoder = Decoder(dict(unit.records), dict(unit.enums), strict=False)
         self.results = {(name, version): result for name, version, _, result in unit.children}
         self.errors = Errors(unit.errors, self.decoder)
@@ -63,13 +63,13 @@ class Compiler:
         self.lines = flows.Lines()
 
     def workflow(self) -> Flow:
-        """Return the body of the workflow."""
+        """Compile the functions and return the workflow's body."""
         self.functions_of(self.unit.functions, self.unit.places)
         self.number, self.lines = 0, flows.Lines(self.unit.path, self.unit.spans[::2])
         return self.flow(self.unit.body)
 
     def functions_of(self, functions: Node, places: Sequence[Node] = ()) -> None:
-        """Compile functions, each behind those that it calls, for what is compiled afterwards."""
+        """Compile functions for use by code that is compiled later. Callees must precede their callers."""
         own = self.notes
         for index, (_, slots, body) in enumerate(functions):
             function = Function(slots)
@@ -88,15 +88,15 @@ class Compiler:
         return expression(node, self.around)
 
     def maybe(self, node: Node | None) -> Pure | None:
-        """Return the closure of an expression that may be missing."""
+        """Return the closure of an optional expression, or None."""
         return None if node is None else self.expr(node)
 
     def flow(self, block: Node) -> Flow:
-        """Return a block of the workflow as a generator function."""
+        """Compile a block of the workflow to a generator function."""
         return flows.as_flow(*self.block(block, count=True))
 
     def block(self, block: Node, *, count: bool) -> tuple[int, Any]:
-        """Return whether a block yields, and its closure."""
+        """Compile a block to (`PURE` or `FLOW`, closure)."""
         steps = []
         for statement in block:
             number = self.number
@@ -111,7 +111,7 @@ class Compiler:
         )
 
     def statement(self, node: Node, *, count: bool) -> tuple[int, Any, Any]:
-        """Return kind, closure and what takes the answer."""
+        """Compile a statement to (kind, closure, accept)."""
         expr, noting = self.expr, self.noting
         match node:
             case ["let", slot, value]:
@@ -153,7 +153,7 @@ class Compiler:
                 return effects.statement(self, node)
 
     def choice(self, arms: Node, otherwise: Node | None, *, count: bool) -> tuple[int, Any, Any]:
-        """Return an `if`."""
+        """Compile an `if`."""
         noting = self.noting
         tests = []
         runs = []
@@ -172,7 +172,7 @@ class Compiler:
         return FLOW, flows.if_flow(ways, None if last is None else flows.as_flow(*last)), None
 
     def match(self, subject: Pure, slot: int, cases: Node, *, count: bool) -> tuple[int, Any, Any]:
-        """Return a `match`."""
+        """Compile a `match`."""
         noting = self.noting
         tests = []
         runs = []
@@ -196,7 +196,7 @@ class Compiler:
     def guarded(
         self, body: Node, catches: Node, final: Node | None, *, count: bool
     ) -> tuple[int, Any, Any]:
-        """Return a `try`."""
+        """Compile a `try`."""
         noting = self.noting
         flow = flows.as_flow(*self.block(body, count=count))
         handlers = []

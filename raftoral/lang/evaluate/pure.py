@@ -1,4 +1,4 @@
-"""Statements without effects, as closures over a frame."""
+"""Compile statements without effects to closures over a frame."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def failure(value: Any) -> BaseException:
-    """Return the error to raise: a new one each time, so that no traceback is carried along."""
+    """Return the exception to raise for a value. It is always new, so it carries no old traceback."""
     if type(value) is str:
         return WorkflowFailed("Failed", value)
     assert isinstance(value, WorkflowFailed)
@@ -133,12 +133,12 @@ def while_(condition: Pure, limit: Pure, body: Pure) -> Pure:
 
 
 def too_many(most: int) -> WorkflowFailed:
-    """Return the error of a loop that reaches its bound."""
+    """Return the error for a loop that exceeds its iteration limit."""
     return WorkflowFailed("LoopLimit", f"the loop may turn {most} times and is not done")
 
 
 def case(pattern: Node, slot: int, guard: Pure | None) -> Pure:
-    """Return the test of one case; the names that it binds are set before the guard is asked."""
+    """Return the test for one case. The pattern's variables are bound before the guard is evaluated."""
     test = tester(pattern)
     if guard is None:
         return lambda f: test(f, f[slot])

@@ -1,12 +1,11 @@
-"""One run of a program: a generator of the same effects that a Python workflow yields.
+"""Run a `.rwf` program as a generator of the same effects that a Python workflow yields.
 
-A program is turned once into nested closures (no code is generated or executed as text); a run is a
-generator over them. Expressions and pure statements are plain functions; a statement that yields is
-a generator. Every pure step costs fuel, which an effect refills; without fuel the run fails with
-``FuelExhausted``, on every node at the same step.
+A program is compiled once to nested closures; no source code is generated or executed. Expressions and pure
+statements become plain functions, and statements that yield become generators. Every pure operation costs fuel,
+and every effect refills it. When the fuel runs out, the run fails with ``FuelExhausted``, at the same point on
+every node.
 
-A frame is a list: the meter first, then the slots of the variables. Values are never changed in
-place.
+A frame is a list: the meter, followed by one slot per variable. Values are never modified in place.
 """
 
 from __future__ import annotations
@@ -43,13 +42,13 @@ if TYPE_CHECKING:
 
 
 class Evaluation:
-    """One run of a program: its generator, and what a debugger may ask.
+    """One run of a program: its generator, and introspection for debuggers.
 
-    ``generator`` yields effects, takes their answers by ``send`` and failures by ``throw``, and
-    returns the result. A failure that nothing catches leaves it as `WorkflowFailed`.
+    ``generator`` yields effects, receives their results by ``send`` and their failures by ``throw``, and returns
+    the workflow's result. An uncaught failure propagates as `WorkflowFailed`.
     """
 
-    floats = False  # The language has none.
+    floats = False  # The language has no floats.
     is_python = False
     returns = Any
 
@@ -74,7 +73,7 @@ class Evaluation:
         return self.generator
 
     def _place(self, generator: Any) -> Frame:
-        """Return the frame of a branch; the workflow's own for None."""
+        """Return the frame of a branch's generator, or the workflow's own frame for None."""
         while generator is not None:
             frame = self._shared.places.get(generator)
             if frame is not None:
@@ -83,16 +82,16 @@ class Evaluation:
         return self._frame
 
     def span(self, generator: Any = None) -> tuple[int, int]:
-        """Return line and column of the statement it stands at; (0, 0) before the first one."""
+        """Return the line and column of the current statement, or (0, 0) before the first one."""
         at = self._place(generator)[0].at
         return (0, 0) if at < 0 else (self._unit.spans[2 * at], self._unit.spans[2 * at + 1])
 
     def where(self, generator: Any = None) -> tuple[str, int]:
-        """Return the name of the source and the line it stands at."""
+        """Return the source path and the line of the current statement."""
         return self._unit.path, self.span(generator)[0]
 
     def bug(self, error: BaseException, generator: Any = None) -> str:
-        """Return what is wrong: a program fails on purpose, unless it computes without end."""
+        """Describe an unexpected error or ``FuelExhausted``. Return "" for any other failure or a cancellation."""
         on_purpose = isinstance(error, WorkflowFailed | Cancelled)
         if on_purpose and getattr(error, "name", "") != FUEL_EXHAUSTED:
             return ""
@@ -100,11 +99,11 @@ class Evaluation:
         return f"{error} at {path}:{line}"
 
     def new_input(self, given: object) -> Value:
-        """Return the packed input of the next generation; `InvalidInput` if it does not fit."""
+        """Return the stored input for the next generation. Raises `InvalidInput` if it is invalid."""
         return dict(decode_input(self._unit, EARLIER_VALUES.data(given)))
 
     def variables(self, generator: Any = None) -> dict[str, object]:
-        """Return the variables that are in sight there; a checkpoint by its recorded value."""
+        """Return the variables in scope at the current statement. A checkpoint shows its recorded value."""
         frame = self._place(generator)
         at = max(frame[0].at, 0)
         found = {}
@@ -116,7 +115,7 @@ class Evaluation:
 
 
 def visible(value: Any) -> object:
-    """Return a value as a debugger shows it: an error as its name, message and fields."""
+    """Return a value for display in a debugger. An error becomes its name, message and fields."""
     if isinstance(value, WorkflowFailed):
         return {"name": value.name, "message": value.message, **value.details}
     if isinstance(value, Waiting):
@@ -125,22 +124,22 @@ def visible(value: Any) -> object:
 
 
 def start(data: bytes, values: Value, started: RunStarted | None = None) -> Evaluation:
-    """Return a run of the stored program with an input that `boundary.decode_input` made.
+    """Start a run of a stored program, with an input from `boundary.decode_input`.
 
-    ``started`` is the first event of its history, for what the program asks of `self`. Raises
-    `CorruptionError` for damaged bytes or an input that lacks a name.
+    ``started`` is the first event of the run's history, and supplies the fields of `self`. Raises
+    `CorruptionError` if the program is damaged or the input lacks a required parameter.
     """
     return begin(load(data), values, started)
 
 
 def begin(program: Program, values: Value, started: RunStarted | None = None) -> Evaluation:
-    """Return a run of a program; see `start`."""
+    """Start a run of a compiled program; see `start`."""
     misfit = f"the stored input does not fit workflow {program.unit.name}"
     if not isinstance(values, dict):
         raise CorruptionError(misfit)
     if any(field[0] not in values for field in program.unit.inputs):
         try:
-            # The run began with an older version, which had fewer inputs.
+            # The run started on an older version, which had fewer inputs.
             values = dict(decode_input(program.unit, values))
         except InvalidInput as error:
             raise CorruptionError(f"{misfit}: {error}") from None
@@ -153,7 +152,7 @@ def begin(program: Program, values: Value, started: RunStarted | None = None) ->
 
 
 def queries_of(data: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]:
-    """Return the queries of a stored program: pure functions of a run's committed cells, by path."""
+    """Return a stored program's queries by name. Each is a pure function of a run's committed checkpoints."""
     program = load(data)
     return {name: partial(_ask, program, name) for name in program.queries}
 
@@ -175,7 +174,7 @@ def _ask(program: Program, query: str, cells: Mapping[str, Value]) -> Value:
 
 
 def steps_of(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Value]:
-    """Run the body in its frame; what leaves it is a result or a `WorkflowFailed`."""
+    """Run a workflow's body in its frame. Returns its result or raises `WorkflowFailed`."""
     meter: Meter = frame[0]
     scopes = current_scopes.get(None)
     meter.shared.own["id"] = "" if scopes is None else scopes.run_id

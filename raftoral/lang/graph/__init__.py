@@ -1,1 +1,1 @@
-"""Pictures of workflows: `flow` says what is drawn, `mermaid` and `svg` draw it."""
+"""Workflow diagrams: `flow` builds the model, and `mermaid` and `svg` render it."""

@@ -1,8 +1,8 @@
-"""Where everything of a picture stands: nodes as figures with a size, built from the inside out.
+"""Lay out a diagram: convert its nodes to sized figures, from the innermost outwards.
 
-A figure has an axis, the line that control comes in on at its top and leaves by at its bottom. What
-usually happens runs straight down the axis; other ways go to the right and come back. All lengths
-are in pixels. Text is set in a font whose letters all have one width, so nothing must be measured.
+Each figure has a vertical axis, along which control enters at the top and exits at the bottom. The main path runs
+straight down the axis; other branches go to the right and rejoin it. Lengths are in pixels. The font is
+monospaced, so text does not need to be measured.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from raftoral.lang.graph.svg import Canvas
 
 LETTER: Final = 7.25
-"""The width of a letter of 12 px."""
+"""The width of a character at 12 px."""
 SMALL: Final = 6.65
-"""The width of a letter of 11 px."""
+"""The width of a character at 11 px."""
 GAP: Final = 26
-"""Between two figures, above one another: room for an arrow."""
+"""The vertical gap between two figures, which leaves space for an arrow."""
 ASIDE: Final = 34
-"""Between two ways, beside one another."""
+"""The horizontal gap between two branches."""
 LINE: Final = 17
 WORDS_MAX: Final = 46
 LINES_MAX: Final = 4
@@ -47,7 +47,7 @@ Paint: TypeAlias = "Callable[[Canvas, float, float], None]"
 
 @dataclass(frozen=True, slots=True)
 class Figure:
-    """A painted node: ``axis`` from its left edge; ``ends`` if nothing leaves at its bottom."""
+    """A laid-out node. ``axis`` is measured from its left edge; ``ends`` means that it has no exit at the bottom."""
 
     width: float
     height: float
@@ -55,19 +55,19 @@ class Figure:
     ends: bool
     paint: Paint
     framed: bool = False
-    """Whether the line that comes in goes on inside, to the first figure of the frame."""
+    """Whether the incoming line continues inside, to the first figure in the frame."""
     always: bool = False
-    """Whether it is reached however the figure before it ends."""
+    """Whether the figure is reached regardless of how the previous one ends."""
     place: str = ""
 
 
 def short(text: str, most: int = WORDS_MAX) -> str:
-    """Return the beginning of a text that is too long."""
+    """Truncate a string to ``most`` characters, with an ellipsis."""
     return text if len(text) <= most else f"{text[: most - 1]}…"
 
 
 def lines_of(text: str, most: int = WORDS_MAX) -> list[str]:
-    """Return a text over as many lines as it needs, at most four."""
+    """Wrap a string to at most `LINES_MAX` lines."""
     found = textwrap.wrap(text, most, subsequent_indent="  ", break_on_hyphens=False) or [""]
     if len(found) > LINES_MAX:
         found = [*found[: LINES_MAX - 1], short(found[LINES_MAX - 1] + " " * most, most).rstrip()]
@@ -75,7 +75,7 @@ def lines_of(text: str, most: int = WORDS_MAX) -> list[str]:
 
 
 def sequence(flow: Flow) -> Figure:
-    """Return the figures of a flow above one another, with arrows between them."""
+    """Stack the figures of a flow vertically, with arrows between them."""
     return _stacked([_figure(node) for node in flow], ends=leaves(flow))
 
 
@@ -101,7 +101,7 @@ def _stacked(figures: list[Figure], *, ends: bool) -> Figure:
 
 
 def _to(canvas: Canvas, figure: Figure) -> Callable[[list[tuple[float, float]]], None]:
-    """Return what draws the way to a figure: the tip of the arrow is where the way ends."""
+    """Return the function that draws the edge into a figure. A frame draws the arrowhead itself, inside."""
     return canvas.line if figure.framed else canvas.arrow
 
 
@@ -110,7 +110,7 @@ def _figure(node: Node) -> Figure:
 
 
 def _marked(figure: Figure, place: str, kind: str) -> Figure:
-    """Return a figure that a page can find by its place."""
+    """Tag a figure with its place, so that a web page can find it."""
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         with canvas.node(place, kind):
@@ -139,7 +139,7 @@ def _unplaced(node: Node) -> Figure:
 
 # ------------------------------------------------------------------ boxes
 def _step(step: Step) -> Figure:
-    """Return a box with a coloured edge: what it is, what it does, and its clauses below."""
+    """Return a box with a coloured edge that shows a step's kind and text, with its clauses below."""
     plain = step.kind == "let"
     kicker = "" if plain else step.kind
     beside = len(kicker) * SMALL + 10 if kicker else 0
@@ -183,7 +183,7 @@ def _end(end: End) -> Figure:
 
 
 def _head(label: str, style: str) -> Figure:
-    """Return the small label on top of a lane or of what catches an error."""
+    """Return the small label at the top of a lane or an error handler."""
     words = short(label, 40)
     width = len(words) * SMALL + 24
 
@@ -217,7 +217,7 @@ def _diamond(choice: Choice) -> Figure:
 
 
 def _choice(choice: Choice) -> Figure:
-    """Return a diamond; the way that goes on runs straight down, the others to its right."""
+    """Return a diamond with the main branch straight below it, and the other branches to its right."""
     head = _marked(_diamond(choice), choice.place, "step" if choice.waits else "test")
     ways = list(choice.ways)
     straight = next((way for way in ways if not leaves(way.flow) and way.flow), None)
@@ -230,7 +230,7 @@ def _choice(choice: Choice) -> Figure:
     axis = max(head.axis, main.axis)
     inside = max(head.width - head.axis, main.width - main.axis, len(straight.label) * SMALL + 10)
     labels = [short(way.label, 30) for way in aside]
-    # Each way stands right of everything before it, and of its own label on the line to it.
+    # Place each branch to the right of the previous ones, and of the label on its edge.
     at, tip_at = axis + inside + ASIDE, axis + head.width - head.axis
     centres: list[float] = []
     for side, label in zip(sides, labels, strict=True):
@@ -245,7 +245,7 @@ def _choice(choice: Choice) -> Figure:
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         middle = x + axis
-        # A way without statements was taken if no other one was, and the run went on.
+        # An empty branch was taken if no other branch was, and the run continued.
         others = (f"-{way.place}" for way in ways if way.place)
         empty = " ".join([choice.place, canvas.then, *others])
         canvas.needs = straight.place or empty
@@ -282,7 +282,7 @@ def _choice(choice: Choice) -> Figure:
 
 # ------------------------------------------------------------------ frames
 def _framed(inner: Figure, title: str, style: str, *, back: bool = False) -> Figure:
-    """Return a figure with a titled frame; ``back`` draws the way back to its top."""
+    """Put a figure in a titled frame. ``back`` adds the edge that loops back to its top."""
     words = short(title, 64)
     left = 30 if back else 18
     width = max(inner.width + left + 18, len(words) * SMALL + 40)
@@ -318,7 +318,7 @@ def _frame(frame: Frame) -> Figure:
         return made
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
-        for shift in (10, 5):  # the turns behind the first
+        for shift in (10, 5):  # Stacked frames suggest the other iterations.
             canvas.frame(x + shift, y + shift, made.width, made.height, "fan behind")
         made.paint(canvas, x, y)
 
@@ -326,13 +326,13 @@ def _frame(frame: Frame) -> Figure:
 
 
 def _lanes(lanes: Lanes) -> Figure:
-    """Return lanes beside one another between two bars."""
+    """Return lanes side by side between two bars."""
     columns = [_lane(way, lanes.place) for way in lanes.lanes]
     gives_ = [gives(way.flow) for way in lanes.lanes]
     tall = max(one.height for one in columns)
     wide = sum(one.width for one in columns) + 14 * (len(columns) - 1)
     words = short(f"{lanes.kind}: {lanes.text}", 64)
-    width = max(wide, 2 * (len(words) * SMALL + 14))  # the line that comes in is right of them
+    width = max(wide, 2 * (len(words) * SMALL + 14))  # Keep the title left of the incoming line.
     head, pad = 26.0, 12.0
     height = head + 6 + pad + tall + pad + 6
 
@@ -348,7 +348,7 @@ def _lanes(lanes: Lanes) -> Figure:
             column.paint(canvas, at, top)
             if given or not column.ends:
                 canvas.leaves(column.place)
-                # What gives a value leaves the lane wherever it stands.
+                # A `give` exits the lane from any position.
                 begin = top + (tall if column.ends else column.height - 10)
                 canvas.arrow([(middle, begin), (middle, top + tall + pad)])
             at += column.width + 14
@@ -375,7 +375,7 @@ def _lane(way: Way, around: str) -> Figure:
 
 
 def _guard(guard: Guard) -> Figure:
-    """Return a framed part, and to its right what happens after each error that is caught."""
+    """Return a framed `try` block, with its error handlers to the right."""
     body = _framed(sequence(guard.flow), "try", "try")
     catches = []
     for way in guard.catches:

@@ -1,8 +1,8 @@
-"""What a picture of a workflow shows: its statements as steps, choices, loops, lanes and ends.
+"""The diagram model of a workflow: its statements as steps, choices, loops, lanes and ends.
 
-Made from the syntax tree, so that a text that does not check yet can be drawn. Every kind of
-statement is named here, so a new one cannot be forgotten. The words are those of the source, with
-its line ends as blanks.
+The model is built from the syntax tree, so a program with type errors can still be drawn. Every statement type is
+matched explicitly, so a new one cannot be overlooked. Labels are taken from the source, with line breaks replaced
+by spaces.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ Leaving: TypeAlias = Literal["return", "fail", "restart", "give", "break", "cont
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """``place`` says when a run has come here: it has reached ``line:column``, or with ``!`` raised an error there.
+    """A node with a ``place``: the condition under which a run has reached it.
 
-    Of several such words all must hold, and one that begins with ``-`` must not.
+    The condition is a space-separated list of terms that must all hold. ``line:column`` means that the run
+    reached that statement, and a trailing ``!`` that it raised an error there. A leading ``-`` negates a term.
     """
 
     place: str = field(default="", kw_only=True, compare=False)
@@ -42,7 +43,7 @@ class Placed:
 
 @dataclass(frozen=True, slots=True)
 class Step(Placed):
-    """One statement in a box: what it does, the clauses below it, and what takes it back."""
+    """A statement drawn as a box, with its clauses and its compensation (``undo``)."""
 
     kind: Kind
     text: str
@@ -52,7 +53,7 @@ class Step(Placed):
 
 @dataclass(frozen=True, slots=True)
 class End(Placed):
-    """A statement after which nothing follows."""
+    """A statement that exits its block, such as `return` or `fail`."""
 
     kind: Leaving
     text: str
@@ -60,7 +61,7 @@ class End(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Way(Placed):
-    """One way out of a choice, a lane, or a caught error: its label and what happens there."""
+    """A labelled branch: an alternative of a choice, a lane, or an error handler."""
 
     label: str
     flow: Flow
@@ -68,7 +69,7 @@ class Way(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Choice(Placed):
-    """One of several ways; ``waits`` if the run waits here instead of deciding."""
+    """A choice between branches. With ``waits``, the run waits here instead of testing a condition."""
 
     text: str
     ways: tuple[Way, ...]
@@ -77,7 +78,7 @@ class Choice(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Frame(Placed):
-    """A part with a frame around it: a loop, a saga, what `finally` does, or turns side by side."""
+    """A framed block: a loop, a saga, a `finally`, or a fan-out."""
 
     kind: Literal["loop", "fan", "saga", "finally"]
     text: str
@@ -86,7 +87,7 @@ class Frame(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Lanes(Placed):
-    """Branches that run at the same time: all of them, or until the first has ended."""
+    """Concurrent branches: a `parallel` waits for all of them, a `race` for the first."""
 
     kind: Literal["parallel", "race"]
     text: str
@@ -95,7 +96,7 @@ class Lanes(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Guard(Placed):
-    """A part whose errors are caught."""
+    """A `try` block with its error handlers."""
 
     flow: Flow
     catches: tuple[Way, ...]
@@ -110,12 +111,12 @@ _Nested: TypeAlias = (
 
 
 def leaves(flow: Flow) -> bool:
-    """Return whether nothing behind ``flow`` is ever reached from it."""
+    """Return whether control never reaches the end of ``flow``."""
     return any(map(_leaves, flow))
 
 
 def gives(flow: Flow) -> bool:
-    """Return whether a branch may end by giving a value."""
+    """Return whether a branch may end with `give`."""
     return any(_gives(node) for node in flow)
 
 
@@ -129,7 +130,7 @@ def _gives(node: Node) -> bool:
             return kind != "fan" and gives(flow)
         case Guard(flow, catches):
             return gives(flow) or any(gives(way.flow) for way in catches)
-        case Step() | Lanes():  # the lanes inside give to themselves
+        case Step() | Lanes():  # A `give` in a nested lane only ends that lane.
             return False
         case _:
             assert_never(node)
@@ -154,12 +155,12 @@ def _leaves(node: Node) -> bool:
 
 
 def flow_of(workflow: ast.WorkflowDef, source: Source) -> Flow:
-    """Return what a picture of ``workflow`` shows; empty for the contract of one elsewhere."""
+    """Return the diagram model of ``workflow``. It is empty for a declaration without a body."""
     return () if workflow.block is None else _Reader(source).block(workflow.block)
 
 
 def brief(flow: Flow) -> Flow:
-    """Return a flow with fewer words: no variables, log lines, clauses or arguments."""
+    """Return a simplified flow, without variables, checkpoints, log lines, clauses and arguments."""
     quiet = ("let", "checkpoint", "log")
     return tuple(_brief(one) for one in flow if not (isinstance(one, Step) and one.kind in quiet))
 
@@ -188,7 +189,7 @@ def _first(flow: Flow) -> str:
 
 
 def heading(workflow: ast.WorkflowDef, source: Source) -> tuple[str, str]:
-    """Return name and version of a workflow, and its inputs and result."""
+    """Return a workflow's title (name and version) and its signature (inputs and result)."""
     reader = _Reader(source)
     inputs = ", ".join(reader.text(param) for param in workflow.params)
     result = "" if workflow.result is None else f" -> {reader.text(workflow.result)}"
@@ -201,7 +202,7 @@ class _Spanned(Protocol):
 
 
 class _Reader:
-    """Turns statements into nodes; ``source`` has their words."""
+    """Converts statements to nodes, with labels from ``source``."""
 
     def __init__(self, source: Source) -> None:
         self._source, self._text = source, source.text
@@ -221,7 +222,7 @@ class _Reader:
         return _COMMA.sub(r"\1", " ".join(plain.split()))
 
     def _balanced(self, start: int, end: int) -> tuple[int, int]:
-        """Take parentheses in that are no part of a node: `(a + b) * c` begins at `a`."""
+        """Widen a span to balance its parentheses: the span of `(a + b) * c` starts at `a`."""
         quiet = QUIET.sub(lambda found: " " * len(found[0]), self._text[start:end])
         depth = lowest = 0
         for sign in quiet:
@@ -274,7 +275,7 @@ class _Reader:
             case ast.Undo():
                 return [Step("undo", "what was done")]
             case ast.SignalDef() | ast.QueryDef() | ast.UpdateDef():
-                return []  # what others may ask for is not a step
+                return []  # Declarations are not steps.
             case ast.Require(_, condition, otherwise):
                 error = (End("fail", self.text(otherwise), place=f"{self._place(one)}!"),)
                 return [Choice(self.text(condition), (Way("yes", ()), Way("no", error)))]
@@ -292,7 +293,7 @@ class _Reader:
                 return self._nested(one)
 
     def _nested(self, one: _Nested) -> Sequence[Node]:
-        """Return the nodes of a statement with blocks in it."""
+        """Return the nodes of a statement that contains blocks."""
         match one:
             case ast.If(_, arms, otherwise_):
                 rest: Flow = () if otherwise_ is None else self.block(otherwise_)

@@ -1,4 +1,4 @@
-"""Draws a workflow as Mermaid text, for pages that paint such text themselves."""
+"""Render a workflow as a Mermaid flowchart."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ _CLASS_OF: Final = {
 }  # fmt: skip
 
 _Exit: TypeAlias = "tuple[str, str]"
-"""A node that something follows, and the label of the line to it."""
+"""The start of a pending edge: the source node, and the edge's label."""
 
 
 def mermaid(workflow: ast.WorkflowDef, source: Source) -> str:
-    """Return the text of a flowchart of one workflow."""
+    """Return the Mermaid source of a workflow's flowchart."""
     name, inputs = heading(workflow, source)
     writer = _Writer()
     first = writer.node(f'(["<b>workflow {_quoted(name)}</b><br>{_quoted(inputs)}"])')
@@ -58,7 +58,7 @@ def mermaid(workflow: ast.WorkflowDef, source: Source) -> str:
 
 
 def _quoted(text: str) -> str:
-    """Return a text as it may stand in a label."""
+    """Truncate and escape a string for use in a label."""
     short = visible(text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…")
     for plain, written in (
         ("#", "#35;"),
@@ -72,7 +72,7 @@ def _quoted(text: str) -> str:
 
 
 class _Writer:
-    """Writes nodes and lines; every node is declared before a line leads to it."""
+    """Writes nodes and edges. Every node is declared before an edge leads to it."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -85,26 +85,26 @@ class _Writer:
         self.lines.append("  " * self._depth + text)
 
     def node(self, shape: str, style: str = "") -> str:
-        """Write one node; ``shape`` is its label in its brackets."""
+        """Write a node and return its id. ``shape`` is its label, including the brackets."""
         self._count += 1
         name = f"n{self._count}"
         self._line(f"{name}{shape}" + (f":::{style}" if style else ""))
         return name
 
     def join(self, exits: list[_Exit], to: str, arrow: str = "-->") -> None:
-        """Write the lines that lead to a node."""
+        """Write an edge from each of ``exits`` to a node."""
         for name, label in exits:
             words = f'|"{_quoted(label)}"|' if label else ""
             self._line(f"{name} {arrow}{words} {to}")
 
     def flow(self, flow: Flow, exits: list[_Exit]) -> list[_Exit]:
-        """Write a flow that follows ``exits``; return what leaves it at its end."""
+        """Write a flow that follows ``exits``, and return its own exits."""
         for one in flow:
             exits = self._one(one, exits)
         return exits
 
     def _whole(self, flow: Flow, head: str) -> list[_Exit]:
-        """Write a branch; what gives a value leaves it too."""
+        """Write a branch and return its exits, including each `give`."""
         before, self._given = self._given, []
         exits = self.flow(flow, [(head, "")]) + self._given
         self._given = before
@@ -155,7 +155,7 @@ class _Writer:
         self._begin(text)
         head = self.node('((" "))')
         if kind == "fan":
-            # Turns end where they give a value; a node of its own says that all have ended.
+            # Iterations end at their `give`; an extra node joins them all.
             inner = self._whole(flow, head)
             last = self.node('((" "))')
             self.join(inner, last)

@@ -1,6 +1,6 @@
-"""What a picture of a Python workflow shows: the statements of its function that yield, decide or end.
+"""The diagram model of a Python workflow: the statements of its function that yield, branch or exit.
 
-A helper that it calls with ``yield from`` is one step, and so is a group of branches.
+A helper that is called with ``yield from`` is drawn as one step, and so is a group of branches.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ _EFFECTS: Final[dict[str, tuple[Kind, int]]] = {
     "set": ("checkpoint", 0),
     "Log": ("log", 0),
 }
-"""The kind of each effect, and which of its arguments names it."""
+"""The step kind of each effect, and the index of the argument that labels it."""
 _EFFECTS.update({old: _EFFECTS[new] for old, new in RENAMED.items() if new in _EFFECTS})
 
 
 def python_flow(source: str, first_line: int) -> tuple[Flow, str]:
-    """Return the flow and the parameters of the function in ``source``; `SyntaxError` if there is none."""
+    """Return the flow and the parameter list of the function in ``source``, or raise `SyntaxError`."""
     match ast.increment_lineno(ast.parse(source), first_line - 1).body:
         case [ast.FunctionDef() as function]:
             return _block(function.body), f"({ast.unparse(function.args)})"

@@ -1,6 +1,6 @@
-"""Paints a workflow as one SVG file that needs nothing else: no fonts, no scripts, no styles.
+"""Render a workflow as a self-contained SVG file, without external fonts, scripts or styles.
 
-Light and dark follow the reader's setting. Every shape has its whole text as a tooltip.
+Colours follow the viewer's light or dark setting. Every shape has its full text as a tooltip.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 MARGIN: Final = 24
 
-# Per kind of step: its colour on light and on dark paper.
+# The colour of each kind of step, for the light and the dark theme.
 _COLOURS: Final = {
     "compute": ("#1f6feb", "#6cb0ff"),
     "checkpoint": ("#8250df", "#b88cff"),
@@ -103,21 +103,21 @@ def _colours() -> str:
 
 
 class Canvas:
-    """Collects shapes; frames lie at the bottom, lines over them, everything else on top."""
+    """Collects SVG elements in three layers: frames at the bottom, then lines, then all other shapes."""
 
     def __init__(self, *, for_page: bool = False) -> None:
-        """A picture ``for_page`` has places, and no styles."""
+        """With ``for_page``, elements are tagged with their places and the style sheet is omitted."""
         self._for_page = for_page
         self.needs = ""
-        """The place at which a run has gone the lines that are drawn now; see `raftoral.lang.graph.flow.Placed`."""
+        """The condition under which a run took the lines being drawn; see `raftoral.lang.graph.flow.Placed`."""
         self.then = "end"
-        """The place behind the figure that is painted now."""
+        """The place that follows the figure being drawn."""
         self._frames: list[str] = []
         self._lines: list[str] = []
         self._shapes: list[str] = []
 
     def svg(self, width: float, height: float, title: str) -> str:
-        """Return the file."""
+        """Return the SVG document."""
         w, h = f"{width:.0f}", f"{height:.0f}"
         return "\n".join(
             [
@@ -140,12 +140,12 @@ class Canvas:
         )
 
     def leaves(self, place: str) -> None:
-        """The next lines lead from a place to what follows."""
+        """Mark the next lines as leading from ``place`` to whatever follows."""
         self.needs = f"{place} {self.then}"
 
     @contextmanager
     def node(self, place: str, kind: str) -> Iterator[None]:
-        """Put the shapes of one statement into a group, if this is for a page."""
+        """Group the shapes of one statement, if the diagram is for a web page."""
         if self._for_page:
             self._shapes.append(f'<g class="n {kind}" data-at="{place}">')
         yield
@@ -158,14 +158,14 @@ class Canvas:
         self._shapes.append(f"<{words}>{title}</{name}>" if title else f"<{words}/>")
 
     def text(self, x: float, y: float, words: str, style: str) -> None:
-        """Write one line; ``y`` is its base line."""
+        """Draw one line of text. ``y`` is its baseline."""
         classes = quoteattr(style)
         self._shapes.append(
             f'<text x="{x:.1f}" y="{y:.1f}" class={classes}>{_escaped(words)}</text>'
         )
 
     def box(self, x: float, y: float, w: float, h: float, style: str, *, hint: str) -> None:
-        """Paint a box with a coloured left edge."""
+        """Draw a box with a coloured left edge."""
         kind = style.split()[-1]
         self._shape(f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" rx="6" class="box {kind}"', hint)  # fmt: skip
         if kind != "let":
@@ -174,40 +174,40 @@ class Canvas:
     def pill(
         self, x: float, y: float, w: float, h: float, style: str, *, hint: str, radius: float = 25
     ) -> None:
-        """Paint a box with round ends."""
+        """Draw a box with round ends."""
         self._shape(f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" rx="{min(radius, h / 2):.1f}" class="pill {style}"', hint)  # fmt: skip
 
     def diamond(self, x: float, y: float, w: float, h: float, *, hint: str) -> None:
-        """Paint a diamond."""
+        """Draw a diamond."""
         points = [(x, y + h / 2), (x + w / 2, y), (x + w, y + h / 2), (x + w / 2, y + h)]
         at = " ".join(f"{a:.1f},{b:.1f}" for a, b in points)
         self._shape(f'polygon points="{at}" class="box diamond choice"', hint)
 
     def frame(self, x: float, y: float, w: float, h: float, style: str) -> None:
-        """Paint a frame."""
+        """Draw a frame."""
         self._frames.append(f'<rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" rx="8" class="frame {style}"/>')  # fmt: skip
 
     def bar(self, x: float, y: float, w: float, style: str) -> None:
-        """Paint the bar where lanes begin or end."""
+        """Draw the bar where lanes fork or join."""
         self._shape(f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="6" rx="3" class="bar {style}"')  # fmt: skip
 
     def dot(self, x: float, y: float) -> None:
-        """Paint the place where ways meet."""
+        """Draw the dot where branches join."""
         self._shape(f'circle cx="{x:.1f}" cy="{y:.1f}" r="2.6" class="dot"')
 
     def line(self, points: Sequence[tuple[float, float]], style: str = "", tip: str = "") -> None:
-        """Draw a line through points, its corners rounded."""
+        """Draw a line through points, with rounded corners."""
         at = f' data-at="{self.needs}"' * self._for_page
         self._lines.append(f'<path d="{_path(points)}" class="line {style}"{tip}{at}/>')
 
     def arrow(self, points: Sequence[tuple[float, float]], style: str = "") -> None:
-        """Draw a line with a tip at its end."""
+        """Draw a line with an arrowhead."""
         tip = "error-tip" if style == "error" else "tip"
         self.line(points, style, f' marker-end="url(#{tip})"')
 
 
 def _path(points: Sequence[tuple[float, float]]) -> str:
-    """Return the path through points whose corners are quarters of small circles."""
+    """Return the SVG path through points, with rounded corners."""
     words = [f"M{points[0][0]:.1f} {points[0][1]:.1f}"]
     for before, here, after in zip(points, points[1:], points[2:], strict=False):
         a, b = _towards(here, before), _towards(here, after)
@@ -224,12 +224,12 @@ def _towards(corner: tuple[float, float], other: tuple[float, float]) -> tuple[f
 
 
 def svg(workflow: ast.WorkflowDef, source: Source) -> str:
-    """Return the picture of one workflow."""
+    """Return the SVG diagram of a workflow."""
     return painted(Canvas(), flow_of(workflow, source), *heading(workflow, source))
 
 
 def painted(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
-    """Return the picture of a flow, under the name and the inputs of its workflow."""
+    """Return the SVG diagram of a flow, headed by its workflow's name and inputs."""
     body = sequence(flow)
     top = _start(name, short(inputs, 76))
     last = not leaves(flow)
@@ -264,5 +264,5 @@ def _start(name: str, inputs: str) -> Figure:
 
 
 def _escaped(text: str) -> str:
-    """Return text as XML character data, which cannot hold control characters even as references."""
+    """Escape a string as XML character data, which cannot contain control characters even as references."""
     return escape(visible(text, keep="\n\t"))

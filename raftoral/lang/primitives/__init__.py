@@ -1,8 +1,8 @@
-"""What the evaluator can do with values: every operator and built-in by the name that the IR uses.
+"""The operators and built-in functions of `.rwf`, keyed by their names in the IR.
 
-All pure and exact, all total or failing with a named error, equal on every node: no float, no
-locale, no table that differs between Python versions (`lower` and `upper` change ASCII letters
-only). The names are frozen by `ir.IR_VERSION`.
+Every primitive is pure and exact, and either returns a value or fails with a named error. Results are equal on
+every node: there are no floats, no locales, and no tables that differ between Python versions (`lower` and
+`upper` change ASCII letters only). The names are frozen by `ir.IR_VERSION`.
 """
 
 from __future__ import annotations
@@ -36,4 +36,4 @@ BULK: Final = frozenset(
         "split.money", "text.case", "trim", "hash", "json", "count", "reverse", "any", "all", "merge", "put", "distinct", "slice",
     }
 )  # fmt: skip
-"""What takes longer for larger values; it costs fuel by the size of its arguments and result."""
+"""Primitives whose cost grows with their input. They consume fuel by the size of their arguments and result."""

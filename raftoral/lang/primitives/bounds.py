@@ -1,4 +1,4 @@
-"""How large a result may be, and what is raised by one that is out of range."""
+"""Size and range limits for the results of primitives, and the failures for exceeding them."""
 
 from __future__ import annotations
 
@@ -19,37 +19,37 @@ PARTS_MAX: Final = 256 * 1024
 DEPTH_MAX: Final = 64
 
 Table: TypeAlias = dict[str, tuple[int, Callable[..., Any]]]
-"""Name to number of arguments (-1: any) and function."""
+"""Maps a primitive's name to (number of arguments, or -1 for any; function)."""
 
 
 def overflow(what: str) -> WorkflowFailed:
-    """Return the failure of ``what``, whose result no value can hold."""
+    """Return the ``Overflow`` failure for the operation ``what``."""
     return WorkflowFailed("Overflow", f"the result of {what} is out of range")
 
 
 def checked_int(value: int) -> int:
-    """Return ``value`` if it fits into 64 bits."""
+    """Return ``value``, or fail with ``Overflow`` if it needs more than 64 bits."""
     if INT_MIN <= value <= INT_MAX:
         return value
     raise overflow("an integer operation")
 
 
 def checked_text(value: str) -> str:
-    """Return ``value`` if it is no longer than a text may be."""
+    """Return ``value``, or fail with ``TooLarge`` if it is longer than `STRING_MAX`."""
     if len(value) > STRING_MAX:
         raise WorkflowFailed("TooLarge", f"a text may have {STRING_MAX:,} characters")
     return value
 
 
 def checked_list(value: list[Any]) -> list[Any]:
-    """Return ``value`` if it has no more items than a list may have."""
+    """Return ``value``, or fail with ``TooLarge`` if it has more than `ITEMS_MAX` items."""
     if len(value) > ITEMS_MAX:
         raise WorkflowFailed("TooLarge", f"a list may have {ITEMS_MAX:,} items")
     return value
 
 
 def exact(operation: Callable[..., Decimal], *args: Any) -> Decimal:
-    """Return what an operation of `EXACT` gives; its signals become failures by name."""
+    """Run an operation of the `EXACT` context, converting decimal exceptions to named failures."""
     try:
         return operation(*args)
     except decimal.DivisionByZero:
@@ -63,7 +63,7 @@ def exact(operation: Callable[..., Decimal], *args: Any) -> Decimal:
 
 
 def exactly(operation: Callable[..., Decimal]) -> Callable[[Any, Any], Decimal]:
-    """Return an operation of `EXACT` on two numbers as a primitive; see `exact`."""
+    """Wrap a binary operation of the `EXACT` context as a primitive; see `exact`."""
 
     def run(a: Any, b: Any) -> Decimal:
         return exact(operation, a, b)
@@ -72,7 +72,7 @@ def exactly(operation: Callable[..., Decimal]) -> Callable[[Any, Any], Decimal]:
 
 
 def checked_span(millis: int) -> timedelta:
-    """Return a duration of so many milliseconds, if there is one."""
+    """Convert milliseconds to a duration, or fail with ``Overflow``."""
     try:
         return span_of(millis)
     except OverflowError:

@@ -1,4 +1,4 @@
-"""What is equal, what comes first, and the hash that equal values share."""
+"""Primitives for equality, ordering and hashing."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 def same(a: Any, b: Any) -> bool:
-    """Return whether two values are equal and of one kind: 1 is not true, 1.0 is not 1.
+    """Return whether two values are equal and of the same type: 1 is not true, and 1.0 is not 1.
 
-    Values are shared, so what looks small may be a huge tree: comparing it fails with ``TooLarge``.
+    Values are shared, so a small one may expand to a huge tree. Comparing such a value fails with ``TooLarge``.
     """
     if type(a) is not type(b):
         return False
@@ -58,7 +58,7 @@ def _different(a: Any, b: Any) -> bool:
 
 
 def _keys_of(items: list[Any]) -> Callable[[Any], Any] | None:
-    """Return what to sort ``items`` by; amounts must be of one currency."""
+    """Return the sort key for ``items``. Amounts of money must all have the same currency."""
     if items and type(items[0]) is Money:
         for item in items:
             amounts(items[0], item)
@@ -106,15 +106,15 @@ def _distinct(items: list[Any]) -> list[Any]:
 
 
 def _token(value: Any) -> Any:
-    """Return something hashable that is equal exactly where `same` says so."""
+    """Return a hashable key that is equal for exactly those values that are the `same`."""
     if type(value) is list or type(value) is dict:
         return _digest(value)
     return (type(value), value)
 
 
 def _digest(value: Any) -> str:
-    """Return the sha256 of a value's canonical bytes, as hex digits; equal values have one."""
-    from raftoral.codec import pack  # what only checks a program packs nothing
+    """Return the hex SHA-256 of a value's canonical bytes. Equal values have the same digest."""
+    from raftoral.codec import pack  # Imported lazily: checking a program does not need it.
 
     try:
         return sha256(pack(_shortest(value, 0))).hexdigest()
@@ -123,7 +123,7 @@ def _digest(value: Any) -> str:
 
 
 def _shortest(value: Any, depth: int) -> Any:
-    """Return an equal value whose decimals have no zeros at the end: 1.0 and 1.00 are one."""
+    """Return an equal value whose decimals have no trailing zeros, so that 1.0 and 1.00 hash alike."""
     kind = type(value)
     if kind is Decimal:
         return value.normalize(EXACT)

@@ -1,4 +1,4 @@
-"""Lists and maps; every function gives a new one."""
+"""Primitives for lists and maps. None of them modifies its arguments."""
 
 from __future__ import annotations
 

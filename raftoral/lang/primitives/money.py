@@ -1,4 +1,4 @@
-"""Amounts of money: exact, and of one currency each."""
+"""Primitives for money: exact amounts, each in one currency."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.primitives.bounds import Table
 
-# ISO 4217: currencies that have no minor unit, and those with a thousandth; all others have cents.
+# ISO 4217 currencies with no minor unit, and with three decimals. All others have two.
 _NO_MINOR: Final = frozenset(
     [
         "BIF", "CLP", "DJF", "GNF", "ISK", "JPY", "KMF", "KRW", "PYG", "RWF", "UGX", "UYI", "VND",
@@ -27,7 +27,7 @@ _THOUSANDTHS: Final = frozenset(["BHD", "IQD", "JOD", "KWD", "LYD", "OMR", "TND"
 
 
 def amounts(a: Money, b: Money) -> tuple[Decimal, Decimal]:
-    """Return both amounts; ``CurrencyMismatch`` unless they are of one currency."""
+    """Return both amounts, or fail with ``CurrencyMismatch`` if their currencies differ."""
     if a.currency != b.currency:
         raise WorkflowFailed(
             "CurrencyMismatch", f"{a} and {b} are in different currencies; convert by an activity"
@@ -36,7 +36,7 @@ def amounts(a: Money, b: Money) -> tuple[Decimal, Decimal]:
 
 
 def add_money(a: Money, b: Money) -> Money:
-    """Return the sum of two amounts of one currency."""
+    """Return the sum of two amounts in the same currency."""
     return Money(exact(EXACT.add, *amounts(a, b)), a.currency)
 
 

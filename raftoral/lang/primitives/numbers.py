@@ -1,4 +1,4 @@
-"""Integers of 64 bits and decimals of 34 digits."""
+"""Primitives for 64-bit integers and 34-digit decimals."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def _mod_int(a: int, b: int) -> int:
 
 
 def round_to(number: Decimal, places: int) -> Decimal:
-    """Return ``number`` with ``places`` decimals, half to even."""
+    """Round ``number`` to ``places`` decimals, half to even."""
     if not 0 <= places <= EXACT.prec:
         raise WorkflowFailed("OutOfRange", f"rounding to {places} places")
     return exact(EXACT.quantize, number, Decimal((0, (1,), -places)))
 
 
 def _number(value: str) -> Decimal | None:
-    """Return the decimal that a text spells; None if it spells none of 34 digits."""
+    """Parse a decimal. Returns None if the string is not a number of at most 34 digits."""
     if not _NUMBER.match(value):
         return None
     number = Decimal(value)
@@ -60,7 +60,7 @@ def _number(value: str) -> Decimal | None:
 
 
 def _whole(number: Decimal | int) -> int:
-    """Return the nearest int, half to even."""
+    """Round to the nearest int, half to even."""
     if isinstance(number, int):
         return number
     return checked_int(int(number.to_integral_value(ROUND_HALF_EVEN, EXACT)))

@@ -1,4 +1,4 @@
-"""Texts, and how every other value is written as one."""
+"""Primitives for strings, and for formatting other values as strings."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _BLANKS: Final = " \t\r\n"
 
 
 def text(value: Any) -> str:
-    """Return ``value`` as people read it, equal on every node."""
+    """Format ``value`` for display. The result is the same on every node."""
     if type(value) is str:
         return value
     return checked_text(_shown(value))
@@ -62,7 +62,7 @@ def _moment(value: datetime) -> str:
 
 
 def _case_text(value: Any) -> str:
-    """Return a case of an enum as it is written: ``Approved(by: ann)``."""
+    """Format an enum case as it is written in source code: ``Approved(by: ann)``."""
     if type(value) is not list:
         return text(value)
     name, fields = value
@@ -70,7 +70,7 @@ def _case_text(value: Any) -> str:
 
 
 def _joined(parts: Any) -> str:
-    """Return the parts with commas; gives up early where the text becomes too long."""
+    """Join the parts with commas, failing as soon as the result is too long."""
     kept: list[str] = []
     length = 0
     for part in parts:
@@ -82,7 +82,7 @@ def _joined(parts: Any) -> str:
 
 
 def _json_of(value: Any) -> str:
-    """Return JSON: keys sorted, exact kinds as texts, which is how they are read back."""
+    """Encode as JSON with sorted keys. Decimals, money and times become the strings that decoding accepts."""
     text = json.dumps(_jsonable(value, [0], 0), ensure_ascii=False, separators=(",", ":"))
     return checked_text(text)
 

@@ -1,4 +1,4 @@
-"""Durations in whole milliseconds, and moments in UTC."""
+"""Primitives for durations (in whole milliseconds) and timestamps (in UTC)."""
 
 from __future__ import annotations
 
