@@ -58,18 +58,18 @@ def resolve(owner: Any) -> Resolved:
         for name, annotation in annotations.items():
             found.missing.pop(name, None)
             try:
-                found.hints[name] = _evaluated(annotation, each)
+                found.hints[name] = _evaluate(annotation, each)
             except Exception as error:
-                found.hints[name], found.missing[name] = _unresolved(annotation), str(error)
+                found.hints[name], found.missing[name] = _fallback_type(annotation), str(error)
     return found
 
 
-def _unresolved(annotation: object) -> Any:
+def _fallback_type(annotation: object) -> Any:
     """Return the fallback for an unresolvable annotation. A `ClassVar` must not turn into a field."""
     return typing.ClassVar[Any] if "ClassVar" in str(annotation) else Any
 
 
-def _evaluated(annotation: object, owner: Any) -> Any:
+def _evaluate(annotation: object, owner: Any) -> Any:
     module = sys.modules.get(getattr(owner, "__module__", ""))
     names = getattr(owner, "__globals__", None) or (vars(module) if module else {})
     local = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
@@ -83,14 +83,14 @@ def _evaluated(annotation: object, owner: Any) -> Any:
         try:
             return typing.get_type_hints(holder, names, local)["it"]
         except NameError as error:
-            hidden = {} if module is None else _hidden_imports(module)
+            hidden = {} if module is None else _type_checking_imports(module)
             if error.name in local or error.name not in hidden:
                 raise
-            local[error.name] = _imported(*hidden[error.name])
+            local[error.name] = _import(*hidden[error.name])
 
 
 @functools.cache
-def _hidden_imports(module: ModuleType) -> dict[str, tuple[str, str]]:
+def _type_checking_imports(module: ModuleType) -> dict[str, tuple[str, str]]:
     """Map each name imported under ``TYPE_CHECKING`` to its (module, attribute).
 
     Only imports from the standard library and Raftoral are included. Importing anything else could run arbitrary
@@ -120,7 +120,7 @@ def _imports(statement: ast.stmt) -> Iterator[tuple[str, str, str]]:
             yield alias.asname or origin, origin, ""
 
 
-def _imported(origin: str, attribute: str) -> Any:
+def _import(origin: str, attribute: str) -> Any:
     module = importlib.import_module(origin)
     if not attribute:
         return module

@@ -29,7 +29,7 @@ ATOMS: Final = frozenset({*AS_STORED, float, *EXACT})
 BARE: Final = frozenset({list, tuple, set, frozenset, dict})
 """Container types without element types."""
 
-_TEXTS: Final = frozenset(
+_STRING_CLASSES: Final = frozenset(
     {
         "datetime.date",
         "datetime.time",
@@ -52,7 +52,7 @@ def is_text(kind: Any) -> bool:
     bases = getattr(kind, "__mro__", ())
     if datetime in bases:
         return False  # A subclass of `date`, but it has its own encoding.
-    return any(f"{base.__module__}.{base.__qualname__}" in _TEXTS for base in bases)
+    return any(f"{base.__module__}.{base.__qualname__}" in _STRING_CLASSES for base in bases)
 
 
 class Custom(NamedTuple):
@@ -82,8 +82,8 @@ _CACHES: Final[list[Any]] = []
 
 def cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
     """Memoize a function of a type. `register` clears the cache."""
-    _CACHES.append(keeping := functools.lru_cache(maxsize=16_384, typed=True)(function))
-    return keeping
+    _CACHES.append(memoized := functools.lru_cache(maxsize=16_384, typed=True)(function))
+    return memoized
 
 
 def register(kind: type, custom: Custom) -> None:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftoral.convert.classes import AS_STORED, BARE, custom_of
 from raftoral.convert.hints import UNRESOLVED
 from raftoral.convert.layouts import COMPUTED, layout_of
-from raftoral.convert.places import Unfit, Unreadable, step_to
+from raftoral.convert.places import Unreadable, ValueMismatch, step_to
 from raftoral.convert.tagged_decode import ENTERING, LENIENT, STRICT, reader_of
 from raftoral.convert.tagged_encode import Writer, holds_objects
 from raftoral.errors import InvalidInput, UsageError
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 _TOO_DEEP: Final = "it contains itself, or is nested too deeply"
-_TEXT: Final = frozenset({str})
+_ONLY_STR: Final = frozenset({str})
 _DATA: Final = AS_STORED | {float}
 _DATA_DEPTH_MAX: Final = 16
 _UNCHECKED: Final = "$unchecked"
@@ -63,7 +63,7 @@ class Values:
 
     def data(self, value: object, at: str = "") -> Value:
         """Return the stored form of a value without checking it against a type."""
-        return _guarded(at, _write, value)  # type: ignore[no-any-return]
+        return _with_input_errors(at, _write, value)  # type: ignore[no-any-return]
 
     def input(self, given: list[Any] | dict[str, Any]) -> Value:
         """Like `data`, for a workflow's arguments. The order of named arguments is ignored."""
@@ -81,7 +81,7 @@ class Values:
             return value  # type: ignore[return-value]
         if kind is UNRESOLVED or ((kind is Any or type(value) is kind) and _is_data(value)):
             return self.data(value, at)
-        return _guarded(at, _admitted, value, kind)[0]  # type: ignore[no-any-return]
+        return _with_input_errors(at, _round_trip, value, kind)[0]  # type: ignore[no-any-return]
 
     def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
         """Like `stored`, for a message that may be received as any of ``kinds``."""
@@ -113,7 +113,7 @@ class Values:
                 return self.data(kind(value)), kind(deepcopy(value))
         if value is None:
             return None, None
-        return _guarded("", _admitted, value, kind)  # type: ignore[no-any-return]
+        return _with_input_errors("", _round_trip, value, kind)  # type: ignore[no-any-return]
 
     def unchecked(self, given: Value) -> Value:
         """Tag an input as not yet validated by any process that has the workflow's code."""
@@ -135,15 +135,15 @@ class Values:
             return stored
         try:
             return reader_of(kind)(stored, 0)
-        except Unfit as unfit:
-            field = f" (field `{unfit.field}`)" if unfit.field else ""
-            raise Unreadable(unfit.text(at) + field) from None
+        except ValueMismatch as mismatch:
+            field = f" (field `{mismatch.field}`)" if mismatch.field else ""
+            raise Unreadable(mismatch.text(at) + field) from None
         except UsageError as error:
             raise Unreadable(str(error)) from None
 
     def taken(self, stored: Value, kind: Any, at: str = "") -> Any:
         """Like `read`, for a value that may not have been validated against ``kind`` when it was stored."""
-        return _guarded(at, reader_of(kind), stored, ENTERING)
+        return _with_input_errors(at, reader_of(kind), stored, ENTERING)
 
     def argument(self, given: Mapping[str, Value], name: str, kind: Any) -> Any:
         """Return one argument of a run's stored input."""
@@ -158,10 +158,13 @@ class Values:
         """
         if not kwargs and are_plain(args):
             return [args, {}], None  # type: ignore[list-item]
-        stored = [_guarded("args", _fingerprint, [*args]), _guarded("kwargs", _fingerprint, kwargs)]
-        left_out: list[object] = []
-        given = essence(stored, whole=True, left_out=left_out)
-        return given, essence(stored, 0, whole=True) if left_out else None
+        stored = [
+            _with_input_errors("args", _fingerprint, [*args]),
+            _with_input_errors("kwargs", _fingerprint, kwargs),
+        ]
+        omitted: list[object] = []
+        given = essence(stored, whole=True, left_out=omitted)
+        return given, essence(stored, 0, whole=True) if omitted else None
 
     def earlier_forms(
         self,
@@ -198,7 +201,7 @@ def _is_data(value: Any, depth: int = 0) -> bool:
     if depth > _DATA_DEPTH_MAX:
         return False
     if kind is dict:
-        if not _TEXT.issuperset(map(type, value)):
+        if not _ONLY_STR.issuperset(map(type, value)):
             return False
         value = value.values()
     elif kind is not list:
@@ -212,40 +215,38 @@ def result_as(stored: Value, kind: Any = Any) -> Any:
     """Read a run's value for an external caller, whose classes may be older than the run's."""
     if kind is None or kind is inspect.Parameter.empty:
         kind = Any
-    return _guarded("", reader_of(kind), stored, LENIENT)
+    return _with_input_errors("", reader_of(kind), stored, LENIENT)
 
 
-def _guarded(at: str, function: Callable[..., Any], *arguments: Any) -> Any:
+def _with_input_errors(at: str, function: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return function(*arguments)
-    except Unfit as unfit:
-        raise InvalidInput(unfit.text(at)) from None
+    except ValueMismatch as mismatch:
+        raise InvalidInput(mismatch.text(at)) from None
     except RecursionError:
-        raise InvalidInput(Unfit(_TOO_DEEP).text(at)) from None
+        raise InvalidInput(ValueMismatch(_TOO_DEEP).text(at)) from None
 
 
-def _admitted(value: Any, kind: Any) -> tuple[Any, Any]:
+def _round_trip(value: Any, kind: Any) -> tuple[Any, Any]:
     """Write a value, read it back and compare. Return the stored form and the value that was read back."""
     stored, read = _write(value), reader_of(kind)
     try:
-        back = read(stored, ENTERING | STRICT)
-    except Unfit:
+        restored = read(stored, ENTERING | STRICT)
+    except ValueMismatch:
         pass
     else:
-        _compare(value, back)
-        return stored, back
+        _compare(value, restored)
+        return stored, restored
     outcome = read(stored, ENTERING)
     _compare(value, outcome)
     try:
         validated = _write(outcome)
         _compare(outcome, read(validated, ENTERING))
-    except Unfit:
+    except ValueMismatch:
         if holds_objects(stored):
             raise
-        return (
-            stored,
-            outcome,
-        )  # The validators produce something that cannot be stored, such as a `SecretStr`.
+        # The validators produce something that cannot be stored, such as a `SecretStr`.
+        return stored, outcome
     _mark_generated(stored, outcome, validated)
     return validated, outcome
 
@@ -266,52 +267,54 @@ def _mark_generated(raw: Any, outcome: Any, stored: Any) -> None:
             given = next((key for key in (*field.aliases, field.key) if key in raw), None)
             if given is not None and field.key in stored:
                 _mark_generated(raw[given], getattr(outcome, field.attribute), stored[field.key])
-            elif field.default is COMPUTED and (marks[field.key] & UNSET or not layout.knows_unset):
+            elif field.default is COMPUTED and (
+                marks[field.key] & UNSET or not layout.tracks_unset
+            ):
                 marks[field.key] |= IMPLIED
         assert type(stored) is TaggedMap
         stored.extra = bytes(marks.values()).rstrip(b"\0") or None
 
 
 # ------------------------------------------------------------------ round-trip comparison
-def _compare(value: Any, back: Any) -> None:
-    """Raise `Unfit` unless ``back`` equals ``value``. Raw data may have been converted to the declared type."""
+def _compare(value: Any, restored: Any) -> None:
+    """Raise `ValueMismatch` unless ``restored`` equals ``value``, or is its conversion to the declared type."""
     kind = type(value)
     layout = layout_of(kind)
-    if layout is not None and _is_same_class(kind, type(back)):
+    if layout is not None and _is_same_class(kind, type(restored)):
         for _, name, _, _, _ in layout.fields:
-            item, its = getattr(value, name, None), getattr(back, name, None)
-            if item is not its:
-                _compare_at(f".{name}", item, its)
+            item, other = getattr(value, name, None), getattr(restored, name, None)
+            if item is not other:
+                _compare_at(f".{name}", item, other)
     elif getattr(value, "source", None) is not None and isinstance(value, Tagged):
-        _compare(value.source, back)
+        _compare(value.source, restored)
     elif isinstance(value, Tagged) and outer_tag(value)[:1] not in ("", BUILTIN):
         pass  # A client wrote it, and the reader has already checked its class.
-    elif isinstance(value, Mapping) and isinstance(back, Mapping):
-        for (key, item), its in zip(value.items(), back.values(), strict=False):
-            if item is not its:
-                _compare_at(step_to(key), item, its)
-    elif isinstance(value, (list, tuple, deque)) and isinstance(back, (list, tuple, deque)):
-        for at, (item, its) in enumerate(zip(value, back, strict=False)):
-            if item is not its:
-                _compare_at(f"[{at}]", item, its)
-    elif not _is_equal(value, back):
-        names = kind.__qualname__, type(back).__qualname__
-        if names[0] == names[1] and kind is not type(back):
-            names = f"{kind.__module__}.{names[0]}", f"{type(back).__module__}.{names[1]}"
-        if kind is type(back):
-            raise Unfit(
+    elif isinstance(value, Mapping) and isinstance(restored, Mapping):
+        for (key, item), other in zip(value.items(), restored.values(), strict=False):
+            if item is not other:
+                _compare_at(step_to(key), item, other)
+    elif isinstance(value, (list, tuple, deque)) and isinstance(restored, (list, tuple, deque)):
+        for at, (item, other) in enumerate(zip(value, restored, strict=False)):
+            if item is not other:
+                _compare_at(f"[{at}]", item, other)
+    elif not _is_equal(value, restored):
+        names = kind.__qualname__, type(restored).__qualname__
+        if names[0] == names[1] and kind is not type(restored):
+            names = f"{kind.__module__}.{names[0]}", f"{type(restored).__module__}.{names[1]}"
+        if kind is type(restored):
+            raise ValueMismatch(
                 f"this `{names[0]}` would come back with another value; store all that it holds"
             )
-        raise Unfit(
+        raise ValueMismatch(
             f"`{names[0]}` would come back as `{names[1]}`; declare `{names[0]}`, or convert it"
         )
 
 
-def _compare_at(step: str, value: Any, back: Any) -> None:
+def _compare_at(step: str, value: Any, restored: Any) -> None:
     try:
-        _compare(value, back)
-    except Unfit as unfit:
-        raise unfit.inside(step) from None
+        _compare(value, restored)
+    except ValueMismatch as mismatch:
+        raise mismatch.inside(step) from None
 
 
 def _is_same_class(kind: Any, other: Any) -> bool:
@@ -325,22 +328,24 @@ def _is_same_class(kind: Any, other: Any) -> bool:
     return origins[0] is origins[1]
 
 
-def _is_equal(value: Any, back: Any) -> bool:
+def _is_equal(value: Any, restored: Any) -> bool:
     kind = type(value)
-    if isinstance(value, (datetime, time)) and isinstance(back, (datetime, time)):
-        return value.isoformat() == back.isoformat() or (kind is not type(back) and value == back)
+    if isinstance(value, (datetime, time)) and isinstance(restored, (datetime, time)):
+        return value.isoformat() == restored.isoformat() or (
+            kind is not type(restored) and value == restored
+        )
     if isinstance(value, Enum):
-        return bool(value == back)
-    if kind in (float, set, frozenset) or (kind is not type(back) and isinstance(value, _RAW)):
+        return bool(value == restored)
+    if kind in (float, set, frozenset) or (kind is not type(restored) and isinstance(value, _RAW)):
         return layout_of(kind) is None
-    if kind is type(back) and not _has_equality(kind):
+    if kind is type(restored) and not _has_equality(kind):
         # The class does not define equality, so compare the stored forms.
         custom = custom_of(kind)
-        return custom is None or agree(_fingerprint(value), _fingerprint(back))
+        return custom is None or agree(_fingerprint(value), _fingerprint(restored))
     try:
-        return bool(value == back)
+        return bool(value == restored)
     except (ValueError, TypeError):  # Arrays compare element-wise.
-        return kind is type(back) and agree(_fingerprint(value), _fingerprint(back))
+        return kind is type(restored) and agree(_fingerprint(value), _fingerprint(restored))
 
 
 def _has_equality(kind: Any) -> bool:
@@ -348,19 +353,21 @@ def _has_equality(kind: Any) -> bool:
 
 
 def _verify(value: Any, stored: Any) -> None:
-    """Raise `Unfit` unless the application's code rebuilds an equal object from the stored form."""
+    """Raise `ValueMismatch` unless the application's code rebuilds an equal object from the stored form."""
     try:
-        back = reader_of(type(value))(stored, 0)
+        restored = reader_of(type(value))(stored, 0)
     except UsageError as error:
-        raise Unfit(str(error)) from None
-    _compare(value, back)
+        raise ValueMismatch(str(error)) from None
+    _compare(value, restored)
     layout = layout_of(type(value))
     if layout is not None and outer_tag(stored)[:1] == DUMPED:
-        theirs = layout.attributes(back)
+        restored_attributes = layout.attributes(restored)
         for name, item in layout.attributes(value).items():
-            its = theirs.get(name, _compare)
-            if type(item) is not type(its) or (_has_equality(type(item)) and item != its):
-                raise Unfit("this attribute cannot be stored, and is not made again", f".{name}")
+            other = restored_attributes.get(name, _compare)
+            if type(item) is not type(other) or (_has_equality(type(item)) and item != other):
+                raise ValueMismatch(
+                    "this attribute cannot be stored, and is not made again", f".{name}"
+                )
 
 
 _write: Final = Writer(_verify).write

@@ -25,7 +25,7 @@ def shape(kind: Any) -> str:
     """Format a type with its fields or values: ``Approval(by: str)``, ``Colour('red', 'blue')``."""
     inner: list[str] = []
     if isinstance(kind, type) and issubclass(kind, Enum):
-        inner = [repr(one.value) for one in kind]
+        inner = [repr(member.value) for member in kind]
     elif isinstance(kind, type) and kind not in ATOMS:
         inner = [
             f"{name}: {type_text(hint)}"
@@ -82,21 +82,21 @@ class Hints:
 def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[Any]:
     """Yield a type and every type nested in it, once each. ``hints`` returns the field types of a class."""
     seen: dict[int, Any] = {}
-    waiting = [kind]
-    while waiting:
-        part = bare(waiting.pop())
+    pending = [kind]
+    while pending:
+        part = bare(pending.pop())
         if id(part) in seen or isinstance(part, str):
             continue
         seen[id(part)] = part
         yield part
-        waiting += typing.get_args(part)
+        pending += typing.get_args(part)
         custom = custom_of(part)
         if custom is not None:
-            waiting.append(custom.stored)
+            pending.append(custom.stored)
         elif isinstance(part, type) and part not in ATOMS:
-            waiting += hints(part).values()
+            pending += hints(part).values()
         elif isinstance(typing.get_origin(part), type):
-            waiting.append(typing.get_origin(part))
+            pending.append(typing.get_origin(part))
 
 
 def _all_or_nothing(owner: Any) -> Resolved:
@@ -123,8 +123,8 @@ def bare(kind: Any) -> Any:
     """Return the underlying type of a `NewType`, a ``type X = ...`` alias or an `Annotated`."""
     if typing.get_origin(kind) is typing.Annotated:
         return bare(kind.__origin__)
-    behind = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
-    return kind if behind is None else bare(behind)
+    underlying = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
+    return kind if underlying is None else bare(underlying)
 
 
 def has_fields(kind: Any) -> bool:

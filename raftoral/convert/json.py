@@ -89,42 +89,45 @@ def json_schema(kinds: list[type]) -> tuple[list[dict[str, Any]], dict[str, Any]
     return list(schemas), dict(components)
 
 
-def schema_of(kind: Any, refer: str) -> tuple[dict[str, Any], dict[str, Any]]:
+def schema_of(kind: Any, ref_template: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the JSON schema of a type, and the schemas that it references, by name.
 
-    ``refer`` is the template for references, containing ``{name}``. A type without a schema allows any value.
+    ``ref_template`` is the template for references, containing ``{name}``. A type without a schema allows any value.
     """
     found: dict[str, Any] = {}
     if typing.get_origin(kind) in (typing.Union, types.UnionType):
-        each = [schema_of(part, refer) for part in typing.get_args(kind)]
-        for _, more in each:
-            found |= more
+        each = [schema_of(part, ref_template) for part in typing.get_args(kind)]
+        for _, referenced in each:
+            found |= referenced
         return {"anyOf": [schema for schema, _ in each]}, found
 
-    def other(kind: Any) -> dict[str, Any]:
+    def schema_hook(kind: Any) -> dict[str, Any]:
         custom = custom_of(kind)
         if custom is not None:
-            schema, more = schema_of(custom.stored, refer)
+            schema, referenced = schema_of(custom.stored, ref_template)
         elif hasattr(kind, "model_json_schema"):
             # Use the stored field names, not aliases: results have them, and inputs accept them.
-            template = refer.replace("{name}", "{model}")
+            template = ref_template.replace("{name}", "{model}")
             schema = kind.model_json_schema(by_alias=False, ref_template=template)
-            more = schema.pop("$defs", {})
+            referenced = schema.pop("$defs", {})
             if "$ref" not in schema:
                 name = re.sub(r"[^\w.-]", "_", kind.__name__, flags=re.ASCII)
-                schema, more = {"$ref": refer.format(name=name)}, {**more, name: schema}
+                schema, referenced = (
+                    {"$ref": ref_template.format(name=name)},
+                    {**referenced, name: schema},
+                )
         else:
             return {"type": "string", **({"examples": ["9.99EUR"]} if kind is Money else {})}
-        found.update(more)
+        found.update(referenced)
         return schema
 
     try:
-        schemas, more = msgspec.json.schema_components(
-            [kind], schema_hook=other, ref_template=refer
+        schemas, referenced = msgspec.json.schema_components(
+            [kind], schema_hook=schema_hook, ref_template=ref_template
         )
     except Exception:  # The application's classes may raise anything.
         return {}, {}
-    return dict(schemas[0]), {**found, **more}
+    return dict(schemas[0]), {**found, **referenced}
 
 
 def relaxed(value: Value, kind: Any, at: str = "") -> Any:
@@ -135,7 +138,7 @@ def relaxed(value: Value, kind: Any, at: str = "") -> Any:
     """
     kind = bare(kind)
     if kind is Money or kind is timedelta or kind is Decimal:
-        return _exact_from_text(value, kind, at)
+        return _parse_exact(value, kind, at)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     if outer in (typing.Union, types.UnionType):
         exact = [part for part in parts if part is not type(None)]
@@ -165,7 +168,7 @@ def relaxed(value: Value, kind: Any, at: str = "") -> Any:
     return value
 
 
-def _exact_from_text(value: Value, kind: Any, at: str) -> Any:
+def _parse_exact(value: Value, kind: Any, at: str) -> Any:
     if isinstance(value, str):
         try:
             if kind is timedelta:

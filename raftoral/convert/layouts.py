@@ -55,7 +55,7 @@ class Layout:
     """
 
     positional = False
-    knows_unset = False
+    tracks_unset = False
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
@@ -81,13 +81,12 @@ class Layout:
     def types(self) -> Mapping[str, Any]:
         """Return the declared types of the fields, by attribute."""
         hints = dict(hints_of(self.kind))
-        for (
-            base
-        ) in self.kind.__mro__:  # `class Orders(Page[Order])` binds the type variable of `Page`.
+        # `class Orders(Page[Order])` binds the type variable of `Page`.
+        for base in self.kind.__mro__:
             for generic in vars(base).get("__orig_bases__", ()):
-                if given := arguments_of(generic):
+                if arguments := arguments_of(generic):
                     own = hints_of(typing.get_origin(generic))
-                    hints |= {name: with_arguments(hints[name], given) for name in own}
+                    hints |= {name: with_arguments(hints[name], arguments) for name in own}
         return hints
 
     def unset(self, _value: Any) -> Collection[str]:
@@ -133,20 +132,23 @@ class Layout:
 
 class _Attrs(Layout):
     def _fields(self) -> list[Field]:
-        return [Field(each.name, each.name, self._of(each)) for each in self.kind.__attrs_attrs__]
+        return [
+            Field(each.name, each.name, self._default_of(each))
+            for each in self.kind.__attrs_attrs__
+        ]
 
     @staticmethod
-    def _of(attribute: Any) -> Any:
+    def _default_of(attribute: Any) -> Any:
         default = attribute.default
         if repr(default) == "NOTHING":
             return REQUIRED
         if type(default).__name__ == "Factory":
-            return COMPUTED if default.takes_self else _made_by(default.factory)
+            return COMPUTED if default.takes_self else _factory_default(default.factory)
         return default if attribute.converter is None or default is None else COMPUTED
 
     def types(self) -> Mapping[str, Any]:
-        given = {each.name: each.type for each in self.kind.__attrs_attrs__ if each.type}
-        return {**given, **super().types()}
+        arguments = {each.name: each.type for each in self.kind.__attrs_attrs__ if each.type}
+        return {**arguments, **super().types()}
 
     def _blank(self) -> Any:
         value = super()._blank()
@@ -184,7 +186,7 @@ class _Struct(Layout):
         ]
 
     @functools.cached_property
-    def _silent(self) -> Any:
+    def _without_post_init(self) -> Any:
         """A subclass with an empty ``__post_init__``, because msgspec cannot build a struct without calling it."""
         return type(self.kind)(self.name, (self.kind,), {"__post_init__": lambda _: None})
 
@@ -192,7 +194,7 @@ class _Struct(Layout):
         self, fields: dict[str, Any], _unset: Any, _extras: Any, attributes: Mapping[str, Any]
     ) -> Any:
         if hasattr(self.kind, "__post_init__"):
-            value = self._silent(**fields)
+            value = self._without_post_init(**fields)
             vars(object)["__class__"].__set__(value, self.kind)
         else:
             value = self.kind(**fields)
@@ -202,7 +204,7 @@ class _Struct(Layout):
 
 
 class _Model(Layout):
-    knows_unset = True
+    tracks_unset = True
 
     def _fields(self) -> list[Field]:
         if not self.kind.__pydantic_complete__:
@@ -215,7 +217,7 @@ class _Model(Layout):
     def types(self) -> Mapping[str, Any]:
         found = {name: info.annotation for name, info in self.kind.model_fields.items()}
         if self.kind.model_config.get("use_enum_values"):
-            return {name: replaced(kind, _or_its_values) for name, kind in found.items()}
+            return {name: replaced(kind, _with_enum_values) for name, kind in found.items()}
         return found
 
     def unset(self, value: Any) -> Collection[str]:
@@ -291,11 +293,11 @@ def is_default(value: Any, default: Any) -> bool:
 
 def _default(default: Any, factory: Any, missing: object) -> Any:
     if factory is not missing:
-        return _made_by(factory)
+        return _factory_default(factory)
     return REQUIRED if default is missing else default
 
 
-def _made_by(factory: Any) -> Any:
+def _factory_default(factory: Any) -> Any:
     """Return the value of a default factory if it is constant, otherwise `COMPUTED`."""
     code = getattr(factory, "__code__", None)
     if code is not None:
@@ -314,7 +316,7 @@ def _is_undefined(default: Any) -> bool:
 
 def _pydantic_field(name: str, info: Any) -> Field:
     if info.default_factory is not None:
-        default = _made_by(info.default_factory)
+        default = _factory_default(info.default_factory)
     else:
         default = REQUIRED if _is_undefined(info.default) else info.default
     others = (info.alias, info.validation_alias, *getattr(info.validation_alias, "choices", ()))
@@ -332,12 +334,12 @@ def arguments_of(kind: Any) -> dict[Any, Any]:
     return dict(zip(variables, typing.get_args(kind), strict=False))
 
 
-def with_arguments(kind: Any, given: Mapping[Any, Any]) -> Any:
+def with_arguments(kind: Any, arguments: Mapping[Any, Any]) -> Any:
     """Return a type with its type variables replaced."""
-    if not given:
+    if not arguments:
         return kind
     return replaced(
-        kind, lambda part: given.get(part, part) if type(part) is typing.TypeVar else part
+        kind, lambda part: arguments.get(part, part) if type(part) is typing.TypeVar else part
     )
 
 
@@ -354,7 +356,7 @@ def replaced(kind: Any, change: Callable[[Any], Any]) -> Any:
     return (typing.Union if origin is types.UnionType else origin)[inner]
 
 
-def _or_its_values(kind: Any) -> Any:
+def _with_enum_values(kind: Any) -> Any:
     """Widen an enum type to include its values, which is what a model with ``use_enum_values`` holds."""
     literal = typing.get_origin(kind) is Literal
     is_enum = isinstance(kind, type) and issubclass(kind, Enum)

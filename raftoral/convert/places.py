@@ -7,7 +7,7 @@ from typing import Self
 from raftoral.errors import InvalidInput
 
 
-class Unfit(Exception):
+class ValueMismatch(Exception):
     """An invalid part of a value. Each enclosing level prepends its segment to ``place``.
 
     This exception never escapes `raftoral.convert`. ``field`` is the innermost class field on the path, such as

@@ -55,17 +55,17 @@ class PlainValues(Values):
         # Prefer the unconverted value: a string that would also parse as a duration stays a string.
         if any(fits(kind, plain) is None for kind in kinds):
             return plain
-        refusal = InvalidInput(f"{at} takes nothing")
+        last_error = InvalidInput(f"{at} takes nothing")
         for kind in kinds:
             try:
                 converted: Value = relaxed(plain, kind, at)
             except InvalidInput as error:
-                refusal = error
+                last_error = error
                 continue
-            if (why := fits(kind, converted, at)) is None:
+            if (reason := fits(kind, converted, at)) is None:
                 return converted
-            refusal = InvalidInput(why)
-        raise refusal
+            last_error = InvalidInput(reason)
+        raise last_error
 
     def result(self, value: object, kind: Any) -> Value:
         plain = self.data(value)
@@ -113,13 +113,13 @@ class PlainValues(Values):
 
     # -------------------------------------------------------------- fields added after the recording
     def alike(self, stored: Value, recorded: Value, source: object) -> bool:
-        optional = _optional(source)
-        return bool(optional) and agree(_marked(stored, optional), recorded)
+        optional = _defaulted_fields(source)
+        return bool(optional) and agree(_mark_defaults(stored, optional), recorded)
 
     def earlier_forms(
         self, args: Sequence[object], kwargs: dict[str, object], excess: int
     ) -> Iterator[Value]:
-        stored, optional = self.arguments(args, kwargs)[0], _optional([args, kwargs])
+        stored, optional = self.arguments(args, kwargs)[0], _defaulted_fields([args, kwargs])
         sizes: dict[tuple[frozenset[str], str], int] = {}
         slack = 0
         for record in _records(stored, optional):
@@ -131,31 +131,31 @@ class PlainValues(Values):
                 elif sizes.get((keys, key), 0) >= 0:
                     sizes[keys, key] = sizes.get((keys, key), 0) + len(pack(key)) + len(default)
         fields = [field for field, size in sizes.items() if 0 < size <= excess]
-        fitting = (
-            some
-            for some in islice(_subsets(fields), SUBSETS_MAX)
-            if excess - slack <= sum(map(sizes.__getitem__, some)) <= excess
+        candidates = (
+            subset
+            for subset in islice(_subsets(fields), SUBSETS_MAX)
+            if excess - slack <= sum(map(sizes.__getitem__, subset)) <= excess
         )
-        return (_less(stored, {*some}) for some in islice(fitting, FORMS_MAX))
+        return (_without_fields(stored, {*subset}) for subset in islice(candidates, FORMS_MAX))
 
 
 EARLIER_VALUES: Final = PlainValues()
 
 
-def _optional(source: object) -> _Optional:
+def _defaulted_fields(source: object) -> _Optional:
     """Return the fields of the objects in ``source`` that hold their constant default, last field first."""
     found: _Optional = {}
     seen: set[type] = set()
-    waiting: list[Any] = [source]
-    for value in waiting:
+    pending: list[Any] = [source]
+    for value in pending:
         layout = layout_of(type(value))
         if layout is None:
             if isinstance(value, Mapping):
-                waiting += value.values()
+                pending += value.values()
             elif isinstance(value, (list, tuple, set, frozenset)):
-                waiting += value
+                pending += value
             continue
-        waiting += [getattr(value, field.attribute, None) for field in layout.fields]
+        pending += [getattr(value, field.attribute, None) for field in layout.fields]
         if type(value) not in seen and isinstance(plain := to_plain(value), dict):
             seen.add(type(value))
             found.setdefault(frozenset(plain), {}).update(
@@ -183,16 +183,20 @@ def _subsets(fields: list[Any]) -> Iterator[Sequence[Any]]:
         yield from combinations(fields, count)
 
 
-def _less(stored: Any, fields: set[tuple[frozenset[str], str]]) -> Any:
+def _without_fields(stored: Any, fields: set[tuple[frozenset[str], str]]) -> Any:
     if isinstance(stored, dict):
         keys = frozenset(stored)
         return {
-            key: _less(item, fields) for key, item in stored.items() if (keys, key) not in fields
+            key: _without_fields(item, fields)
+            for key, item in stored.items()
+            if (keys, key) not in fields
         }
-    return [_less(item, fields) for item in stored] if isinstance(stored, list) else stored
+    return (
+        [_without_fields(item, fields) for item in stored] if isinstance(stored, list) else stored
+    )
 
 
-def _marked(stored: Any, optional: _Optional) -> Any:
+def _mark_defaults(stored: Any, optional: _Optional) -> Any:
     """Return plain data with `IMPLIED` marks on the fields that hold their defaults."""
     if isinstance(stored, dict):
         defaults = optional.get(frozenset(stored), {})
@@ -200,5 +204,9 @@ def _marked(stored: Any, optional: _Optional) -> Any:
             IMPLIED * (key in defaults and pack(item, floats=True) == defaults[key])
             for key, item in stored.items()
         )
-        return tagged("", {key: _marked(item, optional) for key, item in stored.items()}, marks)
-    return [_marked(item, optional) for item in stored] if isinstance(stored, list) else stored
+        return tagged(
+            "", {key: _mark_defaults(item, optional) for key, item in stored.items()}, marks
+        )
+    return (
+        [_mark_defaults(item, optional) for item in stored] if isinstance(stored, list) else stored
+    )

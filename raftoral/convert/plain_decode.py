@@ -104,8 +104,8 @@ def read_as(kind: Any, value: object) -> Any:
         inner = error.__cause__
         place = "".join(f"[{step}]" if step.isdecimal() else f".{step}" for step in steps)
         raise Misfit(found[1], place + (inner.place if isinstance(inner, Misfit) else "")) from None
-    except (TypeError, NameError) as refused:
-        return _read_parts(kind, value, refused)
+    except (TypeError, NameError) as type_error:
+        return _read_parts(kind, value, type_error)
 
 
 def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
@@ -116,10 +116,10 @@ def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
     for at, step in enumerate(steps):
         if step != "...":
             continue
-        items = [*_at(value, steps[:at]).items()]
+        items = [*_get_at(value, steps[:at]).items()]
         first = partial(_fails_with, kind, value, steps[:at], items, message)
         key, item = items[bisect_left(range(1, len(items)), True, key=first)]
-        value = _with(value, steps[:at], {key: item})
+        value = _replace_at(value, steps[:at], {key: item})
         steps[at] = key
 
 
@@ -128,30 +128,30 @@ def _fails_with(
 ) -> bool:
     """Return whether the same error occurs when the map at ``steps`` is cut to its first ``count`` items."""
     try:
-        some = _with(value, steps, dict(items[:count]))
-        msgspec.convert(some, kind, dec_hook=_read, str_keys=True)
+        truncated = _replace_at(value, steps, dict(items[:count]))
+        msgspec.convert(truncated, kind, dec_hook=_read, str_keys=True)
     except Exception as error:  # The application's classes may raise anything.
         return str(error) == message
     return False
 
 
-def _at(value: Any, steps: Sequence[str]) -> Any:
+def _get_at(value: Any, steps: Sequence[str]) -> Any:
     for step in steps:
         value = value[int(step) if isinstance(value, list) else step]
     return value
 
 
-def _with(value: Any, steps: Sequence[str], new: object) -> Any:
+def _replace_at(value: Any, steps: Sequence[str], new: object) -> Any:
     """Return a copy of a value with ``new`` at the path ``steps``."""
     if not steps:
         return new
     if isinstance(value, list):
         at = int(steps[0])
-        return [*value[:at], _with(value[at], steps[1:], new), *value[at + 1 :]]
-    return {**value, steps[0]: _with(value[steps[0]], steps[1:], new)}
+        return [*value[:at], _replace_at(value[at], steps[1:], new), *value[at + 1 :]]
+    return {**value, steps[0]: _replace_at(value[steps[0]], steps[1:], new)}
 
 
-def _read_parts(kind: Any, value: Any, refused: Exception) -> Any:
+def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
     """Read a value part by part, because msgspec rejects its type for a union of classes or an unresolved name."""
     kind = bare(kind)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
@@ -161,7 +161,7 @@ def _read_parts(kind: Any, value: Any, refused: Exception) -> Any:
     if outer in (typing.Union, types.UnionType):
         records = [part for part in parts if has_fields(part)]
         if not records:
-            raise refused
+            raise type_error
         if isinstance(value, dict):
             return _read_one_of(records, value)
         others = tuple(part for part in parts if part not in records)
@@ -170,28 +170,28 @@ def _read_parts(kind: Any, value: Any, refused: Exception) -> Any:
     elif isinstance(value, list) and parts and outer in (list, set, frozenset, tuple, Sequence):
         each = parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
         if len(each) == len(value):
-            items = [_read_in(part, value[n], f"[{n}]") for n, part in enumerate(each)]
+            items = [_read_at(part, value[n], f"[{n}]") for n, part in enumerate(each)]
             return items if outer is Sequence else outer(items)
     elif isinstance(value, dict) and outer in (dict, Mapping) and parts:
         return {
-            read_as(parts[0], key): _read_in(parts[1], item, f".{key}")
+            read_as(parts[0], key): _read_at(parts[1], item, f".{key}")
             for key, item in value.items()
         }
     elif isinstance(value, dict) and hasattr(outer, "__dataclass_fields__"):
         hints = hints_of(outer)
         known = {name: item for name, item in value.items() if name in hints}
-        fields = {name: _read_in(hints[name], item, f".{name}") for name, item in known.items()}
+        fields = {name: _read_at(hints[name], item, f".{name}") for name, item in known.items()}
         try:
             signature_of(outer).bind(**fields)
         except TypeError as error:
             raise Misfit(str(error)) from None
         return kind(**fields)
     elif not has_fields(outer) and not parts:
-        raise refused
+        raise type_error
     raise Misfit(f"Expected `{type_text(kind)}`, got `{type(value).__name__}`")
 
 
-def _read_in(kind: Any, value: object, place: str) -> Any:
+def _read_at(kind: Any, value: object, place: str) -> Any:
     try:
         return read_as(kind, value)
     except Misfit as misfit:
@@ -242,35 +242,35 @@ def _read_model(kind: Any, value: Any) -> Any:
         return kind.model_validate(value, **{name: True for name in known if name[:3] == "by_"})
     except ValueError as error:
         if "strict" not in known:
-            raise _misfit_of(error) from None
+            raise _from_pydantic_error(error) from None
     # A strict model rejects the string form of its own UUID, and a model that forbids extra fields rejects its
     # own computed fields. So validate leniently, but accept only what the model itself would dump.
     options = {"strict": False, "extra": "ignore", "by_alias": True, "by_name": True}
     try:
         model = kind.model_validate(value, **{name: options[name] for name in known})
     except ValueError as error:
-        raise _misfit_of(error) from None
-    wrong = []
+        raise _from_pydantic_error(error) from None
+    errors = []
     for by_alias in (False, True):
         try:
-            _check_held(to_plain(model.model_dump(by_alias=by_alias)), value)
+            _check_subset(to_plain(model.model_dump(by_alias=by_alias)), value)
         except Misfit as misfit:
-            wrong.append(misfit)
+            errors.append(misfit)
         else:
             return model
-    raise min(wrong, key=lambda misfit: str(misfit) == _NO_FIELD)
+    raise min(errors, key=lambda misfit: str(misfit) == _NO_FIELD)
 
 
-def _check_held(whole: Any, part: Any, place: str = "") -> None:
+def _check_subset(whole: Any, part: Any, place: str = "") -> None:
     """Raise `Misfit` unless ``part`` equals ``whole``, except that it may omit fields."""
     if isinstance(whole, dict) and isinstance(part, dict):
         for name, item in part.items():
             if name not in whole:
                 raise Misfit(_NO_FIELD, f"{place}.{name}")
-            _check_held(whole[name], item, f"{place}.{name}")
+            _check_subset(whole[name], item, f"{place}.{name}")
     elif isinstance(whole, list) and isinstance(part, list) and len(whole) == len(part):
         for n, item in enumerate(part):
-            _check_held(whole[n], item, f"{place}[{n}]")
+            _check_subset(whole[n], item, f"{place}[{n}]")
     elif whole != part:
         raise Misfit(f"Expected `{type(whole).__name__}`, got `{type(part).__name__}`", place)
 
@@ -282,7 +282,7 @@ def _options(kind: Any) -> tuple[str, ...]:
     return tuple(name for name in ("strict", "extra", "by_alias", "by_name") if name in names)
 
 
-def _misfit_of(error: Any) -> Misfit:
+def _from_pydantic_error(error: Any) -> Misfit:
     """Convert the first error that Pydantic reports to a `Misfit`."""
     if not hasattr(error, "errors"):
         return Misfit(str(error))

@@ -40,7 +40,7 @@ def to_plain(value: object) -> object:
     return value if kind in ATOMS else _writer(kind)(value)
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -48,7 +48,7 @@ def _same(value: Any) -> Any:
 def _writer(kind: Any) -> Callable[[Any], object]:
     """Return the function that converts objects of a class to plain values."""
     if issubclass(kind, Tagged):
-        return _same
+        return _identity
     custom = custom_of(kind)
     if custom is not None:
         return lambda value: to_plain(custom.write(value))
@@ -68,7 +68,7 @@ def _writer(kind: Any) -> Callable[[Any], object]:
         return _plain_struct
     if hasattr(kind, "model_dump"):
         return lambda value: to_plain(value.model_dump())
-    return str if is_text(kind) else _same
+    return str if is_text(kind) else _identity
 
 
 def _plain_fields(names: Sequence[str]) -> Callable[[Any], object]:
@@ -126,10 +126,10 @@ def register_type(
     the class, so that it runs in every process. Subclasses are stored in the same way. Raises `UsageError` for a
     class that is already supported, such as a dataclass.
     """
-    asked: list[object] = []
+    unsupported: list[object] = []
     with suppress(TypeError, ValueError, msgspec.MsgspecError):
-        msgspec.convert(object(), kind, dec_hook=lambda _, value: asked.append(value))
-    if not asked or hasattr(kind, "model_validate"):
+        msgspec.convert(object(), kind, dec_hook=lambda _, value: unsupported.append(value))
+    if not unsupported or hasattr(kind, "model_validate"):
         raise UsageError(f"{type_text(kind)} is stored already, and can have no other form")
     register(kind, Custom(stored, write, read))
 
@@ -159,8 +159,8 @@ def _undeclared(value: Any) -> type | None:
         return None
     if isinstance(value, Mapping):
         parts = [*value.values()]
-        if odd := [key for key in value if not isinstance(key, str)]:
-            return type(odd[0])
+        if other_keys := [key for key in value if not isinstance(key, str)]:
+            return type(other_keys[0])
     elif isinstance(value, (list, tuple)):
         parts = [*value]
     elif isinstance(value, EXACT) or has_fields(kind) or hasattr(kind, "model_dump"):

@@ -17,7 +17,7 @@ from raftoral.convert.classes import custom_of
 from raftoral.convert.hints import hints_of
 from raftoral.convert.json import relaxed
 from raftoral.convert.layouts import arguments_of, is_root, layout_of, with_arguments
-from raftoral.convert.places import Unfit, step_to
+from raftoral.convert.places import ValueMismatch, step_to
 from raftoral.convert.plain_decode import from_plain
 from raftoral.errors import InvalidInput
 from raftoral.tagged import BUILTIN, NUMBER, Tagged, outer_tag
@@ -31,10 +31,12 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 def validated(value: Any, kind: Any, read: Read) -> Any:
     """Validate raw data and convert it to ``kind``. ``read`` converts a nested stored value to a type."""
     try:
-        return from_plain(relaxed(_prepared(value, [kind], read), kind, _AT), kind, _AT)
+        return from_plain(relaxed(_prepare(value, [kind], read), kind, _AT), kind, _AT)
     except InvalidInput as error:
         place, _, reason = str(error).partition(": ")
-        raise (Unfit(reason, place[1:]) if place[:1] == _AT else Unfit(str(error))) from None
+        raise (
+            ValueMismatch(reason, place[1:]) if place[:1] == _AT else ValueMismatch(str(error))
+        ) from None
 
 
 def key(text: str, kind: Any) -> Any:
@@ -42,11 +44,11 @@ def key(text: str, kind: Any) -> Any:
     try:
         (found,) = from_plain({text: None}, types.GenericAlias(dict, (kind, type(None))))
     except InvalidInput as error:
-        raise Unfit(str(error)) from None
+        raise ValueMismatch(str(error)) from None
     return found
 
 
-def behind(kind: Any) -> Any:
+def unwrap_alias(kind: Any) -> Any:
     """Unwrap one level of an alias, `NewType`, `TypeVar`, `Annotated` or qualifier. Other types are unchanged."""
     origin = typing.get_origin(kind)
     if isinstance(kind, typing.TypeVar):
@@ -68,11 +70,11 @@ def required_keys(kind: Any) -> set[str]:
     return {name for name in kind.__required_keys__ if "NotRequired[" not in texts.get(name, "")}
 
 
-def _prepared(value: Any, kinds: list[Any], read: Read) -> Any:
+def _prepare(value: Any, kinds: list[Any], read: Read) -> Any:
     """Convert stored raw data to the form that a validator expects. ``kinds`` are its candidate types."""
     if not isinstance(value, (Tagged, list, dict)):
         return value
-    kinds, tag = _members(kinds), outer_tag(value)
+    kinds, tag = _flatten(kinds), outer_tag(value)
     if tag == NUMBER:
         loose = any(kind in (Any, object, float) for kind in kinds) and Decimal not in kinds
         return read(value, Any) if loose else Decimal(value)  # type: ignore[arg-type]
@@ -80,50 +82,50 @@ def _prepared(value: Any, kinds: list[Any], read: Read) -> Any:
         return read(value, typing.Union[tuple(kinds or [Any])])  # noqa: UP007
     if isinstance(value, dict) and getattr(value, "extra", None) is None:
         pairs = value.items()
-        return {key: _part(item, key, kinds, read) for key, item in pairs}
+        return {key: _prepare_part(item, key, kinds, read) for key, item in pairs}
     if isinstance(value, list) and tag in ("", "$tuple"):
-        items = [_part(item, at, kinds, read) for at, item in enumerate(value)]
+        items = [_prepare_part(item, at, kinds, read) for at, item in enumerate(value)]
         return tuple(items) if tag and Any in kinds else items
     try:
         return read(value, Any)
-    except Unfit:
+    except ValueMismatch:
         return read(value, typing.Union[tuple(kinds or [Any])])  # noqa: UP007
 
 
-def _part(value: Any, key: str | int, kinds: list[Any], read: Read) -> Any:
+def _prepare_part(value: Any, key: str | int, kinds: list[Any], read: Read) -> Any:
     if not isinstance(value, (Tagged, list, dict)):
         return value
     try:
-        return _prepared(value, [one for kind in kinds for one in _inside(kind, key)], read)
-    except Unfit as unfit:
-        raise unfit.inside(step_to(key)) from None
+        return _prepare(value, [one for kind in kinds for one in _part_types(kind, key)], read)
+    except ValueMismatch as error:
+        raise error.inside(step_to(key)) from None
 
 
-def _members(kinds: list[Any]) -> list[Any]:
+def _flatten(kinds: list[Any]) -> list[Any]:
     """Flatten unions and unwrap aliases in a list of types."""
-    found, waiting = [], [*kinds]
-    while waiting:
-        kind = waiting.pop(0)
+    found, pending = [], [*kinds]
+    while pending:
+        kind = pending.pop(0)
         if typing.get_origin(kind) in (typing.Union, types.UnionType):
-            waiting += typing.get_args(kind)
-        elif (other := behind(kind)) is not kind:
-            waiting.append(other)
+            pending += typing.get_args(kind)
+        elif (other := unwrap_alias(kind)) is not kind:
+            pending.append(other)
         elif kind not in found:
             found.append(Any if isinstance(kind, (str, typing.ForwardRef)) else kind)
     return found
 
 
-def _inside(kind: Any, key: str | int) -> list[Any]:
+def _part_types(kind: Any, key: str | int) -> list[Any]:
     """Return the candidate types for the part of a value at ``key``."""
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     if kind is Any or kind is object:
         return [Any]
     if (custom := custom_of(outer)) is not None:
-        return [one for each in _members([custom.stored]) for one in _inside(each, key)]
+        return [one for each in _flatten([custom.stored]) for one in _part_types(each, key)]
     if (layout := layout_of(outer)) is not None:
         declared, given = layout.types(), arguments_of(kind)
         if is_root(outer):
-            return [one for each in _members([declared["root"]]) for one in _inside(each, key)]
+            return [one for each in _flatten([declared["root"]]) for one in _part_types(each, key)]
         found = [
             with_arguments(declared.get(field.attribute, Any), given)
             for at, field in enumerate(layout.fields, len(layout.constants))

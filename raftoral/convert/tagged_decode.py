@@ -35,7 +35,7 @@ from raftoral.convert.layouts import (
     layout_of,
     with_arguments,
 )
-from raftoral.convert.places import Unfit, step_to
+from raftoral.convert.places import ValueMismatch, step_to
 from raftoral.convert.tagged_encode import FACTORIES, holds_objects
 from raftoral.errors import UsageError
 from raftoral.tagged import (
@@ -99,7 +99,7 @@ def reader_of(kind: Any) -> Reader:
     return _cached_reader(kind)
 
 
-def _later(kind: Any) -> Reader:
+def _lazy_reader(kind: Any) -> Reader:
     """Return a reader that is built on first use, because types may be recursive."""
     return lambda value, mode: reader_of(kind)(value, mode)
 
@@ -110,36 +110,36 @@ def _reader(kind: Any) -> Reader:
     if kind in (Any, object, inspect.Parameter.empty) or isinstance(kind, (str, typing.ForwardRef)):
         return untyped
     if kind is None:
-        return _atom(type(None))
+        return _atom_reader(type(None))
     if origin is typing.Annotated:
-        return _annotated(kind)
+        return _annotated_reader(kind)
     if origin in (typing.Union, types.UnionType):
-        return _union(kind, parts)
+        return _union_reader(kind, parts)
     if origin is Literal:
-        return _literal(kind, parts)
-    if (behind := raw.behind(kind)) is not kind:
-        return _later(behind)
+        return _literal_reader(kind, parts)
+    if (underlying := raw.unwrap_alias(kind)) is not kind:
+        return _lazy_reader(underlying)
     if not inspect.isclass(outer):
-        return _other(kind)
+        return _fallback_reader(kind)
     return _class_reader(kind, outer, parts)
 
 
 def _class_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
     if outer in _ATOMS:
-        return _atom(outer)
+        return _atom_reader(outer)
     if custom_of(outer) is not None:
-        return _custom(outer)
+        return _custom_reader(outer)
     if issubclass(outer, Enum):
-        return _enum(outer)
+        return _enum_reader(outer)
     if (layout := layout_of(outer)) is not None:
-        return _Record(kind, layout).read
+        return _RecordReader(kind, layout).read
     if typing.is_typeddict(outer) or hasattr(outer, "__required_keys__"):
-        return _typed_dict(kind, outer)
+        return _typed_dict_reader(kind, outer)
     if _ABSTRACT.get(outer, outer) in (dict, OrderedDict, Counter, defaultdict):
-        return _mapping(kind, outer, parts)
+        return _mapping_reader(kind, outer, parts)
     if outer in _ABSTRACT or outer in (list, *_SEQUENCES.values()):
-        return _sequence(kind, outer, parts)
-    return _text(outer) if is_text(outer) else _other(kind)
+        return _sequence_reader(kind, outer, parts)
+    return _string_reader(outer) if is_text(outer) else _fallback_reader(kind)
 
 
 _cached_reader: Final = cached(_reader)
@@ -150,28 +150,30 @@ def untyped(value: Any, mode: int = 0) -> Any:
     """Read a stored value using only its tags. Objects become plain data."""
     kind = type(value)
     if kind is list:
-        return _each(untyped, value, mode)
+        return _read_items(untyped, value, mode)
     if kind is dict or (kind is TaggedMap and not value.tag and value.extra is None):
-        return _values(untyped, value, mode)
+        return _read_values(untyped, value, mode)
     if not isinstance(value, Tagged):
         return value
-    sort = value.tag[:1]
-    if sort not in ("", BUILTIN):
+    prefix = value.tag[:1]
+    if prefix not in ("", BUILTIN):
         if mode & (ENTERING | STRICT):
-            raise Unfit(_undeclared(value))
-        if sort == RECORD and kind is TaggedMap:
-            return _values(untyped, dict(without(value, HIDDEN)), mode)
+            raise ValueMismatch(_undeclared_message(value))
+        if prefix == RECORD and kind is TaggedMap:
+            return _read_values(untyped, dict(without(value, HIDDEN)), mode)
         return untyped(_inner(value), mode)
     if kind is TaggedMap:
-        return _rebuilt(value, _pairs(value, untyped, untyped, mode))
+        return _restore_map_class(value, _read_map(value, untyped, untyped, mode))
     if kind is TaggedList:
-        return _collected(
-            _SEQUENCES.get(value.tag, list), _each(untyped, cast("list[Any]", value), mode), value
+        return _build_container(
+            _SEQUENCES.get(value.tag, list),
+            _read_items(untyped, cast("list[Any]", value), mode),
+            value,
         )
     try:
         return _BUILTINS[value.tag](value)
     except (KeyError, ValueError, TypeError, ArithmeticError):
-        raise Unfit(f"this is no stored `{value.tag[1:40]}`") from None
+        raise ValueMismatch(f"this is no stored `{value.tag[1:40]}`") from None
 
 
 def _inner(value: Any) -> Any:
@@ -181,7 +183,7 @@ def _inner(value: Any) -> Any:
     return unwrapped(value)
 
 
-def _undeclared(value: Any) -> str:
+def _undeclared_message(value: Any) -> str:
     name = outer_tag(value)[1:]
     if type(value) is Moment and value.tag[:1] == FOREIGN:
         return f"the time zone `{name}` has no name to store; use `astimezone(ZoneInfo(...))`"
@@ -192,19 +194,19 @@ def _undeclared(value: Any) -> str:
     )
 
 
-def _moment(value: Any) -> datetime:
-    moment = datetime.combine(value.date(), value.timetz())
+def _datetime(value: Any) -> datetime:
+    result = datetime.combine(value.date(), value.timetz())
     if value.extra is None:
-        return moment
+        return result
     name, fold = value.extra
-    moment = moment.replace(fold=fold)
-    if not name or (offset := moment.utcoffset()) is None:
-        return moment
+    result = result.replace(fold=fold)
+    if not name or (offset := result.utcoffset()) is None:
+        return result
     if (zone := _zone(name)) is not None:
-        for local in (moment.replace(tzinfo=zone, fold=each) for each in (fold, 1 - fold)):
+        for local in (result.replace(tzinfo=zone, fold=each) for each in (fold, 1 - fold)):
             if local.utcoffset() == offset:
                 return local
-    return moment.replace(tzinfo=timezone(offset, name))  # This node's time zone data differs.
+    return result.replace(tzinfo=timezone(offset, name))  # This node's time zone data differs.
 
 
 def _zone(name: str) -> Any:
@@ -222,7 +224,7 @@ def _time(value: Any) -> time:
     if name and (zone := _zone(name)) is not None:
         return found.replace(tzinfo=zone)
     if name and found.tzinfo is None:
-        raise Unfit(f"this node does not know the time zone `{name:.60}`; install `tzdata`")
+        raise ValueMismatch(f"this node does not know the time zone `{name:.60}`; install `tzdata`")
     return found
 
 
@@ -240,7 +242,7 @@ def _number(value: Any) -> float | Decimal:
 _BUILTINS: Final[dict[str, abc.Callable[[Any], Any]]] = {
     **SPELLED,
     "": payload_of,
-    MOMENT: _moment,
+    MOMENT: _datetime,
     SPAN: lambda value: timedelta(value.days, value.seconds, value.microseconds),
     NUMBER: _number,
     "$date": date.fromisoformat,
@@ -252,29 +254,29 @@ _BUILTINS: Final[dict[str, abc.Callable[[Any], Any]]] = {
 
 
 # ------------------------------------------------------------------ values not of the declared type
-def _converted(value: Any, kind: Any, mode: int) -> Any:
-    """Convert raw data to the declared type. Raises `Unfit` for a value that is tagged as another type."""
+def _convert_raw(value: Any, kind: Any, mode: int) -> Any:
+    """Convert raw data to the declared type. Raises `ValueMismatch` for a value that is tagged as another type."""
     tag = outer_tag(value)
     if tag[:1] == MEMBER and kind in (str, int) and not mode & STRICT:
         value, tag = unwrapped(value), ""
     if mode & STRICT or tag not in ("", NUMBER, "$tuple", "$text", "$int"):
         raise _mismatch(value, kind)
-    return raw.validated(value, kind, lambda part, its: reader_of(its)(part, mode))
+    return raw.validated(value, kind, lambda part, part_kind: reader_of(part_kind)(part, mode))
 
 
-def _mismatch(value: Any, kind: Any) -> Unfit:
+def _mismatch(value: Any, kind: Any) -> ValueMismatch:
     tag = outer_tag(value)
     if type(value) is Moment and tag[:1] == FOREIGN:
-        return Unfit(_undeclared(value))
+        return ValueMismatch(_undeclared_message(value))
     name = tag[1:] or ("dict" if isinstance(value, dict) else type(value).__name__)
     advice = ""
     if tag[:1] in (RECORD, DUMPED):
         advice = f"; it would not come back as `{name}`. Declare that class, or pass plain data"
-    return Unfit(f"Expected `{type_text(kind)}`, got `{name}`{advice}")
+    return ValueMismatch(f"Expected `{type_text(kind)}`, got `{name}`{advice}")
 
 
 # ------------------------------------------------------------------ atoms
-def _atom(kind: Any) -> Reader:
+def _atom_reader(kind: Any) -> Reader:
     def read(value: Any, mode: int) -> Any:
         if type(value) is kind:
             return value
@@ -292,24 +294,26 @@ def _atom(kind: Any) -> Reader:
             and not mode & ENTERING
         ):
             return untyped(value)
-        found = _converted(value, kind, mode)
+        found = _convert_raw(value, kind, mode)
         given = untyped(value) if tag == "$int" else value
         if (
             kind is float
             and type(given) in (int, Decimal)
             and given not in (found, Decimal(repr(found)))
         ):
-            raise Unfit("a `float` cannot hold this number exactly; declare `int` or `Decimal`")
+            raise ValueMismatch(
+                "a `float` cannot hold this number exactly; declare `int` or `Decimal`"
+            )
         return found
 
     return read
 
 
-def _text(kind: Any) -> Reader:
+def _string_reader(kind: Any) -> Reader:
     def read(value: Any, mode: int) -> Any:
         tag = outer_tag(value)
         if not isinstance(value, str) or tag[:1] not in (BUILTIN, CONVERTED):
-            return _converted(value, kind, mode)
+            return _convert_raw(value, kind, mode)
         if tag[:1] == BUILTIN:
             if isinstance(found := untyped(value), kind):
                 return found
@@ -317,7 +321,7 @@ def _text(kind: Any) -> Reader:
             try:
                 return kind(str(value))
             except (ValueError, KeyError, TypeError) as error:
-                raise Unfit(f"{value!r:.60} is no `{kind.__name__}`: {error}") from None
+                raise ValueMismatch(f"{value!r:.60} is no `{kind.__name__}`: {error}") from None
         raise _mismatch(value, kind)
 
     return read
@@ -339,12 +343,12 @@ def _has_no_tag(value: Any) -> bool:
     return not isinstance(value, Tagged) and type(value) not in CARRIERS
 
 
-def _enum(kind: Any) -> Reader:
+def _enum_reader(kind: Any) -> Reader:
     tag = MEMBER + kind.__name__
 
     def read(value: Any, mode: int) -> Any:
         if _is_other_class(value, tag, mode) and not _has_no_tag(value):
-            return _converted(value, kind, mode)
+            return _convert_raw(value, kind, mode)
         inner = untyped(unwrapped(value))
         try:
             member = kind(inner)
@@ -355,33 +359,35 @@ def _enum(kind: Any) -> Reader:
             or member.value != inner
             or (type(inner) is bool) != (type(member.value) is bool)
         ):
-            raise Unfit(f"`{kind.__name__}` has no member with the value {inner!r:.60}")
+            raise ValueMismatch(f"`{kind.__name__}` has no member with the value {inner!r:.60}")
         return member
 
     return read
 
 
-def _literal(kind: Any, allowed: tuple[Any, ...]) -> Reader:
+def _literal_reader(kind: Any, allowed: tuple[Any, ...]) -> Reader:
     readers = [reader_of(each) for each in dict.fromkeys(map(type, allowed))]
 
     def read(value: Any, mode: int) -> Any:
-        for how in (mode | STRICT, mode):
+        for attempt_mode in (mode | STRICT, mode):
             for reader in readers:
                 try:
-                    found = reader(value, how)
-                except Unfit:
+                    found = reader(value, attempt_mode)
+                except ValueMismatch:
                     continue
                 if any(is_default(found, each) for each in allowed):
                     return found
-        raise Unfit(f"Invalid enum value {untyped(value)!r:.60}; expected `{type_text(kind)}`")
+        raise ValueMismatch(
+            f"Invalid enum value {untyped(value)!r:.60}; expected `{type_text(kind)}`"
+        )
 
     return read
 
 
-def _custom(kind: Any) -> Reader:
+def _custom_reader(kind: Any) -> Reader:
     custom, tag = custom_of(kind), CONVERTED + registered(kind).__name__
     assert custom is not None
-    inner = _later(custom.stored)
+    inner = _lazy_reader(custom.stored)
 
     def read(value: Any, mode: int) -> Any:
         if not _is_other_class(value, tag, mode):
@@ -392,18 +398,18 @@ def _custom(kind: Any) -> Reader:
         try:
             return custom.read(found)
         except Exception as error:
-            raise Unfit(f"{type(error).__name__}: {error}") from None
+            raise ValueMismatch(f"{type(error).__name__}: {error}") from None
 
     return read
 
 
-def _other(kind: Any) -> Reader:
+def _fallback_reader(kind: Any) -> Reader:
     """Return the reader for a type without its own stored form: a protocol, or a marker such as `EmailStr`."""
     is_marker = getattr(kind, "__module__", "").startswith("pydantic.")
 
     def read(value: Any, mode: int) -> Any:
         if outer_tag(value)[:1] == DUMPED:
-            return _dumped(value, kind, mode)
+            return _read_dumped(value, kind, mode)
         if is_marker and not hasattr(kind, "get_secret_value"):
             return untyped(value, mode)
         if not hasattr(kind, "model_validate") and not holds_objects(value):
@@ -413,26 +419,30 @@ def _other(kind: Any) -> Reader:
                     return found
             except TypeError:
                 pass  # `kind` is not a class; validation reports that.
-        return _converted(value, kind, mode)
+        return _convert_raw(value, kind, mode)
 
     return read
 
 
-def _dumped(value: Any, kind: Any, mode: int) -> Any:
+def _read_dumped(value: Any, kind: Any, mode: int) -> Any:
     name = (typing.get_origin(kind) or kind).__name__.partition("[")[0]
     if _is_other_class(value, DUMPED + name, mode):
         raise _mismatch(value, kind)
-    return raw.validated(unwrapped(value), kind, lambda part, its: reader_of(its)(part, 0))
+    return raw.validated(
+        unwrapped(value), kind, lambda part, part_kind: reader_of(part_kind)(part, 0)
+    )
 
 
-def _annotated(kind: Any) -> Reader:
+def _annotated_reader(kind: Any) -> Reader:
     inner = reader_of(kind.__origin__)
     if not any(isinstance(each, msgspec.Meta) for each in kind.__metadata__):
         return inner
 
     def read(value: Any, mode: int) -> Any:
         if mode & ENTERING and not holds_objects(value):
-            found = raw.validated(value, kind, lambda part, its: reader_of(its)(part, mode))
+            found = raw.validated(
+                value, kind, lambda part, part_kind: reader_of(part_kind)(part, mode)
+            )
             if not mode & STRICT:
                 return found
         return inner(value, mode)
@@ -440,7 +450,7 @@ def _annotated(kind: Any) -> Reader:
     return read
 
 
-def _union(kind: Any, parts: tuple[Any, ...]) -> Reader:
+def _union_reader(kind: Any, parts: tuple[Any, ...]) -> Reader:
     # Equal unions share a reader, so the order of the members must not matter.
     others = sorted((part for part in parts if part is not type(None)), key=type_text)
     readers = [*map(reader_of, others)]
@@ -454,77 +464,77 @@ def _union(kind: Any, parts: tuple[Any, ...]) -> Reader:
         for reader in readers:
             try:
                 return reader(value, mode | STRICT)
-            except Unfit:
+            except ValueMismatch:
                 continue
         if not mode & STRICT and not isinstance(value, list) and outer_tag(value) in ("", NUMBER):
             try:
-                return _converted(value, kind, mode)
+                return _convert_raw(value, kind, mode)
             except UsageError:
                 pass  # msgspec does not support this union.
-        return _one_of(kind, others, readers, value, mode)
+        return _read_one_of(kind, others, readers, value, mode)
 
     return read
 
 
-def _one_of(kind: Any, others: list[Any], readers: list[Reader], value: Any, mode: int) -> Any:
+def _read_one_of(kind: Any, others: list[Any], readers: list[Reader], value: Any, mode: int) -> Any:
     """Read a value as the union member that it matches. An object must match exactly one."""
     name = outer_tag(value)[1:]
     found: list[Any] = []
-    refusal = _mismatch(value, kind)
+    best_error = _mismatch(value, kind)
     for part, reader in zip(others, readers, strict=True):
         if name and type_text(part).partition("[")[0] == name:
             return reader(value, mode)
     for reader in readers:
         try:
             found.append(reader(value, mode))
-        except Unfit as unfit:
-            refusal = unfit if unfit.place and not refusal.place else refusal
+        except ValueMismatch as error:
+            best_error = error if error.place and not best_error.place else best_error
             continue
         if outer_tag(value)[:1] != RECORD:
             break
     if len(found) > 1:
         names = " and ".join(type(each).__name__ for each in found)
-        raise Unfit(f"the stored `{name}` could be {names}")
+        raise ValueMismatch(f"the stored `{name}` could be {names}")
     if not found:
-        raise refusal
+        raise best_error
     return found[0]
 
 
 # ------------------------------------------------------------------ containers
-def _each(reader: Reader, values: abc.Iterable[Any], mode: int) -> list[Any]:
+def _read_items(reader: Reader, values: abc.Iterable[Any], mode: int) -> list[Any]:
     if reader is untyped and type(values) is list and _ATOMS.issuperset(map(type, values)):
         return [*values]
     items: list[Any] = []
     try:
         for value in values:
             items.append(reader(value, mode))
-    except Unfit as unfit:
-        raise unfit.inside(f"[{len(items)}]") from None
+    except ValueMismatch as error:
+        raise error.inside(f"[{len(items)}]") from None
     return items
 
 
-def _values(reader: Reader, value: abc.Mapping[str, Any], mode: int) -> dict[Any, Any]:
+def _read_values(reader: Reader, value: abc.Mapping[str, Any], mode: int) -> dict[Any, Any]:
     if reader is untyped and _ATOMS.issuperset(map(type, value.values())):
         return dict(value)
     items, key = {}, ""
     try:
         for key, item in value.items():
             items[key] = reader(item, mode)
-    except Unfit as unfit:
-        raise unfit.inside(step_to(key)) from None
+    except ValueMismatch as error:
+        raise error.inside(step_to(key)) from None
     return items
 
 
-def _collected(kind: Any, items: list[Any], stored: Any) -> Any:
+def _build_container(kind: Any, items: list[Any], stored: Any) -> Any:
     try:
         if kind is deque:
             return deque(items, stored.extra if outer_tag(stored) == "$deque" else None)
         return items if kind is list else kind(items)
     except (TypeError, ValueError) as error:
-        raise Unfit(f"this is no `{kind.__name__}`: {error}") from None
+        raise ValueMismatch(f"this is no `{kind.__name__}`: {error}") from None
 
 
-def _sequence(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
+def _sequence_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
     fixed = outer is tuple and kind not in (tuple, typing.Tuple) and parts[-1:] != (...,)  # noqa: UP006
     readers = [*map(reader_of, parts if fixed else parts[:1] or [Any])]
 
@@ -541,35 +551,37 @@ def _sequence(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
                 raise _mismatch(value, kind)
             container = _ABSTRACT.get(outer, outer)
         if not fixed:
-            return _collected(container, _each(readers[0], value, mode), value)
+            return _build_container(container, _read_items(readers[0], value, mode), value)
         if len(value) != len(readers):
-            raise Unfit(f"Expected `array` of length {len(readers)}, got {len(value)}")
+            raise ValueMismatch(f"Expected `array` of length {len(readers)}, got {len(value)}")
         pairs = zip(readers, value, strict=True)
-        return tuple(_each(lambda pair, how: pair[0](pair[1], how), pairs, mode))
+        return tuple(
+            _read_items(lambda pair, attempt_mode: pair[0](pair[1], attempt_mode), pairs, mode)
+        )
 
     return read
 
 
-def _pairs(value: Any, key_reader: Reader, reader: Reader, mode: int) -> dict[Any, Any]:
+def _read_map(value: Any, key_reader: Reader, reader: Reader, mode: int) -> dict[Any, Any]:
     """Read a stored map, restoring its original keys."""
-    items = _values(reader, value, mode)
+    items = _read_values(reader, value, mode)
     keys: Any = value.extra if type(value) is TaggedMap else None
     try:
         if keys is None:
             keys = items
         elif type(keys) is str:
             keys = [int(text) if keys == "$int" else tagged(keys, text) for text in items]
-        found = dict(zip(_each(key_reader, keys, mode), items.values(), strict=True))
-    except Unfit as unfit:
-        raise Unfit(f"a key does not fit: {unfit.reason}") from None
+        found = dict(zip(_read_items(key_reader, keys, mode), items.values(), strict=True))
+    except ValueMismatch as error:
+        raise ValueMismatch(f"a key does not fit: {error.reason}") from None
     except (ValueError, TypeError):
-        raise Unfit("the keys of this map are damaged") from None
+        raise ValueMismatch("the keys of this map are damaged") from None
     if len(found) < len(items):
-        raise Unfit("two keys of this map become the same key")
+        raise ValueMismatch("two keys of this map become the same key")
     return found
 
 
-def _rebuilt(stored: Any, items: dict[Any, Any]) -> Any:
+def _restore_map_class(stored: Any, items: dict[Any, Any]) -> Any:
     """Return the items in the map's original class, such as `OrderedDict`."""
     name, _, factory = outer_tag(stored).partition(":")
     if name == "$defaultdict":
@@ -583,33 +595,33 @@ def _rebuilt(stored: Any, items: dict[Any, Any]) -> Any:
     )
 
 
-def _mapping(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
+def _mapping_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
     key_kind, item_kind = (*parts, Any, Any)[:2]
     key_reader, reader = reader_of(key_kind), reader_of(item_kind)
 
     def read_key(key: Any, mode: int) -> Any:
         try:
             return key_reader(key, mode)
-        except Unfit:
+        except ValueMismatch:
             if mode & STRICT or type(key) is not str:
                 raise
             return raw.key(key, key_kind)
 
-    takes_texts = outer is dict and (key_kind is str or key_kind is Any)
+    has_string_keys = outer is dict and (key_kind is str or key_kind is Any)
 
     def read(value: Any, mode: int) -> Any:
         own = type(value)
-        if takes_texts and (
+        if has_string_keys and (
             own is dict or (own is TaggedMap and not value.tag and value.extra is None)
         ):
-            return _values(reader, value, mode)
-        sort = outer_tag(value)[:1]
-        if not isinstance(value, dict) or sort not in ("", BUILTIN, FOREIGN):
+            return _read_values(reader, value, mode)
+        prefix = outer_tag(value)[:1]
+        if not isinstance(value, dict) or prefix not in ("", BUILTIN, FOREIGN):
             if not isinstance(value, dict) or mode & (ENTERING | STRICT):
                 raise _mismatch(value, kind)
             value = dict(without(value, HIDDEN))
-        found = _rebuilt(value, _pairs(value, read_key, reader, mode))
-        if isinstance(found, outer) and sort != FOREIGN:
+        found = _restore_map_class(value, _read_map(value, read_key, reader, mode))
+        if isinstance(found, outer) and prefix != FOREIGN:
             return found
         if mode & STRICT or outer is defaultdict:
             raise _mismatch(value, kind)
@@ -618,34 +630,36 @@ def _mapping(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
     return read
 
 
-def _typed_dict(kind: Any, outer: Any) -> Reader:
+def _typed_dict_reader(kind: Any, outer: Any) -> Reader:
     given = arguments_of(kind)
-    readers = {key: _later(with_arguments(each, given)) for key, each in hints_of(outer).items()}
+    readers = {
+        key: _lazy_reader(with_arguments(each, given)) for key, each in hints_of(outer).items()
+    }
     required = sorted(raw.required_keys(outer))
 
     def read(value: Any, mode: int) -> Any:
         if not isinstance(value, dict) or outer_tag(value)[:1] not in ("", BUILTIN, FOREIGN):
             raise _mismatch(value, kind)
         if getattr(value, "extra", None) is not None:
-            raise Unfit(f"the keys of `{outer.__name__}` are texts")
+            raise ValueMismatch(f"the keys of `{outer.__name__}` are texts")
         for key in required:
             if key not in value:
-                raise Unfit(f"Object missing required field `{key}`").inside(
+                raise ValueMismatch(f"Object missing required field `{key}`").inside(
                     "", f"{outer.__name__}.{key}"
                 )
         found, key = {}, ""
         try:
             for key, item in value.items():
                 found[key] = readers.get(key, untyped)(item, mode)
-        except Unfit as unfit:
-            raise unfit.inside(f".{key}", f"{outer.__name__}.{key}") from None
+        except ValueMismatch as error:
+            raise error.inside(f".{key}", f"{outer.__name__}.{key}") from None
         return found
 
     return read
 
 
 # ------------------------------------------------------------------ objects
-class _Record:
+class _RecordReader:
     """The reader for one record class."""
 
     def __init__(self, kind: Any, layout: Layout) -> None:
@@ -654,7 +668,7 @@ class _Record:
         self._plan: list[tuple[str, str, Any, Reader, Field]] | None = None
         self._keys = {*layout.constants, *(field.key for field in layout.fields)}
 
-    def _planned(self) -> list[tuple[str, str, Any, Reader, Field]]:
+    def _build_plan(self) -> list[tuple[str, str, Any, Reader, Field]]:
         """Build and cache (key, attribute, declared type, reader, field) for each field."""
         kinds, given = self._layout.types(), arguments_of(self._kind)
         plan = []
@@ -668,15 +682,15 @@ class _Record:
         layout = self._layout
         if type(value) is not TaggedMap or value.tag != layout.tag:
             if outer_tag(value)[:1] == DUMPED:
-                return _dumped(value, self._kind, mode)
+                return _read_dumped(value, self._kind, mode)
             if is_root(layout.kind):
                 return self._root(value, mode)
             if _is_other_class(value, layout.tag, mode):
-                return _converted(value, self._kind, mode)
+                return _convert_raw(value, self._kind, mode)
             value = _by_name(value)
         fields: dict[str, Any] = {}
         missing: list[str] = []
-        for key, attribute, kind, reader, field in self._plan or self._planned():
+        for key, attribute, kind, reader, field in self._plan or self._build_plan():
             item = value.get(key, _MISSING)
             if type(item) is kind and kind is not list and kind is not dict:
                 fields[attribute] = item
@@ -686,10 +700,10 @@ class _Record:
             else:
                 try:
                     fields[attribute] = reader(item, mode)
-                except Unfit as unfit:
+                except ValueMismatch as error:
                     # `count: int = None` is common, and no library validates defaults.
                     if holds_objects(item) or not is_default(untyped(item), field.default):
-                        raise unfit.inside(f".{key}", f"{layout.name}.{attribute}") from None
+                        raise error.inside(f".{key}", f"{layout.name}.{attribute}") from None
                     fields[attribute] = untyped(item)
         unset = missing
         if value.extra is not None:
@@ -697,16 +711,18 @@ class _Record:
             unset = missing + [key for key, mark in marked if mark & UNSET]
         if len(value) + len(missing) == len(self._keys):
             return layout.build(fields, unset, {}, {})
-        return layout.build(fields, unset, *self._rest(value, mode))
+        return layout.build(fields, unset, *self._undeclared_parts(value, mode))
 
     def _default(self, field: Field) -> Any:
         if field.is_constant:
             return deepcopy(field.default)
-        why = "its default is computed" if field.default is COMPUTED else "it has no default"
+        reason = "its default is computed" if field.default is COMPUTED else "it has no default"
         name = f"{self._layout.name}.{field.attribute}"
-        raise Unfit(f"the value lacks this field, and {why}").inside(f".{field.key}", name)
+        raise ValueMismatch(f"the value lacks this field, and {reason}").inside(
+            f".{field.key}", name
+        )
 
-    def _rest(self, value: Any, mode: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    def _undeclared_parts(self, value: Any, mode: int) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return an object's extras and non-field attributes. Reject a field that its class no longer has."""
         extras: dict[str, Any] = {}
         attributes: dict[str, Any] = {}
@@ -719,9 +735,9 @@ class _Record:
                     self._check_undeclared(name, marks)
                     (attributes if marks & HIDDEN else extras)[name] = untyped(value[key], mode)
                 elif not (marks & IMPLIED or mode & LENIENT):
-                    raise Unfit("the value has this field, and the class does not")  # noqa: TRY301
-            except Unfit as unfit:
-                raise unfit.inside(f".{key}", f"{self._layout.name}.{key}") from None
+                    raise ValueMismatch("the value has this field, and the class does not")  # noqa: TRY301
+            except ValueMismatch as error:
+                raise error.inside(f".{key}", f"{self._layout.name}.{key}") from None
         return extras, attributes
 
     def _check_undeclared(self, name: str, marks: int) -> None:
@@ -731,22 +747,22 @@ class _Record:
             allowed = getattr(kind, "model_config", {}).get("extra") == "allow"
         else:
             known = inspect.getattr_static(kind, name, None)
-            roomy = kind.__dictoffset__ != 0
-            allowed = roomy and not name.startswith("__") and not hasattr(known, "__get__")
+            has_dict = kind.__dictoffset__ != 0
+            allowed = has_dict and not name.startswith("__") and not hasattr(known, "__get__")
         if not allowed:
-            raise Unfit("the value has this attribute, and the class has no place for it")
+            raise ValueMismatch("the value has this attribute, and the class has no place for it")
 
     def _root(self, value: Any, mode: int) -> Any:
         layout = self._layout
         if _is_other_class(value, CONVERTED + layout.name, mode) and not (
             _has_no_tag(value) and (mode & STRICT or not mode & ENTERING)
         ):
-            return _converted(value, self._kind, mode)
-        ((_, _, _, reader, _),) = self._plan or self._planned()
+            return _convert_raw(value, self._kind, mode)
+        ((_, _, _, reader, _),) = self._plan or self._build_plan()
         try:
             return layout.build({"root": reader(unwrapped(value), mode)}, (), {}, {})
-        except Unfit as unfit:
-            raise unfit.inside("", f"{layout.name}.root") from None
+        except ValueMismatch as error:
+            raise error.inside("", f"{layout.name}.root") from None
 
 
 def _by_name(value: Any) -> Any:
@@ -757,4 +773,4 @@ def _by_name(value: Any) -> Any:
         case [bytes(marks), *names] if type(value) is TaggedList and len(names) == len(value):
             return tagged(value.tag, dict(zip(map(str, names), value, strict=True)), marks)
         case _:
-            raise Unfit("this object is damaged")
+            raise ValueMismatch("this object is damaged")

@@ -20,7 +20,7 @@ import msgspec
 from raftoral.codec import pack
 from raftoral.convert.classes import cached, custom_of, is_text, registered
 from raftoral.convert.layouts import Layout, is_default, is_root, layout_of
-from raftoral.convert.places import Unfit, step_to
+from raftoral.convert.places import ValueMismatch, step_to
 from raftoral.errors import InvalidInput
 from raftoral.tagged import (
     BUILTIN,
@@ -80,26 +80,26 @@ def is_from_elsewhere(stored: Any) -> bool:
 
 
 class Writer:
-    """Converts values to their stored form, or raises `Unfit`.
+    """Converts values to their stored form, or raises `ValueMismatch`.
 
-    ``verify(value, stored)`` is called for each object that application code serializes, and raises `Unfit` if
+    ``verify(value, stored)`` is called for each object that application code serializes, and raises `ValueMismatch` if
     the object would not survive a round trip. Without ``verify``, the output is only good for comparison.
     """
 
     def __init__(self, verify: Callable[[Any, Any], None] | None) -> None:
         self._verify = verify
-        self._way_of = cached(self._way)
+        self._writer_of = cached(self._build_writer)
 
     def write(self, value: Any) -> Any:
         """Return the stored form of a value."""
         kind = type(value)
         if kind is str:
-            return value if value.isascii() else _text(value)
+            return value if value.isascii() else _string(value)
         if kind is int:
-            return value if INT_MIN <= value <= INT_MAX else _huge(value)
-        return value if kind in _UNCHANGED else self._way_of(kind)(value)
+            return value if INT_MIN <= value <= INT_MAX else _big_int(value)
+        return value if kind in _UNCHANGED else self._writer_of(kind)(value)
 
-    def _way(self, kind: Any) -> Callable[[Any], Any]:
+    def _build_writer(self, kind: Any) -> Callable[[Any], Any]:
         """Return the function that writes the objects of a class."""
         if kind in _ATOMS:
             return _ATOMS[kind]
@@ -113,14 +113,14 @@ class Writer:
         if issubclass(kind, Enum):
             return lambda value: wrapped(MEMBER + kind.__name__, self.write(value.value))
         if (layout := layout_of(kind)) is not None:
-            return self._record_way(layout)
+            return self._record_writer(layout)
         if issubclass(kind, Mapping):
             return self._mapping
         if issubclass(kind, (list, *_SEQUENCES)):
             return self._items if kind is list else self._sequence
         if hasattr(kind, "model_dump"):
             return lambda value: self._dumped(value, [value.model_dump()])
-        return _atom_way(kind)
+        return _atom_writer(kind)
 
     def _verified(self, value: Any, stored: Any) -> Any:
         if self._verify is not None:
@@ -133,8 +133,8 @@ class Writer:
         try:
             for item in values:
                 items.append(self.write(item))
-        except Unfit as unfit:
-            raise unfit.inside(f"[{len(items)}]") from None
+        except ValueMismatch as failure:
+            raise failure.inside(f"[{len(items)}]") from None
         return items
 
     def _sequence(self, value: Any) -> Any:
@@ -145,7 +145,7 @@ class Writer:
                     key=lambda item: (pack(essence(item), floats=True), pack(item, floats=True))
                 )
             except InvalidInput as error:
-                raise Unfit(str(error)) from None
+                raise ValueMismatch(str(error)) from None
         tag = (BUILTIN if kind in _SEQUENCES else FOREIGN) + kind.__name__
         return tagged(tag, items, value.maxlen if kind is deque else None)
 
@@ -155,10 +155,10 @@ class Writer:
             for key, item in value.items():
                 items[key] = item if type(item) is str and item.isascii() else self.write(item)
                 plain_keys = (
-                    plain_keys and type(key) is str and (key.isascii() or _text(key) is key)
+                    plain_keys and type(key) is str and (key.isascii() or _string(key) is key)
                 )
-        except Unfit as unfit:
-            raise unfit.inside(step_to(key)) from None
+        except ValueMismatch as failure:
+            raise failure.inside(step_to(key)) from None
         if not plain_keys:
             return tagged(_mapping_tag(value), *self._with_other_keys(items))
         if type(value) is dict:
@@ -169,11 +169,13 @@ class Writer:
         """Return the map with string keys, and the original keys (or just their tag, if they all share it)."""
         try:
             keys = self._items(items)
-        except Unfit as unfit:
-            raise Unfit(f"a key of this map cannot be stored: {unfit.reason}") from None
+        except ValueMismatch as failure:
+            raise ValueMismatch(f"a key of this map cannot be stored: {failure.reason}") from None
         texts = [str(flat(key, packable=True)) for key in keys]
         if len({*texts}) < len(texts):
-            raise Unfit("two keys of this map have the same text, such as 1 and '1'; use one type")
+            raise ValueMismatch(
+                "two keys of this map have the same text, such as 1 and '1'; use one type"
+            )
         tags = {
             "$int" if type(key) is int else key.tag if _is_only_text(key) else None for key in keys
         }
@@ -181,26 +183,26 @@ class Writer:
         return dict(zip(texts, items.values(), strict=True)), shared or keys
 
     # -------------------------------------------------------------- objects
-    def _record_way(self, layout: Layout) -> Callable[[Any], Any]:
+    def _record_writer(self, layout: Layout) -> Callable[[Any], Any]:
         write = self._root if is_root(layout.kind) else self._record
 
-        def way(value: Any) -> Any:
+        def write_record(value: Any) -> Any:
             try:
                 stored = write(layout, value)
-            except Unfit as unfit:
+            except ValueMismatch as failure:
                 try:
                     stored = self._dumped(value, _dumps(layout, value))
-                except Unfit:
-                    raise unfit from None
+                except ValueMismatch:
+                    raise failure from None
             if isinstance(stored, Tagged):
                 stored.source = value
             return stored
 
-        return way
+        return write_record
 
     def _root(self, layout: Layout, value: Any) -> Any:
         if self._verify is not None and layout.attributes(value):
-            raise Unfit(
+            raise ValueMismatch(
                 "a root model is stored without private attributes; use a model with fields"
             )
         return wrapped(CONVERTED + layout.name, self.write(value.root))
@@ -224,27 +226,27 @@ class Writer:
             for key, item in layout.attributes(value).items() if self._verify else ():
                 items[key] = _without_objects(write(item))
                 marks.append(UNDECLARED | HIDDEN)
-        except Unfit as unfit:
-            raise unfit.inside(f".{key}") from None
-        kept = bytes(marks).rstrip(b"\0")
+        except ValueMismatch as failure:
+            raise failure.inside(f".{key}") from None
+        trimmed = bytes(marks).rstrip(b"\0")
         if layout.positional:
-            return tagged(layout.tag, [*items.values()], [kept, *items])
+            return tagged(layout.tag, [*items.values()], [trimmed, *items])
         stored = TaggedMap(items)
         stored.tag = layout.tag
-        if kept:
-            stored.extra = kept
+        if trimmed:
+            stored.extra = trimmed
         return stored
 
     def _dumped(self, value: Any, dumps: Iterable[Any]) -> Any:
         """Return the first of an object's dumps from which its constructor rebuilds an equal object."""
-        refusal = Unfit("it has no form that can be stored")
+        last_error = ValueMismatch("it has no form that can be stored")
         for dump in dumps:
             try:
                 tag = DUMPED + type(value).__name__.partition("[")[0]
                 return self._verified(value, wrapped(tag, self.write(dump)))
-            except Unfit as unfit:
-                refusal = unfit
-        raise refusal
+            except ValueMismatch as failure:
+                last_error = failure
+        raise last_error
 
 
 def _dumps(layout: Layout, value: Any) -> Iterable[Any]:
@@ -261,7 +263,7 @@ def _dumps(layout: Layout, value: Any) -> Iterable[Any]:
 
 def _without_objects(stored: Any) -> Any:
     if holds_objects(stored):
-        raise Unfit("this attribute holds an object, and is not a field; declare it as one")
+        raise ValueMismatch("this attribute holds an object, and is not a field; declare it as one")
     return stored
 
 
@@ -279,7 +281,7 @@ def _mapping_tag(value: Any) -> str:
 
 
 # ------------------------------------------------------------------ atoms
-def _text(value: str) -> Any:
+def _string(value: str) -> Any:
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -287,19 +289,19 @@ def _text(value: str) -> Any:
     return value
 
 
-def _huge(value: int) -> Any:
+def _big_int(value: int) -> Any:
     if value.bit_length() > 14_000:
-        raise Unfit("this integer has more than 4,000 digits; store it as bytes")
+        raise ValueMismatch("this integer has more than 4,000 digits; store it as bytes")
     return tagged("$int", str(value))
 
 
 def _decimal(value: Decimal) -> Any:
     if not value.is_finite():
-        raise Unfit(f"{value} is not a number that can be stored; use None")
-    fits = len(str(value)) <= EXACT.prec or len(value.as_tuple().digits) <= EXACT.prec
+        raise ValueMismatch(f"{value} is not a number that can be stored; use None")
+    is_exact = len(str(value)) <= EXACT.prec or len(value.as_tuple().digits) <= EXACT.prec
     if type(value) is JsonNumber:
-        return tagged(NUMBER, Decimal(value) if fits else str(value))
-    return Decimal(value) if fits else tagged("$decimal", str(value))
+        return tagged(NUMBER, Decimal(value) if is_exact else str(value))
+    return Decimal(value) if is_exact else tagged("$decimal", str(value))
 
 
 def _zone(value: datetime | time) -> list[Any] | None:
@@ -308,7 +310,7 @@ def _zone(value: datetime | time) -> list[Any] | None:
     return [name, value.fold] if name or value.fold else None
 
 
-def _moment(value: datetime) -> Any:
+def _datetime(value: datetime) -> Any:
     zone = value.tzinfo
     if zone is UTC and not value.microsecond % 1000 and type(value) is datetime:
         return value
@@ -324,11 +326,11 @@ def _moment(value: datetime) -> Any:
 def _time(value: time) -> Any:
     named = _zone(value)
     if value.tzinfo is not None and value.utcoffset() is None and not (named and named[0]):
-        raise Unfit("the zone of this time has no name; use `zoneinfo.ZoneInfo`")
+        raise ValueMismatch("the zone of this time has no name; use `zoneinfo.ZoneInfo`")
     return tagged("$time", value.isoformat(), named)
 
 
-def _span(value: timedelta) -> Any:
+def _duration(value: timedelta) -> Any:
     micros = value // timedelta(microseconds=1)
     return tagged(SPAN, str(micros)) if micros % 1000 else timedelta(microseconds=micros)
 
@@ -336,8 +338,8 @@ def _span(value: timedelta) -> Any:
 _ATOMS: Final[dict[type, Callable[[Any], Any]]] = {
     float: lambda value: value if isfinite(value) else tagged("$float", repr(float(value))),
     Decimal: _decimal,
-    datetime: _moment,
-    timedelta: _span,
+    datetime: _datetime,
+    timedelta: _duration,
     date: lambda value: tagged("$date", value.isoformat()),
     time: _time,
     bytearray: lambda value: tagged("$bytearray", bytes(value)),
@@ -345,7 +347,7 @@ _ATOMS: Final[dict[type, Callable[[Any], Any]]] = {
 }
 
 
-def _atom_way(kind: Any) -> Callable[[Any], Any]:
+def _atom_writer(kind: Any) -> Callable[[Any], Any]:
     for base in (Decimal, datetime, timedelta):
         if issubclass(kind, base):
             return _ATOMS[base]
@@ -357,7 +359,7 @@ def _atom_way(kind: Any) -> Callable[[Any], Any]:
     def refuse(_value: Any) -> Any:
         base = next((each for each in (str, bytes, int, float) if issubclass(kind, each)), None)
         other = f"pass `{base.__name__}(value)`" if base else "use a dataclass, a model or the like"
-        raise Unfit(
+        raise ValueMismatch(
             f"`{kind.__name__}` cannot be stored; {other}, or say once how it is stored: `register_type`"
         )
 

@@ -33,12 +33,12 @@ class Allow:
 
 @dataclass(slots=True)
 class Allows:
-    """The allow comments of one file. ``wrong`` lists the malformed ones, each with its problem."""
+    """The allow comments of one file. ``malformed`` holds the span and problem of each invalid one."""
 
     by_line: dict[int, Allow] = field(default_factory=dict)
-    wrong: list[tuple[Span, str]] = field(default_factory=list)
+    malformed: list[tuple[Span, str]] = field(default_factory=list)
 
-    def on(self, code: str, first: int, last: int) -> bool:
+    def covers(self, code: str, first: int, last: int) -> bool:
         """Return whether a comment on lines ``first`` to ``last`` allows ``code``, and mark it as used."""
         for number in range(first, last + 1):
             allow = self.by_line.get(number)
@@ -56,7 +56,7 @@ def allows_of(source: Source) -> Allows:
     if "raftoral:" not in source.text:
         return found
     code_lines: list[int] = []
-    waiting: list[Allow] = []
+    pending: list[Allow] = []
     for token in tokenize.generate_tokens(io.StringIO(source.text).readline):
         line, column = token.start
         if token.type == tokenize.COMMENT:
@@ -67,19 +67,19 @@ def allows_of(source: Source) -> Allows:
             span = Span(start, start + len(token.string.rstrip()))
             allow = _ALLOW.fullmatch(comment["rest"].strip())
             if allow is None:
-                found.wrong.append((span, "is not understood"))
+                found.malformed.append((span, "is not understood"))
             elif not (allow["reason"] or "").strip():
-                found.wrong.append((span, "gives no reason"))
+                found.malformed.append((span, "gives no reason"))
             else:
-                one = Allow(frozenset(re.findall(r"RPY\d{2}", allow["codes"])), span, line)
+                parsed = Allow(frozenset(re.findall(r"RPY\d{2}", allow["codes"])), span, line)
                 alone = not source.line(line)[:column].strip()
                 if alone:
-                    waiting.append(one)
+                    pending.append(parsed)
                 else:
-                    found.by_line[line] = one
+                    found.by_line[line] = parsed
         elif token.type not in (tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT):
             code_lines.append(line)
-            for one in waiting:
-                found.by_line[line] = one
-            waiting.clear()
+            for parsed in pending:
+                found.by_line[line] = parsed
+            pending.clear()
     return found

@@ -18,20 +18,20 @@ def allows_at(function: Function, code: str, line: int) -> bool:
     allows = function.module.allows
     if not allows.by_line:
         return False
-    if allows.on(code, *_statement_lines(function).get(line, (line, line))):
+    if allows.covers(code, *_statement_lines(function).get(line, (line, line))):
         return True
-    around: Function | None = function
-    while around is not None:
-        head = first_line(around)
-        if allows.on(code, head, max(head, around.node.body[0].lineno - 1)):
+    enclosing: Function | None = function
+    while enclosing is not None:
+        head = first_line(enclosing)
+        if allows.covers(code, head, max(head, enclosing.node.body[0].lineno - 1)):
             return True
-        around = around.outer
+        enclosing = enclosing.outer
     return False
 
 
 def import_allows(module: Module, node: ast.stmt, code: str) -> bool:
     """Return whether a comment on an import allows ``code`` for the imported names."""
-    return module.allows.on(code, node.lineno, node.end_lineno or node.lineno)
+    return module.allows.covers(code, node.lineno, node.end_lineno or node.lineno)
 
 
 def first_line(function: Function) -> int:
@@ -66,10 +66,13 @@ class AllowedLines:
         module = self._module(path)
         if module is None or not module.allows.by_line:
             return False
-        around = [one for one in module.functions if _holds(one, line)]
-        if any(allows_at(one, code, line) for one in around):
+        enclosing = [one for one in module.functions if _contains_line(one, line)]
+        if any(allows_at(one, code, line) for one in enclosing):
             return True
-        names = [*module.names.values(), *(name for one in around for name in one.names.values())]
+        names = [
+            *module.names.values(),
+            *(name for one in enclosing for name in one.names.values()),
+        ]
         return any(
             f"{dotted}.".startswith(f"{one.dotted}.") and import_allows(module, one.node, code)
             for one in names
@@ -85,5 +88,5 @@ class AllowedLines:
         return self._modules[path]
 
 
-def _holds(function: Function, line: int) -> bool:
+def _contains_line(function: Function, line: int) -> bool:
     return function.node.lineno <= line <= (function.node.end_lineno or function.node.lineno)

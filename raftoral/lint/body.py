@@ -32,30 +32,30 @@ class Body(Uses, ast.NodeVisitor):
 
     def __init__(self, names: Names, visitor: Visitor) -> None:
         super().__init__(names, visitor)
-        self._free: list[ast.expr] = []
+        self._order_irrelevant: list[ast.expr] = []
         """Sets that are iterated where the order does not matter."""
 
     def read(self) -> None:
         """Check the function and report all diagnostics."""
         node = self._names.function.node
         if isinstance(node, ast.AsyncFunctionDef):
-            self._async(node, f"`{node.name}` is async")
-        self._defaults(node)
+            self._report_async(node, f"`{node.name}` is async")
+        self._check_defaults(node)
         for statement in node.body:
             self.visit(statement)
 
     # -------------------------------------------------------------- set order
     def visit_For(self, node: ast.For) -> None:
         """Report iteration over a set."""
-        self.ordered(node.iter, node.iter)
+        self.check_order(node.iter, node.iter)
         self.generic_visit(node)
 
     def visit_ListComp(self, node: ast.ListComp | ast.GeneratorExp | ast.DictComp) -> None:
         """Report a comprehension that iterates over a set, or asynchronously."""
         for generator in node.generators:
-            self.ordered(generator.iter, generator.iter)
+            self.check_order(generator.iter, generator.iter)
             if generator.is_async:
-                self._async(generator.iter, "this goes through something by awaiting it")
+                self._report_async(generator.iter, "this goes through something by awaiting it")
         self.generic_visit(node)
 
     visit_GeneratorExp = visit_ListComp  # noqa: N815 - `ast` defines these names
@@ -63,36 +63,36 @@ class Body(Uses, ast.NodeVisitor):
 
     def visit_Starred(self, node: ast.Starred) -> None:
         """Report unpacking a set with ``*``."""
-        self.ordered(node.value, node.value)
+        self.check_order(node.value, node.value)
         self.generic_visit(node)
 
     def visit_Assign(self, node: ast.Assign) -> None:
         """Report unpacking a set into several names."""
         if any(isinstance(target, ast.Tuple | ast.List) for target in node.targets):
-            self.ordered(node.value, node.value)
+            self.check_order(node.value, node.value)
         self.generic_visit(node)
 
-    def arguments(self, node: ast.Call, found: Target | None) -> None:
+    def check_arguments(self, node: ast.Call, found: Target | None) -> None:
         """Report a set that is passed to a call whose result depends on its order."""
         match found, node.func:
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
-                    self.ordered(argument, argument)
+                    self.check_order(argument, argument)
             case Builtin(name), _ if name in _UNORDERED:
                 for argument in node.args:
                     if isinstance(argument, ast.GeneratorExp):
-                        self._free += [one.iter for one in argument.generators]
+                        self._order_irrelevant += [one.iter for one in argument.generators]
             case None, ast.Attribute(owner, "pop") if not node.args:
-                self.ordered(owner, node)
+                self.check_order(owner, node)
             case _, ast.Attribute(_, "join" | "extend"):
                 for argument in node.args:
-                    self.ordered(argument, argument)
+                    self.check_order(argument, argument)
             case _:
                 pass
 
-    def ordered(self, value: ast.expr, node: ast.AST) -> None:
+    def check_order(self, value: ast.expr, node: ast.AST) -> None:
         """Report ``value`` if it is a set, since the caller depends on its order."""
-        if self._names.kind(value) != "set" or value in self._free:
+        if self._names.kind(value) != "set" or value in self._order_irrelevant:
             return
         text = self._text(value)
         self._visitor.report(
@@ -111,20 +111,20 @@ class Body(Uses, ast.NodeVisitor):
             text = "".join(
                 str(part.value) for part in spec.values if isinstance(part, ast.Constant)
             )
-        self.ordered(node.value, node.value)
-        self._float(node.value, node.value, _FLOAT_SPEC.match(text) is not None)
+        self.check_order(node.value, node.value)
+        self._check_float(node.value, node.value, _FLOAT_SPEC.match(text) is not None)
         self.generic_visit(node)
 
     def visit_BinOp(self, node: ast.BinOp) -> None:
         """Report ``"%.2f" % value``."""
         match node:
             case ast.BinOp(ast.Constant(str(text)), ast.Mod(), value):
-                self._float(value, node, _PERCENT_FLOAT.search(text) is not None)
+                self._check_float(value, node, _PERCENT_FLOAT.search(text) is not None)
             case _:
                 pass
         self.generic_visit(node)
 
-    def _float(self, value: ast.expr, node: ast.expr, formatted: bool) -> None:
+    def _check_float(self, value: ast.expr, node: ast.expr, formatted: bool) -> None:
         kind = self._names.kind(value)
         if kind in _EXACT or not (formatted or kind == "float"):
             return
@@ -152,7 +152,7 @@ class Body(Uses, ast.NodeVisitor):
 
     def visit_Await(self, node: ast.Await | ast.AsyncFor | ast.AsyncWith) -> None:
         """Report ``await``, ``async for`` and ``async with``."""
-        self._async(node, "there is no event loop inside of a workflow to await anything")
+        self._report_async(node, "there is no event loop inside of a workflow to await anything")
         self.generic_visit(node)
 
     visit_AsyncFor = visit_Await  # noqa: N815
@@ -160,12 +160,12 @@ class Body(Uses, ast.NodeVisitor):
 
     def visit_ExceptHandler(self, node: ast.ExceptHandler) -> None:
         """Report a catch-all handler, which would swallow a cancellation."""
-        everything = node.type is None or any(
+        catches_all = node.type is None or any(
             isinstance(part, ast.Name) and self._names.target(part) == Builtin("BaseException")
             for part in ast.walk(node.type)
         )
         raises = any(isinstance(part, ast.Raise) and part.exc is None for part in node.body[-1:])
-        if everything and not raises:
+        if catches_all and not raises:
             head = "except:" if node.type is None else f"except {self._text(node.type)}"
             self._visitor.report(
                 "RPY21",
@@ -178,20 +178,20 @@ class Body(Uses, ast.NodeVisitor):
 
     def visit_Lambda(self, node: ast.Lambda) -> None:
         """Check a lambda where it is defined."""
-        self._defaults(node)
+        self._check_defaults(node)
         self.visit(node.body)
 
-    def _defaults(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) -> None:
-        given = [*node.args.defaults, *(one for one in node.args.kw_defaults if one is not None)]
-        for default in given:
-            fresh = isinstance(
+    def _check_defaults(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) -> None:
+        defaults = [*node.args.defaults, *(one for one in node.args.kw_defaults if one is not None)]
+        for default in defaults:
+            is_mutable = isinstance(
                 default, ast.List | ast.Dict | ast.Set | ast.ListComp | ast.DictComp | ast.SetComp
             ) or (
                 isinstance(default, ast.Call)
                 and self._names.target(default.func)
                 in (Builtin("list"), Builtin("dict"), Builtin("set"))
             )
-            if fresh:
+            if is_mutable:
                 self._visitor.report(
                     "RPY22",
                     f"the default `{self._text(default)}` is one object for all runs",

@@ -24,13 +24,13 @@ from raftoral.lint.kinds import Names
 from raftoral.lint.mail import Mail
 from raftoral.lint.modules import Function, Module, Project, Variable
 from raftoral.lint.steps import Steps
-from raftoral.lint.uses import made_by_decorator
-from raftoral.lint.variables import made_as
+from raftoral.lint.uses import decorated_as
+from raftoral.lint.variables import assigned_as
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftoral.lint.names import Outside
+    from raftoral.lint.names import External
     from raftoral.replay.effects import Workflow
 
 WARNINGS = frozenset({"RPY20", "RPY24", "RPY26"})
@@ -110,10 +110,10 @@ class Checker:
     def __init__(self, project: Project | None = None) -> None:
         self._project = Project() if project is None else project
         self._found: dict[Path, tuple[Source, dict[tuple[str, int], Diagnostic]]] = {}
-        self._waiting: deque[tuple[Function, bool, tuple[str, ...]]] = deque()
+        self._pending: deque[tuple[Function, bool, tuple[str, ...]]] = deque()
         self._read: dict[Function, Names] = {}
         self._names: list[str] = []
-        self._whole: list[Module] = []
+        self._checked_modules: list[Module] = []
         self._mail = Mail()
 
     # -------------------------------------------------------------- entry points
@@ -122,30 +122,32 @@ class Checker:
         try:
             module = self._project.module_at(path)
         except SyntaxError as error:
-            self._unreadable(path, error)
+            self._report_syntax_error(path, error)
             return
-        self._whole.append(module)
+        self._checked_modules.append(module)
         top = Names.at_top(self._project, module)
         for function in module.functions:
-            self._begin(function, top)
+            self._check_entry_point(function, top)
         for variable in module.names.values():
             if isinstance(variable, Variable):
-                self._assigned(variable, top)
+                self._check_assigned(variable, top)
         if "WorkflowFailed" in module.source.text or "UpdateRefused" in module.source.text:
             for function in module.functions:  # Activities and their helpers too.
-                check_error_names(Names(self._project, function), _Visit(self, function, ()))
+                check_error_names(
+                    Names(self._project, function), _FunctionVisitor(self, function, ())
+                )
 
-    def _begin(self, function: Function, names: Names) -> None:
-        kind = made_by_decorator(function, names)
+    def _check_entry_point(self, function: Function, names: Names) -> None:
+        kind = decorated_as(function, names)
         if kind == "workflow":
             self._names.append(function.node.name)
-            self._queries(function, names)
-        elif kind is not None or not _says_flow(function):
+            self._enqueue_queries(function, names)
+        elif kind is not None or not _is_annotated_flow(function):
             return
-        self._waiting.append((function, True, ()))
-        self._work()
+        self._pending.append((function, True, ()))
+        self._drain()
 
-    def _queries(self, function: Function, names: Names) -> None:
+    def _enqueue_queries(self, function: Function, names: Names) -> None:
         """Queue a workflow's query functions, which must be pure too."""
         for decorator in function.node.decorator_list:
             for keyword in decorator.keywords if isinstance(decorator, ast.Call) else ():
@@ -154,20 +156,20 @@ class Checker:
                 for value in keyword.value.values:
                     found = names.top(function.module, value)
                     if isinstance(found, Function):
-                        self._waiting.append((found, False, ()))
+                        self._pending.append((found, False, ()))
 
-    def _assigned(self, variable: Variable, names: Names) -> None:
+    def _check_assigned(self, variable: Variable, names: Names) -> None:
         """Check ``order = workflow("order", version=1)(function)``."""
-        made = made_as(variable, names)
+        declared = assigned_as(variable, names)
         found = (
-            names.top(variable.module, made[1])
-            if made is not None and made[0] == "workflow"
+            names.top(variable.module, declared[1])
+            if declared is not None and declared[0] == "workflow"
             else None
         )
         if isinstance(found, Function):
             self._names.append(variable.name)
-            self._waiting.append((found, True, ()))
-            self._work()
+            self._pending.append((found, True, ()))
+            self._drain()
 
     def workflow(self, workflow: Workflow[Any, Any]) -> None:
         """Check one imported workflow."""
@@ -180,50 +182,50 @@ class Checker:
             module = self._project.module_at(Path(file))
         except (SyntaxError, OSError):
             return  # The file has changed since it was imported; the next start will report it.
-        found = _same_code(module, code)
+        found = _function_of_code(module, code)
         if found is not None:
             self._names.append(workflow.name)
-            self._waiting.append((found, True, ()))
-            self._work()
+            self._pending.append((found, True, ()))
+            self._drain()
 
     # -------------------------------------------------------------- the walk
-    def _work(self) -> None:
-        while self._waiting:
-            function, flow, notes = self._waiting.popleft()
+    def _drain(self) -> None:
+        while self._pending:
+            function, flow, notes = self._pending.popleft()
             if function in self._read:
                 continue
             names = self._read[function] = Names(self._project, function)
-            visit = _Visit(self, function, notes)
+            visit = _FunctionVisitor(self, function, notes)
             flow = flow or (function.is_generator and names.is_flow(function))
             Body(names, visit).read()
             Steps(names, visit, flow=flow).read()
             Keys(names, visit).read()
             check_error_names(names, visit)
             self._mail.read(names, flow=flow)
-            self._comments(function)
+            self._report_malformed_comments(function)
 
-    def later(self, function: Function, flow: bool, notes: tuple[str, ...]) -> None:
+    def enqueue(self, function: Function, flow: bool, notes: tuple[str, ...]) -> None:
         """Queue ``function`` for checking, unless it was already checked."""
         if function not in self._read:
-            self._waiting.append((function, flow, notes))
+            self._pending.append((function, flow, notes))
 
-    def add(self, module: Module, one: Diagnostic) -> None:
+    def add(self, module: Module, diagnostic: Diagnostic) -> None:
         """Record a diagnostic, unless the same code was already reported at that position."""
         known = self._found.setdefault(module.path, (module.source, {}))[1]
-        known.setdefault((one.code, one.span.start), one)
+        known.setdefault((diagnostic.code, diagnostic.span.start), diagnostic)
 
-    def _comments(self, function: Function) -> None:
+    def _report_malformed_comments(self, function: Function) -> None:
         """Report malformed allow comments in a function."""
         module = function.module
         last = function.node.end_lineno or function.node.lineno
-        for span, why in module.allows.wrong:
+        for span, problem in module.allows.malformed:
             line, _ = module.source.place(span.start)
             if first_line(function) - 1 <= line <= last:
                 self.add(
                     module,
                     Diagnostic(
                         "RPY23",
-                        f"this comment {why}, so it allows nothing",
+                        f"this comment {problem}, so it allows nothing",
                         span,
                         help=(
                             "write `# raftoral: allow RPY10 because ...` and say why it is safe",
@@ -233,7 +235,7 @@ class Checker:
 
     def checked(self) -> Checked:
         """Return all diagnostics, grouped by file."""
-        self._unused()
+        self._report_unused_comments()
         reports = [
             Report(
                 source,
@@ -243,37 +245,37 @@ class Checker:
         ]
         return Checked(tuple(self._names), tuple(reports), self._mail, tuple(self._read.values()))
 
-    def _unused(self) -> None:
+    def _report_unused_comments(self) -> None:
         """Report allow comments in checked functions that suppressed nothing."""
-        for module in self._whole:
+        for module in self._checked_modules:
             spans = [
                 (first_line(one) - 1, one.node.end_lineno or one.node.lineno)
                 for one in self._read
                 if one.module is module
             ]
             for allow in {id(one): one for one in module.allows.by_line.values()}.values():
-                left = sorted(allow.codes - allow.used)
-                if left and any(first <= allow.line <= last for first, last in spans):
+                unused = sorted(allow.codes - allow.used)
+                if unused and any(first <= allow.line <= last for first, last in spans):
                     self.add(
                         module,
                         Diagnostic(
                             "RPY24",
-                            f"nothing here needs {', '.join(left)} to be allowed",
+                            f"nothing here needs {', '.join(unused)} to be allowed",
                             allow.span,
                             help=("remove the comment",),
                             severity="warning",
                         ),
                     )
 
-    def _unreadable(self, path: Path, error: SyntaxError) -> None:
+    def _report_syntax_error(self, path: Path, error: SyntaxError) -> None:
         source = Source.from_bytes(str(path), path.read_bytes())
         line = min(max(error.lineno or 1, 1), len(source.starts))
         start = source.starts[line - 1] + max((error.offset or 1) - 1, 0)
-        one = Diagnostic("RPY25", f"this is no Python: {error.msg}", Span(start, start + 1))
-        self._found[path] = (source, {("RPY25", start): one})
+        diagnostic = Diagnostic("RPY25", f"this is no Python: {error.msg}", Span(start, start + 1))
+        self._found[path] = (source, {("RPY25", start): diagnostic})
 
 
-class _Visit:
+class _FunctionVisitor:
     """Receives the diagnostics for one function, and drops those that a comment allows."""
 
     def __init__(self, checker: Checker, function: Function, notes: tuple[str, ...]) -> None:
@@ -289,7 +291,7 @@ class _Visit:
         label: str = "",
         *,
         help: tuple[str, ...] = (),
-        imported: Outside | None = None,
+        imported: External | None = None,
     ) -> None:
         """Report a diagnostic at a node, unless a comment allows it."""
         module = self._function.module
@@ -297,25 +299,25 @@ class _Visit:
             return
         if imported is not None and import_allows(imported.module, imported.node, code):
             return
-        one = Diagnostic(code, message, module.span(node), label, (), help, self._notes)
+        diagnostic = Diagnostic(code, message, module.span(node), label, (), help, self._notes)
         if code in WARNINGS:
-            one = changed(one, severity="warning")
-        self._checker.add(module, one)
+            diagnostic = changed(diagnostic, severity="warning")
+        self._checker.add(module, diagnostic)
 
     def follow(self, function: Function, node: ast.AST, *, flow: bool = False) -> None:
         """Queue a function that is called at ``node`` for checking."""
         caller = self._function
         where = f"{caller.module.path.name}:{getattr(node, 'lineno', '?')}"
         note = f"`{function.node.name}` is called from `{caller.node.name}` ({where})"
-        self._checker.later(function, flow, (*self._notes[-3:], note))
+        self._checker.enqueue(function, flow, (*self._notes[-3:], note))
 
 
-def _says_flow(function: Function) -> bool:
+def _is_annotated_flow(function: Function) -> bool:
     returns = function.node.returns
     return returns is not None and "Flow[" in ast.unparse(returns) and function.is_generator
 
 
-def _same_code(module: Module, code: Any) -> Function | None:
+def _function_of_code(module: Module, code: Any) -> Function | None:
     """Return the function in a module that a code object was compiled from."""
     named = [one for one in module.functions if one.qualname == code.co_qualname]
     exact = [one for one in named if code.co_firstlineno in (one.node.lineno, first_line(one))]

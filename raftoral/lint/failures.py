@@ -6,7 +6,7 @@ import ast
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lint.modules import own_nodes
-from raftoral.lint.names import Builtin, Outside
+from raftoral.lint.names import Builtin, External
 
 if TYPE_CHECKING:
     from raftoral.lint.names import Targets
@@ -36,7 +36,7 @@ def _is_error(node: ast.expr, names: Targets) -> bool:
     if getattr(node, "attr", None) not in (None, *_ERRORS):
         return False
     found = names.target(node)
-    path = found.dotted.split(".") if isinstance(found, Outside) else [""]
+    path = found.dotted.split(".") if isinstance(found, External) else [""]
     return path[0] == "raftoral" and path[-1] in _ERRORS
 
 

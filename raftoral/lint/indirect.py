@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lint.kinds import Names
 from raftoral.lint.modules import Class, Function, Module, Variable
-from raftoral.lint.names import Builtin, Outside
+from raftoral.lint.names import Builtin, External
 from raftoral.lint.normal import normal
-from raftoral.lint.uses import maker_of
-from raftoral.lint.variables import made_as
+from raftoral.lint.uses import role_decorator
+from raftoral.lint.variables import assigned_as
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -39,13 +39,13 @@ _FACTORIES: Final = ("map", "functools.partial", "collections.defaultdict", "ite
 _RUN_ELSEWHERE: Final = ("Compute", "CallWorkflow", "StartWorkflow")
 
 
-def is_apart(piece: Piece, names: Names) -> bool:
+def is_activity_or_workflow(piece: Piece, names: Names) -> bool:
     """Return whether a piece is an activity or another workflow."""
     match piece:
         case Function():
-            return maker_of(piece, names) is not None
+            return role_decorator(piece, names) is not None
         case Variable():
-            return made_as(piece, names) is not None
+            return assigned_as(piece, names) is not None
         case Class():
             return False
 
@@ -64,13 +64,13 @@ class Reach:
         self.pieces: dict[Piece, None] = dict.fromkeys(named)
         self.lines: dict[tuple[str, str], None] = {}
         self.specials: dict[Class, list[str]] = {}
-        self._waiting: deque[Piece] = deque(self.pieces)
+        self._pending: deque[Piece] = deque(self.pieces)
         self._classes: deque[Class] = deque()
-        self._unused: dict[str, list[tuple[Class, Class, ast.stmt]]] = {}
+        self._deferred: dict[str, list[tuple[Class, Class, ast.stmt]]] = {}
         """Members not yet reachable, by name: (class, class that defines the member, definition)."""
         self._seen: set[object] = set()
         self._modules: dict[Module, None] = {}
-        self._open: dict[Module, None] = {}
+        self._open_modules: dict[Module, None] = {}
         """Modules that are passed as values or searched by name. Their members are treated like a class's."""
         self._attributes: set[str] = set()
         self._patterns: set[str] = set()
@@ -83,32 +83,32 @@ class Reach:
     def _advance(self) -> bool:
         """Process the queued pieces and match members against used names. Return whether anything was added."""
         before = len(self._seen), len(self.pieces)
-        while self._waiting or self._classes:
-            if self._waiting:
-                self._read(self._waiting.popleft())
+        while self._pending or self._classes:
+            if self._pending:
+                self._read(self._pending.popleft())
             else:
                 self._read_class(self._classes.popleft())
-        for name in [*filter(self._is_used, self._unused)]:
-            for owner, home, part in self._unused.pop(name):
-                self._count(name, owner, home, part)
-        for module in [*self._open]:
+        for name in [*filter(self._is_used, self._deferred)]:
+            for owner, definer, part in self._deferred.pop(name):
+                self._include_member(name, owner, definer, part)
+        for module in [*self._open_modules]:
             for name in filter(self._is_used, [*module.names]):
-                self._named(self._top.in_module(module, name), made=True)
+                self._reference(self._top.in_module(module, name), instantiated=True)
         for module in [*self._modules]:
             self._registrations(module)
         return before != (len(self._seen), len(self.pieces))
 
-    def _first(self, key: object) -> bool:
+    def _first_visit(self, key: object) -> bool:
         is_new = key not in self._seen
         self._seen.add(key)
         return is_new
 
     def _add(self, piece: Piece) -> None:
-        if is_apart(piece, self._top):
+        if is_activity_or_workflow(piece, self._top):
             self._result(piece)
         elif piece not in self.pieces:
             self.pieces[piece] = None
-            self._waiting.append(piece)
+            self._pending.append(piece)
 
     def _scope(self, module: Module) -> Names:
         return Names.at_top(self._top.project, module)
@@ -138,55 +138,55 @@ class Reach:
                         self._member(part, piece)
 
     def _function(self, function: Function) -> None:
-        if not self._first(function):
+        if not self._first_visit(function):
             return
         names = self._names.get(function) or Names(self._top.project, function)
-        node, made = function.node, maker_of(function, names)
-        decorators = [each for each in node.decorator_list if made is None or each is not made[1]]
+        node, role = function.node, role_decorator(function, names)
+        decorators = [each for each in node.decorator_list if role is None or each is not role[1]]
         for part in (*decorators, node.args, *node.body):
             self._code(part, names)
         self._annotation(node.returns, names)
         if function.owner is not None:
             self._class(function.owner)
 
-    def _code(self, node: ast.AST, names: Names, *, made: bool = True) -> None:
-        """Record the references in some code. With ``made``, a class that it names may be instantiated."""
-        inside = [(each, made) for each in ast.iter_child_nodes(node)]
+    def _code(self, node: ast.AST, names: Names, *, instantiated: bool = True) -> None:
+        """Record the references in some code. ``instantiated`` is whether it may construct the classes it names."""
+        children = [(each, instantiated) for each in ast.iter_child_nodes(node)]
         match node:
-            case ast.arg(annotation=note) | ast.AnnAssign(annotation=note):
-                self._annotation(note, names)
-                inside = [each for each in inside if each[0] is not note]
+            case ast.arg(annotation=annotation) | ast.AnnAssign(annotation=annotation):
+                self._annotation(annotation, names)
+                children = [each for each in children if each[0] is not annotation]
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 inner = names.function.names.get(node.name)
                 if isinstance(inner, Function) and inner.node is node:
                     self._function(inner)  # Its source is part of the outer function's piece.
                     return
             case ast.Name(ctx=ast.Load()):
-                self._named(self._resolve(node, names), made=made)
+                self._reference(self._resolve(node, names), instantiated=instantiated)
             case ast.Attribute(value, name):
                 self._attributes.add(name)
-                self._named(self._resolve(node, names), made=made)
+                self._reference(self._resolve(node, names), instantiated=instantiated)
                 is_module = isinstance(names.target(value), Module)
-                inside = [] if is_module else [(value, False)]
+                children = [] if is_module else [(value, False)]
             case ast.Call():
-                inside = [*self._call(node, names)]
+                children = [*self._call(node, names)]
             case ast.Constant(str(text)):
                 self._strings.add(text)
             case ast.MatchClass(kwd_attrs=attributes):
                 self._attributes.update(attributes)
-                inside = [(each, False) for each, _ in inside]
+                children = [(each, False) for each, _ in children]
             case ast.Subscript(ast.Call(ast.Name("globals")), key):
                 self._search(names.function.module, key)
             case ast.Subscript(value, key):
-                inside = [(value, made), (key, False)]
+                children = [(value, instantiated), (key, False)]
             case ast.BinOp() | ast.Compare():
-                inside = [(each, False) for each, _ in inside]
+                children = [(each, False) for each, _ in children]
             case ast.ExceptHandler(kind):
-                inside = [(each, each is not kind) for each, _ in inside]
+                children = [(each, each is not kind) for each, _ in children]
             case _:
                 pass
-        for each, is_made in inside:
-            self._code(each, names, made=is_made)
+        for each, is_instantiated in children:
+            self._code(each, names, instantiated=is_instantiated)
 
     def _call(self, node: ast.Call, names: Names) -> Iterator[tuple[ast.AST, bool]]:
         """Yield each part of a call that the workflow runs, and whether a class in it may be instantiated."""
@@ -199,9 +199,11 @@ class Reach:
                 self._search(owner, key)
             if isinstance(owner, Module):
                 del arguments[0]
-        is_undo = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
-        at = 0 if is_undo else 1
-        is_step = is_undo or (names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node))
+        is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
+        at = 0 if is_compensation else 1
+        is_step = is_compensation or (
+            names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node)
+        )
         if is_step and arguments[at:] and not isinstance(arguments[at], ast.Call):
             self._result(names.target(arguments.pop(at)))
         yield node.func, True
@@ -217,8 +219,8 @@ class Reach:
                 pattern = _pattern(key)
         if isinstance(owner, Module):
             for name in [*owner.names]:
-                if re.fullmatch(pattern, name) and self._first((owner, name)):
-                    self._named(self._top.in_module(owner, name), made=True)
+                if re.fullmatch(pattern, name) and self._first_visit((owner, name)):
+                    self._reference(self._top.in_module(owner, name), instantiated=True)
         elif pattern.replace(".*", ""):
             self._patterns.add(pattern)
         else:
@@ -233,31 +235,33 @@ class Reach:
                 return self._nested(owner, node.attr)
         return found
 
-    def _named(self, found: Target | None, *, made: bool) -> None:
+    def _reference(self, found: Target | None, *, instantiated: bool) -> None:
         match found:
             case Function() | Variable():
                 self._add(found)
             case Class():
                 self._class(found)
-                if made:
+                if instantiated:
                     self._add(found)
             case Module():
-                self._open[found] = None
-                self._first(found)
+                self._open_modules[found] = None
+                self._first_visit(found)
             case _:
                 pass
 
     # -------------------------------------------------------------- types
     def _result(self, step: Target | None) -> None:
         """Record the classes that an activity or another workflow returns. Its code is not included."""
-        if isinstance(step, Variable) and (made := made_as(step, self._top)):
-            step = self._top.top(step.module, made[1])
+        if isinstance(step, Variable) and (role := assigned_as(step, self._top)):
+            step = self._top.top(step.module, role[1])
         if isinstance(step, Function):
             self._annotation(step.node.returns, self._scope(step.module))
 
-    def _annotation(self, note: ast.AST | None, names: Names, owner: Class | None = None) -> None:
+    def _annotation(
+        self, annotation: ast.AST | None, names: Names, owner: Class | None = None
+    ) -> None:
         """Record the classes in an annotation, following strings and aliases. ``owner`` is the enclosing class."""
-        for node in ast.walk(note) if note is not None else ():
+        for node in ast.walk(annotation) if annotation is not None else ():
             match node:
                 case ast.Constant(str(text)):
                     self._annotation(_parsed(text), names, owner)
@@ -268,7 +272,7 @@ class Reach:
                     if isinstance(found, Class):
                         self._class(found)
                     for module, value in self._aliased(node, found, names):
-                        if self._first(value):
+                        if self._first_visit(value):
                             self._annotation(value, self._scope(module))
                 case _:
                     pass
@@ -281,7 +285,7 @@ class Reach:
             yield from ((found.module, each) for each in found.values if each is not None)
             return
         place = (names.function.module, ast.unparse(node)) if found is None else None
-        if isinstance(found, Outside):
+        if isinstance(found, External):
             place = names.project.find(found.dotted, found.module)
         elif place and isinstance(node, ast.Attribute):
             module = names.target(node.value)
@@ -294,7 +298,7 @@ class Reach:
     # -------------------------------------------------------------- classes
     def _class(self, owner: Class) -> None:
         """Record that the workflow may receive instances of a class."""
-        if self._first(owner):
+        if self._first_visit(owner):
             self.specials[owner] = sorted(
                 {
                     name
@@ -317,45 +321,47 @@ class Reach:
 
     def _lineage(self, owner: Class) -> list[Class]:
         """Return a class and its bases in the project, depth first."""
-        found, waiting = [], [owner]
-        while waiting:
-            if (each := waiting.pop(0)) not in found:
+        found, pending = [], [owner]
+        while pending:
+            if (each := pending.pop(0)) not in found:
                 found.append(each)
                 bases = [b.value if isinstance(b, ast.Subscript) else b for b in each.node.bases]
                 targets = [self._top.top(each.module, base) for base in bases]
-                waiting[:0] = [base for base in targets if isinstance(base, Class)]
+                pending[:0] = [base for base in targets if isinstance(base, Class)]
         return found
 
     def _nested(self, owner: Class, name: str) -> Class | None:
         for part in owner.node.body:
             if isinstance(part, ast.ClassDef) and part.name == name:
                 known = (each for each in self.specials if each.node is part)
-                made = (each.owner for each in owner.module.functions if each.owner)
+                owners = (each.owner for each in owner.module.functions if each.owner)
                 return next(known, None) or next(
-                    (each for each in made if each.node is part), Class(owner.module, part)
+                    (each for each in owners if each.node is part), Class(owner.module, part)
                 )
         return None
 
     def _members(self, owner: Class) -> None:
         """Include a class's special methods. Its other members are deferred until their names are used."""
-        taken: set[str] = set()
-        for home in self._lineage(owner):
-            members = [(name, part) for part in home.node.body for name in self._binds(part, home)]
+        overridden: set[str] = set()
+        for definer in self._lineage(owner):
+            members = [
+                (name, part) for part in definer.node.body for name in self._binds(part, definer)
+            ]
             for name, part in members:
                 is_code = not isinstance(getattr(part, "value", None), _LITERALS)
-                if name in taken:
+                if name in overridden:
                     continue
                 if _is_special(name) and is_code:
-                    self._count(name, owner, home, part)
+                    self._include_member(name, owner, definer, part)
                 else:
-                    self._unused.setdefault(name, []).append((owner, home, part))
-            taken.update(name for name, _ in members)
+                    self._deferred.setdefault(name, []).append((owner, definer, part))
+            overridden.update(name for name, _ in members)
 
-    def _count(self, name: str, owner: Class, home: Class, part: ast.stmt) -> None:
-        if home is owner:
+    def _include_member(self, name: str, owner: Class, definer: Class, part: ast.stmt) -> None:
+        if definer is owner:
             self._member(part, owner, name)
         else:  # Record the inheritance, so that adding an override later counts as a change.
-            self._fact(owner, name, f"from {home.node.name}")
+            self._add_line(owner, name, f"from {definer.node.name}")
 
     def _binds(self, part: ast.stmt, owner: Class) -> list[str]:
         """Return the methods and class attributes that a statement defines. Fields are data, so excluded."""
@@ -364,8 +370,8 @@ class Reach:
                 return [name]
             case ast.Assign(targets):
                 return [each.id for each in targets if isinstance(each, ast.Name)]
-            case ast.AnnAssign(ast.Name(name), note, ast.expr()):
-                is_constant = re.match(r"'?(\w+\.)?(ClassVar|Final)\b", ast.unparse(note))
+            case ast.AnnAssign(ast.Name(name), annotation, ast.expr()):
+                is_constant = re.match(r"'?(\w+\.)?(ClassVar|Final)\b", ast.unparse(annotation))
                 return [name] if is_constant or self._is_plain(owner) else []
             case _:
                 return []
@@ -382,10 +388,10 @@ class Reach:
         )
 
     def _member(self, part: ast.stmt, owner: Class, name: str = "") -> None:
-        if not self._first((part, name)):
+        if not self._first_visit((part, name)):
             return
         if isinstance(part, ast.ClassDef):
-            self._named(self._nested(owner, part.name), made=False)
+            self._reference(self._nested(owner, part.name), instantiated=False)
         elif isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef):
             # Not `owner.methods`, where a property's setter has replaced its getter.
             method = next(each for each in owner.module.functions if each.node is part)
@@ -394,14 +400,14 @@ class Reach:
             else:
                 self._add(method)
         elif not self._is_data(part, owner):
-            self._fact(owner, name, normal(part))
+            self._add_line(owner, name, normal(part))
             self._in_class(part, owner)
 
     def _is_data(self, part: ast.stmt, owner: Class) -> bool:
         """Return whether an assignment declares a field or configures a model, such as ``n = attr.ib()``."""
         match part:
             case ast.Assign(value=ast.Call(func)) if not self._is_plain(owner):
-                return isinstance(self._top.top(owner.module, func), Outside)
+                return isinstance(self._top.top(owner.module, func), External)
             case _:
                 return False
 
@@ -413,7 +419,7 @@ class Reach:
                 self._attributes.add(node.id)
         self._code(part, self._scope(owner.module))
 
-    def _fact(self, owner: Class, name: str, line: str) -> None:
+    def _add_line(self, owner: Class, name: str, line: str) -> None:
         qualname = f"{owner.node.name}.{name}"
         self.lines[f"{owner.module.name}.{qualname}", f"{qualname} {line}"] = None
 
@@ -436,7 +442,7 @@ class Reach:
                 continue
             self._seen.add(statement)
             if isinstance(statement, ast.ClassDef):
-                self._named(module.names.get(statement.name), made=True)  # type: ignore[arg-type]
+                self._reference(module.names.get(statement.name), instantiated=True)  # type: ignore[arg-type]
             elif isinstance(statement, ast.FunctionDef):
                 self._add(next(each for each in module.functions if each.node is statement))
             else:
@@ -472,7 +478,7 @@ def _is_chained(call: ast.Call) -> bool:
 
 
 def _dotted(found: Target | None) -> str:
-    if isinstance(found, Outside):
+    if isinstance(found, External):
         return found.dotted
     return found.name if isinstance(found, Builtin) else ""
 

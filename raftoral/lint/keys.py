@@ -10,9 +10,9 @@ import ast
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftoral.lint.kinds import GROUPS, Names, made_by
+from raftoral.lint.kinds import GROUPS, Names, innermost_call
 from raftoral.lint.modules import Function, own_nodes
-from raftoral.lint.names import Outside
+from raftoral.lint.names import External
 
 if TYPE_CHECKING:
     from raftoral.lint.uses import Visitor
@@ -24,7 +24,7 @@ Seen: TypeAlias = "dict[Path, Step]"
 _KEYED_FIRST: Final = frozenset(
     {"Compute", "Checkpoint", "CallWorkflow", "StartWorkflow", "Callback", *GROUPS}
 )
-_ANY: Final = "{}"
+_COMPUTED: Final = "{}"
 """Prefix for a computed scope name, which is assumed to differ each time."""
 
 
@@ -48,7 +48,7 @@ class Keys:
         self._names = names
         self._visitor = visitor
         self._helpers = {} if helpers is None else helpers
-        self._made = _only_values(names.function)
+        self._single_values = _single_assignments(names.function)
         self._returned: Seen = {}
         self._broken: Seen = {}
         self._continued: Seen = {}
@@ -58,40 +58,40 @@ class Keys:
         seen = self._block(self._names.function.node.body, {}, ())
         return {**self._returned, **(seen or {})}
 
-    def _block(self, body: list[ast.stmt], seen: Seen, here: Path) -> Seen | None:
+    def _block(self, body: list[ast.stmt], seen: Seen, scope: Path) -> Seen | None:
         """Return the paths in use after ``body``, or None if control never reaches its end."""
-        now: Seen | None = seen
+        current: Seen | None = seen
         for statement in body:
-            if now is None:
+            if current is None:
                 return None
-            now = self._statement(statement, now, here)
-        return now
+            current = self._statement(statement, current, scope)
+        return current
 
-    def _statement(self, node: ast.stmt, seen: Seen, here: Path) -> Seen | None:
+    def _statement(self, node: ast.stmt, seen: Seen, scope: Path) -> Seen | None:
         match node:
             case ast.If(test, body, orelse):
-                seen = self._expression(test, seen, here)
-                return _either(
-                    self._block(body, dict(seen), here), self._block(orelse, dict(seen), here)
+                seen = self._expression(test, seen, scope)
+                return _merge(
+                    self._block(body, dict(seen), scope), self._block(orelse, dict(seen), scope)
                 )
             case ast.Match(subject, cases):
-                seen = self._expression(subject, seen, here)
-                ways: Seen | None = dict(seen)
+                seen = self._expression(subject, seen, scope)
+                merged: Seen | None = dict(seen)
                 for case in cases:
-                    ways = _either(ways, self._block(case.body, dict(seen), here))
-                return ways
+                    merged = _merge(merged, self._block(case.body, dict(seen), scope))
+                return merged
             case ast.For() | ast.While():
-                return self._loop(node, seen, here)
+                return self._loop(node, seen, scope)
             case ast.With(items, body):
                 for item in items:
-                    seen = self._expression(item.context_expr, seen, here)
-                return self._block(body, seen, self._scope(items, here))
+                    seen = self._expression(item.context_expr, seen, scope)
+                return self._block(body, seen, self._scope(items, scope))
             case ast.Try():
-                return self._try(node, seen, here)
+                return self._try(node, seen, scope)
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 return seen
             case ast.Return():
-                self._returned.update(self._expression(node, seen, here))
+                self._returned.update(self._expression(node, seen, scope))
                 return None
             case ast.Break():
                 self._broken.update(seen)
@@ -100,47 +100,49 @@ class Keys:
                 self._continued.update(seen)
                 return None
             case ast.Raise():
-                self._expression(node, seen, here)
+                self._expression(node, seen, scope)
                 return None
             case _:
-                return self._expression(node, seen, here)
+                return self._expression(node, seen, scope)
 
-    def _try(self, node: ast.Try, seen: Seen, here: Path) -> Seen | None:
+    def _try(self, node: ast.Try, seen: Seen, scope: Path) -> Seen | None:
         tried = dict(seen)
-        whole = self._block(node.body, tried, here)
+        completed = self._block(node.body, tried, scope)
         # Any step of the body may be the one that failed, so a handler may run after all of them.
-        failed = {**tried, **(whole or {})}
-        if whole is not None:
-            whole = self._block(node.orelse, dict(whole), here)
+        failed = {**tried, **(completed or {})}
+        if completed is not None:
+            completed = self._block(node.orelse, dict(completed), scope)
         for handler in node.handlers:
-            whole = _either(whole, self._block(handler.body, dict(failed), here))
+            completed = _merge(completed, self._block(handler.body, dict(failed), scope))
         if not node.finalbody:
-            return whole
-        behind = self._block(node.finalbody, {**failed, **(whole or {})}, here)
-        return None if whole is None else behind
+            return completed
+        after = self._block(node.finalbody, {**failed, **(completed or {})}, scope)
+        return None if completed is None else after
 
-    def _loop(self, node: ast.For | ast.While, seen: Seen, here: Path) -> Seen | None:
+    def _loop(self, node: ast.For | ast.While, seen: Seen, scope: Path) -> Seen | None:
         # A `for` evaluates its iterable once; a `while` evaluates its test in each iteration.
         before = seen
         if isinstance(node, ast.For):
-            before = seen = self._expression(node.iter, seen, here)
+            before = seen = self._expression(node.iter, seen, scope)
         else:
-            seen = self._expression(node.test, dict(seen), here)
+            seen = self._expression(node.test, dict(seen), scope)
         outer = self._broken, self._continued
         self._broken, self._continued = {}, {}
-        body = self._block(node.body, dict(seen), here)
-        self._repeated(node, before, {**self._continued, **(body or {})}, len(here))
-        behind = self._block(node.orelse, {**seen, **self._continued, **(body or {})}, here)
+        body = self._block(node.body, dict(seen), scope)
+        self._report_repeated(node, before, {**self._continued, **(body or {})}, len(scope))
+        after = self._block(node.orelse, {**seen, **self._continued, **(body or {})}, scope)
         broken = self._broken
         self._broken, self._continued = outer
         if isinstance(node, ast.While) and _is_true(node.test):
             return broken or (seen if _breaks(node) else None)
-        return {**seen, **(behind or {}), **broken}
+        return {**seen, **(after or {}), **broken}
 
-    def _repeated(self, loop: ast.For | ast.While, before: Seen, again: Seen, depth: int) -> None:
+    def _report_repeated(
+        self, loop: ast.For | ast.While, before: Seen, repeated: Seen, depth: int
+    ) -> None:
         """Report the steps that the next iteration would repeat under the same path."""
-        for path, step in again.items():
-            changing = any(part.startswith(_ANY) for part in path[depth:])
+        for path, step in repeated.items():
+            changing = any(part.startswith(_COMPUTED) for part in path[depth:])
             if self._visitor is not None and before.get(path) is not step and not changing:
                 self._visitor.report(
                     "RPY04",
@@ -153,56 +155,56 @@ class Keys:
                     ),
                 )
 
-    def _scope(self, items: list[ast.withitem], here: Path) -> Path:
+    def _scope(self, items: list[ast.withitem], scope: Path) -> Path:
         """Return the path inside a `with`, extended by each scope that it opens."""
         for item in items:
             match item.context_expr:
                 case ast.Call(func, [name, *_]) if _is_scope(self._names, func):
                     if isinstance(name, ast.Constant):
-                        here = (*here, str(name.value))
+                        scope = (*scope, str(name.value))
                     else:
-                        here = (*here, f"{_ANY}{name.lineno}.{name.col_offset}")
+                        scope = (*scope, f"{_COMPUTED}{name.lineno}.{name.col_offset}")
                 case _:
                     pass
-        return here
+        return scope
 
     # -------------------------------------------------------------- steps in expressions
-    def _expression(self, node: ast.AST, seen: Seen, here: Path) -> Seen:
+    def _expression(self, node: ast.AST, seen: Seen, scope: Path) -> Seen:
         """Add the steps of a statement or an expression to ``seen``, and return it."""
-        for part in _in_order(node):
+        for part in _post_order(node):
             if isinstance(part, ast.Yield | ast.YieldFrom) and part.value is not None:
-                self._step(part.value, seen, here)
+                self._step(part.value, seen, scope)
         return seen
 
-    def _step(self, value: ast.expr, seen: Seen, here: Path) -> None:
-        if isinstance(value, ast.Name) and value.id in self._made:
-            value = self._made[value.id]
+    def _step(self, value: ast.expr, seen: Seen, scope: Path) -> None:
+        if isinstance(value, ast.Name) and value.id in self._single_values:
+            value = self._single_values[value.id]
         effect = self._names.effect(value)
         if effect == "Saga":
-            call = made_by(value)
+            call = innermost_call(value)
             if call is not None and call.args:
-                self._step(call.args[0], seen, here)
+                self._step(call.args[0], seen, scope)
         elif effect is not None:
             key = _key_of(value, effect)
             if key is not None:
-                self._note((*here, key), Step(value, f"the step `{key}`"), seen)
+                self._add_step((*scope, key), Step(value, f"the step `{key}`"), seen)
         elif isinstance(value, ast.Call):
             target = self._names.target(value.func)
             if isinstance(target, Function) and target.is_generator:
-                self._helper(target, value, seen, here)
+                self._helper(target, value, seen, scope)
 
-    def _helper(self, target: Function, value: ast.expr, seen: Seen, here: Path) -> None:
+    def _helper(self, target: Function, value: ast.expr, seen: Seen, scope: Path) -> None:
         """Add a helper's keys to the caller's, since a helper has no scope of its own."""
         if target not in self._helpers:
             self._helpers[target] = {}  # Ends recursion: each helper is analysed once.
             names = Names(self._names.project, target)
             self._helpers[target] = Keys(names, None, self._helpers).read()
         for path in self._helpers[target]:
-            if not any(part.startswith(_ANY) for part in path):
+            if not any(part.startswith(_COMPUTED) for part in path):
                 what = f"the step `{'/'.join(path)}` of `{target.node.name}`"
-                self._note((*here, *path), Step(value, what), seen)
+                self._add_step((*scope, *path), Step(value, what), seen)
 
-    def _note(self, path: Path, step: Step, seen: Seen) -> None:
+    def _add_step(self, path: Path, step: Step, seen: Seen) -> None:
         before = seen.get(path)
         seen[path] = step
         if self._visitor is not None and before is not None:
@@ -217,16 +219,16 @@ class Keys:
 
 def _key_of(value: ast.expr, effect: str) -> str | None:
     """Return an effect's literal key, or None if its key is missing or computed."""
-    call = made_by(value)
+    call = innermost_call(value)
     if call is None:
         return None
-    given: ast.expr | None = next((k.value for k in call.keywords if k.arg == "key"), None)
+    key: ast.expr | None = next((k.value for k in call.keywords if k.arg == "key"), None)
     if effect in _KEYED_FIRST and call.args:
-        given = call.args[0]
-    return given.value if isinstance(given, ast.Constant) and isinstance(given.value, str) else None
+        key = call.args[0]
+    return key.value if isinstance(key, ast.Constant) and isinstance(key.value, str) else None
 
 
-def _only_values(function: Function) -> dict[str, ast.expr]:
+def _single_assignments(function: Function) -> dict[str, ast.expr]:
     """Return the value of each variable that is assigned exactly once."""
     found: dict[str, ast.expr] = {}
     twice: set[str] = set()
@@ -241,15 +243,15 @@ def _only_values(function: Function) -> dict[str, ast.expr]:
     return {name: value for name, value in found.items() if name not in twice}
 
 
-def _in_order(node: ast.AST) -> list[ast.AST]:
+def _post_order(node: ast.AST) -> list[ast.AST]:
     """Return the nodes of an expression in post-order, skipping lambdas and generator expressions."""
     if isinstance(node, ast.Lambda | ast.GeneratorExp):
         return []
-    found = [part for child in ast.iter_child_nodes(node) for part in _in_order(child)]
+    found = [part for child in ast.iter_child_nodes(node) for part in _post_order(child)]
     return [*found, node]
 
 
-def _either(one: Seen | None, other: Seen | None) -> Seen | None:
+def _merge(one: Seen | None, other: Seen | None) -> Seen | None:
     if one is None or other is None:
         return other if one is None else one
     return {**one, **other}
@@ -258,7 +260,7 @@ def _either(one: Seen | None, other: Seen | None) -> Seen | None:
 def _is_scope(names: Names, func: ast.expr) -> bool:
     target = names.target(func)
     return (
-        isinstance(target, Outside)
+        isinstance(target, External)
         and target.dotted.startswith("raftoral.")
         and target.dotted.endswith(".scope")
     )
@@ -270,11 +272,11 @@ def _is_true(test: ast.expr) -> bool:
 
 def _breaks(loop: ast.For | ast.While) -> bool:
     """Return whether a `break` exits this loop."""
-    waiting: list[ast.AST] = list(loop.body)
-    while waiting:
-        node = waiting.pop()
+    pending: list[ast.AST] = list(loop.body)
+    while pending:
+        node = pending.pop()
         if isinstance(node, ast.Break):
             return True
         if not isinstance(node, ast.For | ast.While | ast.FunctionDef | ast.ClassDef):
-            waiting += ast.iter_child_nodes(node)
+            pending += ast.iter_child_nodes(node)
     return False

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.deprecated import RENAMED
 from raftoral.lint.modules import Class, Function, Variable, arguments_of, own_nodes
-from raftoral.lint.names import Builtin, Kind, Outside, Targets
+from raftoral.lint.names import Builtin, External, Kind, Targets
 
 if TYPE_CHECKING:
     from raftoral.lint.modules import Module, Project
@@ -52,13 +52,13 @@ class Names(Targets):
     def __init__(self, project: Project, function: Function) -> None:
         super().__init__(project, function)
         self.kinds: dict[str, Kind] = {}
-        self._learn()
+        self._infer_locals()
 
     @classmethod
     def at_top(cls, project: Project, module: Module) -> Names:
         """Return a resolver for the top level of a module."""
-        nothing = ast.FunctionDef("", _NO_ARGUMENTS, [], [], lineno=1)
-        return cls(project, Function(module, nothing, "", None, None))
+        empty = ast.FunctionDef("", _NO_ARGUMENTS, [], [], lineno=1)
+        return cls(project, Function(module, empty, "", None, None))
 
     def kind(self, node: ast.expr | None) -> Kind | None:
         """Return the kind of an expression's value, or None if it cannot be inferred."""
@@ -88,7 +88,7 @@ class Names(Targets):
             case ast.Call():
                 return self._call(node)
             case ast.YieldFrom(value) | ast.Yield(value):
-                return self._answer(value)
+                return self._yield_kind(value)
             case ast.Attribute(value, name):
                 owner = self.kind(value)
                 return self._field(owner, name) if isinstance(owner, Class) else None
@@ -111,17 +111,17 @@ class Names(Targets):
         if effect is not None:
             return "effect"
         match self.target(node.func):
-            case Class() as made:
-                return made
+            case Class() as owner_class:
+                return owner_class
             case Builtin("set" | "frozenset"):
                 return "set"
             case Builtin("float" | "int" | "str" | "list" | "dict" | "tuple" | "sorted" as name):
                 return "list" if name == "sorted" else name
             case Builtin("len" | "ord" | "round" as name):
                 return "int" if name != "round" or len(node.args) == 1 else self.kind(node.args[0])
-            case Outside("decimal.Decimal"):
+            case External("decimal.Decimal"):
                 return "Decimal"
-            case Outside(dotted) if dotted.startswith("raftoral.") and _last(dotted) in _FLOWS:
+            case External(dotted) if dotted.startswith("raftoral.") and _last(dotted) in _FLOWS:
                 return "flow"
             case Function() as function:
                 return self._result(function)
@@ -169,7 +169,7 @@ class Names(Targets):
         match node:
             case ast.Call(func):
                 target = self.target(func)
-                if isinstance(target, Outside) and target.dotted.startswith("raftoral."):
+                if isinstance(target, External) and target.dotted.startswith("raftoral."):
                     last = _last(target.dotted)
                     last = RENAMED.get(last, last)
                     return last if last in EFFECTS else None
@@ -183,7 +183,7 @@ class Names(Targets):
             case _:
                 return None
 
-    def _answer(self, node: ast.expr | None) -> Kind | None:
+    def _yield_kind(self, node: ast.expr | None) -> Kind | None:
         effect = None if node is None else self.effect(node)
         match effect:
             case "Checkpoint":
@@ -195,20 +195,20 @@ class Names(Targets):
             case "Uuid" | "StartWorkflow":
                 return "str"
             case "Compute" | "ReceiveSignal" | "CallWorkflow" | None:
-                return self._promised(node)
+                return self._declared_result_kind(node)
             case _:
                 return None
 
-    def _promised(self, node: ast.expr | None) -> Kind | None:
+    def _declared_result_kind(self, node: ast.expr | None) -> Kind | None:
         """Return the kind of a step's result, from the annotation of the function that produces it."""
-        call = made_by(node)
+        call = innermost_call(node)
         if call is None:
             return None
         effect = self.effect(call)
-        wanted: ast.expr | None = call.func
+        callee: ast.expr | None = call.func
         if effect in ("Compute", "CallWorkflow", "ReceiveSignal"):
-            wanted = call.args[1] if len(call.args) > 1 else None
-        target = None if wanted is None else self.target(wanted)
+            callee = call.args[1] if len(call.args) > 1 else None
+        target = None if callee is None else self.target(callee)
         if effect == "ReceiveSignal":
             return target if isinstance(target, Class) else None
         if not isinstance(target, Function):
@@ -218,9 +218,9 @@ class Names(Targets):
             returns = returns.slice
         return self.annotated(returns, target.module)
 
-    def annotated(self, note: ast.expr | None, module: Module) -> Kind | None:
+    def annotated(self, annotation: ast.expr | None, module: Module) -> Kind | None:
         """Return the kind that an annotation in ``module`` declares."""
-        match note:
+        match annotation:
             case ast.Constant(str(text)):
                 try:
                     return self.annotated(ast.parse(text, mode="eval").body, module)
@@ -231,7 +231,7 @@ class Names(Targets):
             case ast.BinOp(left, ast.BitOr(), ast.Constant(None)):
                 return self.annotated(left, module)
             case ast.Name(name) | ast.Attribute(_, name):
-                found = self.top(module, note)
+                found = self.top(module, annotation)
                 if isinstance(found, Class):
                     return found
                 if name in ("set", "frozenset", "AbstractSet", "Set", "FrozenSet", "MutableSet"):
@@ -255,10 +255,10 @@ class Names(Targets):
                 match self.top(variable.module, func):
                     case Builtin("set" | "frozenset"):
                         return "set"
-                    case Outside("decimal.Decimal"):
+                    case External("decimal.Decimal"):
                         return "Decimal"
-                    case Class() as made:
-                        return made
+                    case Class() as owner_class:
+                        return owner_class
                     case _:
                         return None
             case ast.Constant(constant):
@@ -269,14 +269,14 @@ class Names(Targets):
     def _field(self, owner: Class, name: str) -> Kind | None:
         for part in owner.node.body:
             match part:
-                case ast.AnnAssign(ast.Name(field), note) if field == name:
-                    return self.annotated(note, owner.module)
+                case ast.AnnAssign(ast.Name(field), annotation) if field == name:
+                    return self.annotated(annotation, owner.module)
                 case _:
                     pass
         return None
 
     # -------------------------------------------------------------- local variables
-    def _learn(self) -> None:
+    def _infer_locals(self) -> None:
         """Infer the kinds of parameters from their annotations, and of other locals from their assignments.
 
         A variable that is assigned two different kinds has none.
@@ -294,8 +294,8 @@ class Names(Targets):
             match part:
                 case ast.Assign([ast.Name(name)], value) | ast.NamedExpr(ast.Name(name), value):
                     kind = self.kind(value)
-                case ast.AnnAssign(ast.Name(name), note, value):
-                    kind = self.annotated(note, self.function.module) or self.kind(value)
+                case ast.AnnAssign(ast.Name(name), annotation, value):
+                    kind = self.annotated(annotation, self.function.module) or self.kind(value)
                 case ast.For(ast.Name(name)) | ast.withitem(_, ast.Name(name)):
                     kind = None
                 case _:
@@ -315,7 +315,7 @@ _SET_METHODS: Final = frozenset(
 )
 
 
-def made_by(node: ast.expr | None) -> ast.Call | None:
+def innermost_call(node: ast.expr | None) -> ast.Call | None:
     """Return the innermost call of a chain such as ``Compute(...).retry(3)``."""
     while isinstance(node, ast.Call):
         match node.func:

@@ -9,9 +9,9 @@ import ast
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftoral.lint.kinds import GROUPS, Names, made_by
+from raftoral.lint.kinds import GROUPS, Names, innermost_call
 from raftoral.lint.modules import Function, own_nodes
-from raftoral.lint.uses import made_by_decorator
+from raftoral.lint.uses import decorated_as
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,7 +37,7 @@ class Mail:
     """
 
     def __init__(self) -> None:
-        self.takings: list[Receiver] = []
+        self.receivers: list[Receiver] = []
         self.complete = True
 
     def read(self, names: Names, *, flow: bool) -> None:
@@ -45,31 +45,31 @@ class Mail:
         function = names.function
         if flow:
             # Another decorator, or an override in a subclass, could yield other effects.
-            known = made_by_decorator(function, names) == "workflow"
+            known = decorated_as(function, names) == "workflow"
             self.complete &= len(function.node.decorator_list) == known and function.owner is None
         for node in _nodes(function):
-            if isinstance(node, ast.Call) and made_by(node) is node:
-                self._made(node, names)
+            if isinstance(node, ast.Call) and innermost_call(node) is node:
+                self._add_effect(node, names)
             elif isinstance(node, ast.Yield | ast.YieldFrom) and flow:
-                self.complete &= _is_read(node.value, names)
+                self.complete &= _is_analysed(node.value, names)
 
-    def _made(self, node: ast.Call, names: Names) -> None:
+    def _add_effect(self, node: ast.Call, names: Names) -> None:
         effect = names.effect(node)
         named = {one.arg: one.value for one in node.keywords}
         if effect in _NOUNS:
-            given = dict(zip(("name", "kind"), node.args, strict=False)) | named
-            taking = Receiver(
+            arguments = dict(zip(("name", "kind"), node.args, strict=False)) | named
+            receiver = Receiver(
                 _NOUNS[effect],
-                given.get("name", given.get("key")),
-                given.get("kind"),
+                arguments.get("name", arguments.get("key")),
+                arguments.get("kind"),
                 names.function,
             )
-            self.takings.append(taking)
+            self.receivers.append(receiver)
         elif effect == "ForEach":
-            self.complete &= len(node.args) > 2 and _is_read(node.args[2], names)
+            self.complete &= len(node.args) > 2 and _is_analysed(node.args[2], names)
         elif effect in GROUPS or effect == "Saga":
             branches = [*node.args[effect != "Saga" :], *named.values()]
-            self.complete &= all(_is_read(one, names) for one in branches)
+            self.complete &= all(_is_analysed(one, names) for one in branches)
 
 
 def _nodes(function: Function) -> Iterator[ast.AST]:
@@ -79,7 +79,7 @@ def _nodes(function: Function) -> Iterator[ast.AST]:
             yield from ast.walk(node.body)
 
 
-def _is_read(value: ast.expr | None, names: Names) -> bool:
+def _is_analysed(value: ast.expr | None, names: Names) -> bool:
     """Return whether everything that ``value`` may yield is created in functions that the lint analyses."""
     match value:
         case None:
@@ -87,7 +87,7 @@ def _is_read(value: ast.expr | None, names: Names) -> bool:
         case ast.Tuple([]):
             return True
         case ast.Lambda(_, body):
-            return _is_read(body, names)
+            return _is_analysed(body, names)
         case _:
             found = names.target(value)
             if isinstance(found, Function):

@@ -11,7 +11,7 @@ from copy import copy
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lint.modules import Class
-from raftoral.lint.names import Outside
+from raftoral.lint.names import External
 from raftoral.lint.normal import normal
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ MEMBER: Final = "member"
 
 _FIELD_CALLS: Final = frozenset({"Field", "field", "ib", "attrib", "PrivateAttr"})
 _FACTORIES: Final = ("default_factory", "factory")
-_LIMITS: Final = frozenset(
+_CONSTRAINTS: Final = frozenset(
     {
         "gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "max_digits",
         "decimal_places", "allow_inf_nan", "strict", "validator", "title", "description", "examples",
@@ -65,13 +65,13 @@ class Model:
         self._lineage = _lineage(owner, top)
         bases = [(each.module, base) for each in self._lineage for base in each.node.bases]
         found = [top.top(module, _unsubscripted(base)) for module, base in bases]
-        self._outside = {each.dotted for each in found if isinstance(each, Outside)}
-        self._is_enum = any(name.startswith("enum.") for name in self._outside)
-        decorators = {_last(each) for one in self._lineage for each in one.node.decorator_list}
+        self._external_bases = {each.dotted for each in found if isinstance(each, External)}
+        self._is_enum = any(name.startswith("enum.") for name in self._external_bases)
+        decorators = {_last_name(each) for one in self._lineage for each in one.node.decorator_list}
         self.is_model = (
             self._is_enum
             or bool(decorators & {"dataclass", "define", "frozen", "mutable", "s", "attrs"})
-            or any(_is_model_base(name) for name in self._outside)
+            or any(_is_model_base(name) for name in self._external_bases)
         )
 
     def members(self) -> list[Member]:
@@ -96,9 +96,12 @@ class Model:
         yield name, f"{name} {normal(rest)} {needed}"
         for key, statement in own.items():
             place = members[key].text if _is_automatic(statement.value) else ""
-            yield f"{name}.{key}", f"{name}.{key} {normal(*_meant(statement.value))} {place}"
+            yield (
+                f"{name}.{key}",
+                f"{name}.{key} {normal(*_significant_parts(statement.value))} {place}",
+            )
         # If fields are passed by position, their order is part of the code.
-        is_tuple = any(each.endswith(".NamedTuple") for each in self._outside)
+        is_tuple = any(each.endswith(".NamedTuple") for each in self._external_bases)
         count = len(members) if is_tuple else 0 if self._is_enum else _positions(name, code)
         for at, key in enumerate([*members][:count]):
             yield f"{name}.{key}", f"{name} {at} {key}"
@@ -106,9 +109,9 @@ class Model:
     def _declared(self, node: ast.ClassDef) -> Iterator[tuple[str, ast.Assign | ast.AnnAssign]]:
         for statement in node.body:
             match statement:
-                case ast.AnnAssign(ast.Name(name), note) if name != "model_config":
+                case ast.AnnAssign(ast.Name(name), annotation) if name != "model_config":
                     if not {"ClassVar", "KW_ONLY"} & {
-                        _last(each) for each in ast.walk(_parsed(note))
+                        _last_name(each) for each in ast.walk(_parsed(annotation))
                     }:
                         yield name, statement
                 case ast.Assign([ast.Name(name)], value) if not name.startswith("_"):
@@ -128,27 +131,31 @@ class Model:
     ) -> Member:
         if self._is_enum:
             if _is_automatic(statement.value):
-                return Member(name, name if "enum.StrEnum" in self._outside else f"#{at}", MEMBER)
+                return Member(
+                    name, name if "enum.StrEnum" in self._external_bases else f"#{at}", MEMBER
+                )
             return Member(name, ast.unparse(statement.value or ast.Constant(None)), MEMBER)
-        note = _parsed(statement.annotation) if isinstance(statement, ast.AnnAssign) else None
-        text = "Any" if note is None else ast.unparse(note)
-        if any(each.endswith(".TypedDict") for each in self._outside):
+        annotation = _parsed(statement.annotation) if isinstance(statement, ast.AnnAssign) else None
+        text = "Any" if annotation is None else ast.unparse(annotation)
+        if any(each.endswith(".TypedDict") for each in self._external_bases):
             optional = text.startswith("NotRequired[") or not (
                 total or text.startswith("Required[")
             )
             return Member(name, text, CONSTANT if optional else REQUIRED)
-        calls = [each for each in ast.walk(note) if _is_field_call(each)] if note else []
+        calls = (
+            [each for each in ast.walk(annotation) if _is_field_call(each)] if annotation else []
+        )
         for value in (statement.value, *calls):
             default, factory = _default(value)
             if factory is not None:
                 return Member(
-                    name, text, CONSTANT if self._makes_constant(factory, owner) else COMPUTED
+                    name, text, CONSTANT if self._is_constant_factory(factory, owner) else COMPUTED
                 )
             if default is not None:
                 return Member(name, text, CONSTANT)
         return Member(name, text, CONSTANT if name.startswith("_") else REQUIRED)
 
-    def _makes_constant(self, factory: ast.expr, owner: Class) -> bool:
+    def _is_constant_factory(self, factory: ast.expr, owner: Class) -> bool:
         """Return whether a default factory is constant, by the rules of `raftoral.convert.layouts`."""
         if isinstance(factory, ast.Lambda):
             return not any(isinstance(each, ast.Name) for each in ast.walk(factory.body))
@@ -156,7 +163,7 @@ class Model:
         if isinstance(found, Class):
             inner = Model(found, self._top)
             return found is not owner and all(each.sort == CONSTANT for each in inner.members())
-        return _last(factory) in _EMPTY
+        return _last_name(factory) in _EMPTY
 
 
 def _lineage(owner: Class, top: Names) -> list[Class]:
@@ -178,25 +185,25 @@ def _unsubscripted(node: ast.expr) -> ast.expr:
     return node.value if isinstance(node, ast.Subscript) else node
 
 
-def _last(node: ast.AST) -> str:
+def _last_name(node: ast.AST) -> str:
     """Return the last name in ``a.b``, ``b`` or ``b(...)``, or "" for anything else."""
     match node:
         case ast.Name(name) | ast.Attribute(attr=name):
             return name
         case ast.Call(func) | ast.Subscript(func):
-            return _last(func)
+            return _last_name(func)
         case _:
             return ""
 
 
-def _parsed(note: ast.expr) -> ast.expr:
+def _parsed(annotation: ast.expr) -> ast.expr:
     """Parse an annotation if it is a string."""
-    if isinstance(note, ast.Constant) and isinstance(note.value, str):
+    if isinstance(annotation, ast.Constant) and isinstance(annotation.value, str):
         try:
-            return ast.parse(note.value, mode="eval").body
+            return ast.parse(annotation.value, mode="eval").body
         except SyntaxError:
             pass
-    return note
+    return annotation
 
 
 def _is_not_total(keyword: ast.keyword) -> bool:
@@ -204,11 +211,11 @@ def _is_not_total(keyword: ast.keyword) -> bool:
 
 
 def _is_field_call(value: ast.AST | None) -> bool:
-    return isinstance(value, ast.Call) and _last(value) in _FIELD_CALLS
+    return isinstance(value, ast.Call) and _last_name(value) in _FIELD_CALLS
 
 
 def _is_automatic(value: ast.expr | None) -> bool:
-    return isinstance(value, ast.Call) and _last(value) == "auto"
+    return isinstance(value, ast.Call) and _last_name(value) == "auto"
 
 
 def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
@@ -218,37 +225,42 @@ def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
         if factory := next((named[name] for name in _FACTORIES if name in named), None):
             return None, factory
         value = named.get("default", next(iter(value.args), None))
-    if isinstance(value, ast.Call) and _last(value) == "Factory" and value.args:
+    if isinstance(value, ast.Call) and _last_name(value) == "Factory" and value.args:
         return None, value.args[0]
     is_none = isinstance(value, ast.Constant) and value.value is Ellipsis
     return (None if is_none else value), None
 
 
-def _meant(value: ast.expr | None) -> list[ast.AST | None]:
+def _significant_parts(value: ast.expr | None) -> list[ast.AST | None]:
     """Return the parts of a field's declaration that affect constructed objects: all but its constraints."""
     if not isinstance(value, ast.Call) or not _is_field_call(value):
         return [*_default(value)]
-    apart = {*_LIMITS, *_FACTORIES, "default"}
+    ignored = {*_CONSTRAINTS, *_FACTORIES, "default"}
     options = sorted(
-        (each for each in value.keywords if each.arg not in apart), key=lambda each: each.arg or ""
+        (each for each in value.keywords if each.arg not in ignored),
+        key=lambda each: each.arg or "",
     )
     return [*_default(value), *options]
 
 
 def _positions(name: str, code: Sequence[ast.AST]) -> int | None:
     """Return how many of a class's fields ``code`` passes or matches by position, or None if unbounded."""
-    most = 0
+    count = 0
     for node in (node for tree in code for node in ast.walk(tree)):
         match node:
-            case ast.Call(func, given) | ast.MatchClass(func, given) if _last(func) in (
+            case ast.Call(func, arguments) | ast.MatchClass(func, arguments) if _last_name(
+                func
+            ) in (
                 name,
                 "cls",
             ):
-                if any(isinstance(each, ast.Starred) for each in given):
+                if any(isinstance(each, ast.Starred) for each in arguments):
                     return None
-                most = max(most, len(given))
-            case ast.Call(func, [first, *_]) if _last(func) in _CALLERS and _last(first) == name:
+                count = max(count, len(arguments))
+            case ast.Call(func, [first, *_]) if (
+                _last_name(func) in _CALLERS and _last_name(first) == name
+            ):
                 return None
             case _:
                 pass
-    return most
+    return count

@@ -105,13 +105,13 @@ class Module:
 def own_nodes(function: ast.AST) -> list[ast.AST]:
     """Return the nodes of a function's body, without descending into nested functions and classes."""
     found: list[ast.AST] = []
-    waiting: list[ast.AST] = list(getattr(function, "body", []))
-    while waiting:
-        node = waiting.pop(0)
+    pending: list[ast.AST] = list(getattr(function, "body", []))
+    while pending:
+        node = pending.pop(0)
         found.append(node)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda | ast.ClassDef):
             continue
-        waiting[:0] = ast.iter_child_nodes(node)
+        pending[:0] = ast.iter_child_nodes(node)
     return found
 
 
@@ -122,11 +122,11 @@ def read_module(path: Path, name: str) -> Module:
     source = Source(str(path), source.text.replace("\r\n", "\n").replace("\r", "\n"))
     tree = ast.parse(source.text, filename=str(path))
     module = Module(name, path, source, tree, allows_of(source))
-    _Reader(module).read()
+    _Indexer(module).read()
     return module
 
 
-class _Reader:
+class _Indexer:
     """Indexes the names of a module and of each function in it."""
 
     def __init__(self, module: Module) -> None:
@@ -136,7 +136,7 @@ class _Reader:
         for statement in self._module.tree.body:
             self._top(statement)
         for function in self._module.functions:
-            _note_changes(self._module, function.node)
+            _record_mutations(self._module, function.node)
 
     def _top(self, node: ast.stmt) -> None:
         """Index a module-level statement, including those nested in an `if` or a `try`."""
@@ -173,7 +173,7 @@ class _Reader:
         node: ast.stmt,
         target: ast.expr,
         value: ast.expr | None,
-        note: ast.expr | None,
+        annotation: ast.expr | None,
     ) -> None:
         names = self._module.names
         for name in _targets(target):
@@ -181,7 +181,7 @@ class _Reader:
             if not isinstance(known, Variable):
                 known = names[name] = Variable(self._module, name)
             known.values.append(value if isinstance(target, ast.Name) else None)
-            known.annotation = note if note is not None else known.annotation
+            known.annotation = annotation if annotation is not None else known.annotation
             known.statements.append(node)
 
     def _changed(self, target: ast.expr, node: ast.AST) -> None:
@@ -193,50 +193,50 @@ class _Reader:
     def _function(
         self, node: FunctionNode, prefix: str, outer: Function | None, owner: Class | None
     ) -> Function:
-        made = Function(self._module, node, prefix + node.name, outer, owner)
-        self._module.functions.append(made)
-        inside = f"{made.qualname}.<locals>."
+        function = Function(self._module, node, prefix + node.name, outer, owner)
+        self._module.functions.append(function)
+        local_prefix = f"{function.qualname}.<locals>."
         declared: set[str] = set()
         for part in own_nodes(node):
             match part:
                 case ast.FunctionDef() | ast.AsyncFunctionDef():
-                    made.names[part.name] = self._function(part, inside, made, None)
+                    function.names[part.name] = self._function(part, local_prefix, function, None)
                 case ast.ClassDef():
-                    made.names[part.name] = self._class(part, inside, made)
+                    function.names[part.name] = self._class(part, local_prefix, function)
                 case ast.Import() | ast.ImportFrom():
-                    made.names.update(_imported(part, self._module))
+                    function.names.update(_imported(part, self._module))
                 case ast.Name(name, ast.Store()) | ast.MatchAs(name=str(name)):
-                    made.names.setdefault(name, None)
+                    function.names.setdefault(name, None)
                 case ast.MatchStar(name=str(name)) | ast.MatchMapping(rest=str(name)):
-                    made.names.setdefault(name, None)
+                    function.names.setdefault(name, None)
                 case ast.ExceptHandler(name=str(name)):
-                    made.names.setdefault(name, None)
+                    function.names.setdefault(name, None)
                 case ast.Global(names) | ast.Nonlocal(names):
                     declared.update(names)
                 case _:
                     pass
         for argument in arguments_of(node):
-            made.names[argument.arg] = None
+            function.names[argument.arg] = None
         for name in declared:
-            made.names.pop(name, None)
-        return made
+            function.names.pop(name, None)
+        return function
 
     def _class(self, node: ast.ClassDef, prefix: str, outer: Function | None) -> Class:
-        made = Class(self._module, node)
+        owner = Class(self._module, node)
         for part in node.body:
             if isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef):
-                method = self._function(part, f"{prefix}{node.name}.", outer, made)
-                made.methods[part.name] = method
+                method = self._function(part, f"{prefix}{node.name}.", outer, owner)
+                owner.methods[part.name] = method
             elif isinstance(part, ast.ClassDef):
                 self._class(part, f"{prefix}{node.name}.", outer)
-        return made
+        return owner
 
 
 def arguments_of(node: FunctionNode | ast.Lambda) -> list[ast.arg]:
     """Return all parameters of a function, of every kind."""
-    given = node.args
-    extra = [one for one in (given.vararg, given.kwarg) if one is not None]
-    return [*given.posonlyargs, *given.args, *given.kwonlyargs, *extra]
+    args = node.args
+    extra = [one for one in (args.vararg, args.kwarg) if one is not None]
+    return [*args.posonlyargs, *args.args, *args.kwonlyargs, *extra]
 
 
 def _targets(target: ast.expr) -> list[str]:
@@ -247,7 +247,7 @@ def _targets(target: ast.expr) -> list[str]:
     ]
 
 
-_CHANGERS: Final = frozenset(
+_MUTATORS: Final = frozenset(
     {
         *("append", "extend", "insert", "pop", "remove", "clear", "update", "add", "discard"),
         *("setdefault", "popitem", "sort", "reverse", "appendleft", "popleft", "extendleft"),
@@ -255,7 +255,7 @@ _CHANGERS: Final = frozenset(
 )
 
 
-def _note_changes(module: Module, function: FunctionNode) -> None:
+def _record_mutations(module: Module, function: FunctionNode) -> None:
     """Record which module variables a function modifies."""
     shared: set[str] = set()
     for node in ast.walk(function):
@@ -263,7 +263,7 @@ def _note_changes(module: Module, function: FunctionNode) -> None:
         match node:
             case ast.Global(names):
                 shared.update(names)
-            case ast.Call(func=ast.Attribute(ast.Name(name), changer)) if changer in _CHANGERS:
+            case ast.Call(func=ast.Attribute(ast.Name(name), method)) if method in _MUTATORS:
                 pass
             case ast.Subscript(ast.Name(name), _, ast.Store() | ast.Del()) | ast.Attribute(
                 ast.Name(name), _, ast.Store() | ast.Del()
@@ -320,23 +320,23 @@ class Project:
             known = self._by_path[path] = read_module(path, _module_name(path))
         return known
 
-    def find(self, dotted: str, beside: Module) -> tuple[Module, str] | None:
+    def find(self, dotted: str, importer: Module) -> tuple[Module, str] | None:
         """Return the project module that contains ``dotted``, and the rest of the name.
 
         Returns None for the standard library, installed packages and modules that do not exist.
         """
-        key = (dotted, beside.path.parent)
+        key = (dotted, importer.path.parent)
         if key not in self._found:
-            self._found[key] = self._look_for(dotted, beside)
+            self._found[key] = self._locate(dotted, importer)
         return self._found[key]
 
-    def _look_for(self, dotted: str, beside: Module) -> tuple[Module, str] | None:
+    def _locate(self, dotted: str, importer: Module) -> tuple[Module, str] | None:
         top = dotted.partition(".")[0]
         if not top or top in sys.stdlib_module_names or top == "raftoral":
             return None
         parts = dotted.split(".")
-        for root in _roots(beside.path):
-            if root.name in _INSTALLED and top != beside.name.partition(".")[0]:
+        for root in _roots(importer.path):
+            if root.name in _INSTALLED and top != importer.name.partition(".")[0]:
                 continue
             for count in range(len(parts), 0, -1):
                 stem = root.joinpath(*parts[:count])

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Outside:
+class External:
     """A name defined outside the project: its dotted name, and the import that binds it."""
 
     dotted: str
@@ -34,10 +34,10 @@ class Builtin:
     name: str
 
 
-Target: TypeAlias = "Function | Class | Variable | Module | Outside | Builtin"
+Target: TypeAlias = "Function | Class | Variable | Module | External | Builtin"
 
 
-def _gives(library: str, name: str) -> bool:
+def _star_binds(library: str, name: str) -> bool:
     """Return whether ``from library import *`` binds a name. Only already imported libraries are checked."""
     known = sys.modules.get(library)
     public = getattr(known, "__all__", None)
@@ -70,11 +70,11 @@ class Targets:
                 return None
 
     def _name(self, name: str) -> Target | None:
-        inside: Function | None = self.function
-        while inside is not None:
-            if name in inside.names:
-                return self._named(inside.names[name], inside.module)
-            inside = inside.outer
+        scope: Function | None = self.function
+        while scope is not None:
+            if name in scope.names:
+                return self._named(scope.names[name], scope.module)
+            scope = scope.outer
         return self.in_module(self.function.module, name)
 
     def in_module(self, module: Module, name: str) -> Target | None:
@@ -89,9 +89,9 @@ class Targets:
             return named
         found = self.project.find(named.dotted, module)
         if found is None:
-            return Outside(named.dotted, module, named.node)
+            return External(named.dotted, module, named.node)
         inside = self._inside(found[0], found[1], depth)
-        return Outside(named.dotted, module, named.node) if inside is None else inside
+        return External(named.dotted, module, named.node) if inside is None else inside
 
     def _inside(self, module: Module, rest: str, depth: int) -> Target | None:
         if not rest:
@@ -110,8 +110,8 @@ class Targets:
             return self._named(module.names[name], module, depth)
         for star in module.stars:
             found = self.project.find(star.dotted, module)
-            if found is None and _gives(star.dotted, name):
-                return Outside(f"{star.dotted}.{name}", module, star.node)
+            if found is None and _star_binds(star.dotted, name):
+                return External(f"{star.dotted}.{name}", module, star.node)
             if found is not None and not found[1] and depth < 20:
                 inner = self._exported(found[0], name, depth + 1)
                 if inner is not None:
@@ -120,8 +120,8 @@ class Targets:
 
     def _member(self, of: Target | None, name: str, value: ast.expr | None) -> Target | None:
         match of:
-            case Outside(dotted, module, node):
-                return Outside(f"{dotted}.{name}", module, node)
+            case External(dotted, module, node):
+                return External(f"{dotted}.{name}", module, node)
             case Module():
                 if name in of.names:
                     return self._named(of.names[name], of)
@@ -162,6 +162,6 @@ class Targets:
                 return None
 
 
-def called(module: Module, node: ast.expr) -> str:
+def source_text(module: Module, node: ast.expr) -> str:
     """Return the source of an expression, on one line."""
     return " ".join(module.source.text[slice(*module.span(node))].split())

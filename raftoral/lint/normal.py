@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _Comprehension: TypeAlias = ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp
 
-_SILENT: Final = frozenset(
+_IGNORED_FIELDS: Final = frozenset(
     {"annotation", "ctx", "kind", "returns", "simple", "type_comment", "type_params"}
 )
 """AST fields that have no effect at run time."""
@@ -51,12 +51,12 @@ def normal_workflow(node: FunctionNode, decorators: list[ast.expr]) -> str:
     return normal(bare, *(_unquoted(one.annotation) for one in arguments_of(node)))
 
 
-def _unquoted(note: ast.expr | None) -> ast.expr | None:
-    match note:
+def _unquoted(annotation: ast.expr | None) -> ast.expr | None:
+    match annotation:
         case ast.Constant(str(text)):
             return ast.parse(text, mode="eval").body
         case _:
-            return note
+            return annotation
 
 
 class _Writer:
@@ -72,12 +72,12 @@ class _Writer:
         """Write several values, skipping no-op statements."""
         self.words.append("[")
         for value in values:
-            if not _is_idle(value):
+            if not _is_noop(value):
                 self._one(value)
         self.words.append("]")
 
     def _one(self, value: Any) -> None:
-        value = _plain(value)
+        value = _canonical(value)
         match value:
             case None:
                 self.words.append("-")
@@ -101,7 +101,7 @@ class _Writer:
     def _node(self, node: ast.AST) -> None:
         self.words.append(f"({type(node).__name__}")
         for name, value in ast.iter_fields(node):
-            if value is None or value == [] or name in _SILENT:
+            if value is None or value == [] or name in _IGNORED_FIELDS:
                 continue
             self.words.append(name)
             if isinstance(value, list):
@@ -123,7 +123,7 @@ class _Writer:
         return name
 
     def _function(self, node: FunctionNode | ast.Lambda) -> None:
-        given = node.args
+        args = node.args
         bound = {one.arg: "" for one in arguments_of(node)}
         self.words.append(f"({type(node).__name__}")
         if isinstance(node, ast.Lambda):
@@ -134,17 +134,17 @@ class _Writer:
             self.words.append(node.name)
             self.many(node.decorator_list)
         # Defaults are evaluated in the enclosing scope.
-        self.many(given.defaults)
-        self.many(given.kw_defaults)
+        self.many(args.defaults)
+        self.many(args.kw_defaults)
         self._scopes.append({**_bound(body), **bound})
-        for some in (
-            given.posonlyargs,
-            given.args,
-            [given.vararg],
-            given.kwonlyargs,
-            [given.kwarg],
+        for group in (
+            args.posonlyargs,
+            args.args,
+            [args.vararg],
+            args.kwonlyargs,
+            [args.kwarg],
         ):
-            self.many(some)
+            self.many(group)
         self.many(body)
         self._scopes.pop()
         self.words.append(")")
@@ -169,8 +169,8 @@ def _bound(nodes: Iterable[ast.AST]) -> dict[str, str]:
     """
     found: dict[str, str] = {}
     outer: set[str] = set()
-    waiting = [*nodes]
-    for node in waiting:
+    pending = [*nodes]
+    for node in pending:
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
                 found[name] = name
@@ -178,14 +178,14 @@ def _bound(nodes: Iterable[ast.AST]) -> dict[str, str]:
             case ast.Lambda():
                 continue
             case ast.Import(names) | ast.ImportFrom(_, names):
-                given = [one.asname or one.name.partition(".")[0] for one in names]
-                found.update(zip(given, given, strict=True))
+                imported = [one.asname or one.name.partition(".")[0] for one in names]
+                found.update(zip(imported, imported, strict=True))
             case ast.Global(names):
                 found.update(zip(names, names, strict=True))
             case ast.Nonlocal(names):
                 outer.update(names)
             case ast.comprehension(_, source, tests):
-                waiting += [source, *tests]  # Its target is local to the comprehension.
+                pending += [source, *tests]  # Its target is local to the comprehension.
                 continue
             case ast.Name(name, ast.Store() | ast.Del()) | ast.ExceptHandler(name=str(name)):
                 found.setdefault(name, "")
@@ -195,11 +195,11 @@ def _bound(nodes: Iterable[ast.AST]) -> dict[str, str]:
                 found.setdefault(name, "")
             case _:
                 pass
-        waiting += ast.iter_child_nodes(node)
+        pending += ast.iter_child_nodes(node)
     return {name: text for name, text in found.items() if name not in outer}
 
 
-def _is_idle(statement: ast.AST) -> bool:
+def _is_noop(statement: ast.AST) -> bool:
     """Return whether a statement is a no-op: a docstring, `pass` or a bare annotation."""
     match statement:
         case ast.Pass() | ast.Expr(ast.Constant()) | ast.AnnAssign(value=None):
@@ -208,7 +208,7 @@ def _is_idle(statement: ast.AST) -> bool:
             return False
 
 
-def _plain(node: Any) -> Any:
+def _canonical(node: Any) -> Any:
     """Return the canonical form of a node that can be written in several equivalent ways."""
     match node:
         case ast.JoinedStr(parts):

@@ -16,11 +16,11 @@ from textwrap import dedent
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lint.allowed import first_line
-from raftoral.lint.indirect import Piece, Reach, is_apart
+from raftoral.lint.indirect import Piece, Reach, is_activity_or_workflow
 from raftoral.lint.models import Member, Model
 from raftoral.lint.modules import Class, Function, Variable
 from raftoral.lint.normal import normal, normal_workflow
-from raftoral.lint.uses import maker_of
+from raftoral.lint.uses import role_decorator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -42,7 +42,7 @@ def pieces_of(read: Sequence[Names]) -> _Digests:
     ``read`` are the functions that the lint checked for the workflow. Digests do not depend on the module, so a
     piece may move to another file.
     """
-    return _digests(_named(read))
+    return _digests(_direct_pieces(read))
 
 
 def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
@@ -52,10 +52,10 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
     class's special method names, to detect an added method. The third holds the fields of every model that the
     workflow can encounter.
     """
-    found = _named(read)
+    found = _direct_pieces(read)
     reach = Reach(read, found)
     found |= {piece: _line(piece) for piece in reach.pieces if piece not in found}
-    facts = tuple((name, _digest(line)) for name, line in reach.lines)
+    extra_lines = tuple((name, _digest(line)) for name, line in reach.lines)
     specials = {
         (owner.node.name, _digest(" ".join(names))): None
         for owner, names in reach.specials.items()
@@ -71,27 +71,27 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
         for name, line in model.lines(_bare(owner), code)
     )
     listed = tuple((owner.node.name, tuple(model.members())) for owner, model in models.items())
-    return _digests(found) + facts + fields, tuple(specials), listed
+    return _digests(found) + extra_lines + fields, tuple(specials), listed
 
 
-def _named(read: Sequence[Names]) -> dict[Piece, str]:
+def _direct_pieces(read: Sequence[Names]) -> dict[Piece, str]:
     """Return the normalized line of each piece that the workflow references by name, transitively."""
     workflow = read[0].function
     found: dict[Piece, str] = {names.function: _line(names.function) for names in read}
     found[workflow] = normal_workflow(workflow.node, _decorators(read[0]))
-    waiting: list[tuple[_Resolve, Sequence[ast.AST], _Kinds]] = []
+    pending: list[tuple[_Resolve, Sequence[ast.AST], _Kinds]] = []
     for names in read:
         node = names.function.node
-        waiting.append((names.target, [node.args, *node.body], (Variable,)))
+        pending.append((names.target, [node.args, *node.body], (Variable,)))
         # The lint does not check decorators or the pieces below, so follow the functions that they call too.
         top = partial(names.top, names.function.module)
-        waiting.append((top, _decorators(names), (Variable, Function)))
-    for resolve, code, kinds in waiting:
+        pending.append((top, _decorators(names), (Variable, Function)))
+    for resolve, code, kinds in pending:
         for piece in _used(code, resolve, kinds, read[0]):
-            if piece not in found and not is_apart(piece, read[0]):
+            if piece not in found and not is_activity_or_workflow(piece, read[0]):
                 found[piece] = _line(piece)
                 top = partial(read[0].top, piece.module)
-                waiting.append((top, _code(piece), (Variable, Function)))
+                pending.append((top, _code(piece), (Variable, Function)))
     return found
 
 
@@ -121,21 +121,21 @@ def source_of(function: Function) -> str:
 
 def _decorators(names: Names) -> list[ast.expr]:
     """Return a function's decorators, except the one that declares it a workflow."""
-    made = maker_of(names.function, names)
-    return [one for one in names.function.node.decorator_list if made is None or one is not made[1]]
+    role = role_decorator(names.function, names)
+    return [one for one in names.function.node.decorator_list if role is None or one is not role[1]]
 
 
 def _used(
     code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds, names: Names
 ) -> Iterator[Piece]:
     """Yield the pieces of ``kinds`` that ``code`` references, and the classes that it calls, accesses or extends."""
-    apart: set[ast.AST] = set()
+    skipped: set[ast.AST] = set()
     for node in (node for tree in code for node in ast.walk(tree)):
-        if node in apart:
+        if node in skipped:
             continue
         if isinstance(node, ast.Call):
             for method in _activity_methods(node, resolve, names):
-                apart.update(ast.walk(method))
+                skipped.update(ast.walk(method))
         match node:
             case ast.Name() | ast.Attribute() if isinstance(found := resolve(node), kinds):
                 yield found
@@ -156,11 +156,17 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
     """
     for at, argument in enumerate(call.args, 1):
         if isinstance(argument, ast.Attribute) and isinstance(found := resolve(argument), Function):
-            taken = [each.arg for each in (*found.node.args.posonlyargs, *found.node.args.args)]
-            handed = isinstance(resolve(argument.value), Class) and len(call.args) - at >= len(
-                taken
-            )
-            if taken[:1] in (["self"], ["cls"]) and not handed and maker_of(found, names):
+            parameters = [
+                each.arg for each in (*found.node.args.posonlyargs, *found.node.args.args)
+            ]
+            passes_instance = isinstance(resolve(argument.value), Class) and len(
+                call.args
+            ) - at >= len(parameters)
+            if (
+                parameters[:1] in (["self"], ["cls"])
+                and not passes_instance
+                and role_decorator(found, names)
+            ):
                 yield argument
 
 

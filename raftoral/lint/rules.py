@@ -23,7 +23,7 @@ CLOCK: Final = Rule(
     "read the group's clock, once and recorded: `now = yield from Now()`",
 )
 PAUSE: Final = Rule("RPY10", "waits by the clock", 'wait with `yield from Sleep("10s")`')
-CHANCE: Final = Rule(
+RANDOMNESS: Final = Rule(
     "RPY11",
     "throws dice",
     "throw them once and recorded: `n = yield from Random(100)`; seed a generator of your own "
@@ -98,7 +98,7 @@ _FORBIDDEN: Final[dict[str, Rule]] = {
     ),
     "time.sleep": PAUSE,
     "asyncio.sleep": PAUSE,
-    **dict.fromkeys(("random", "secrets", "os.urandom", "os.getrandom"), CHANCE),
+    **dict.fromkeys(("random", "secrets", "os.urandom", "os.getrandom"), RANDOMNESS),
     **dict.fromkeys(("uuid.uuid1", "uuid.uuid4", "uuid.uuid7", "uuid.uuid6", "uuid.getnode"), UUID),
     **dict.fromkeys(
         (
@@ -170,7 +170,7 @@ _BUILTINS: Final[dict[str, Rule]] = {
     "__import__": DYNAMIC,
 }
 
-AT_RUN: Final = ("open", "input", "print", "id", "hash")
+GUARDED_BUILTINS: Final = ("open", "input", "print", "id", "hash")
 """The builtins that the guard also refuses at run time."""
 
 TYPES: Final = frozenset({"pathlib.Path", "zoneinfo.ZoneInfo"})
@@ -201,7 +201,7 @@ def rule_of_builtin(name: str) -> Rule | None:
     return _BUILTINS.get(name)
 
 
-_HOMES: Final = frozenset(
+_PARENT_MODULES: Final = frozenset(
     name.rsplit(".", count)[0] for name in _FORBIDDEN for count in range(1 + name.count("."))
 )
 
@@ -209,4 +209,4 @@ _HOMES: Final = frozenset(
 def refuses_in(module: str) -> bool:
     """Return whether a module, or any name in it, is refused."""
     rule = rule_of(module)
-    return module in _HOMES or (rule is not None and rule is not UNKNOWN)
+    return module in _PARENT_MODULES or (rule is not None and rule is not UNKNOWN)

@@ -9,7 +9,7 @@ import ast
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lint.modules import own_nodes
-from raftoral.lint.names import Outside, called
+from raftoral.lint.names import External, source_text
 
 if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
@@ -41,33 +41,33 @@ class Steps:
         for node in nodes:
             match node:
                 case ast.Expr(value) if not isinstance(value, ast.Yield | ast.YieldFrom):
-                    self._lost(value, "does nothing until it is yielded")
+                    self._report_unyielded(value, "does nothing until it is yielded")
                 case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
-                    if value is not None and not self._is_handed_on(name, nodes, parents):
-                        self._lost(value, f"`{name}` is never yielded")
+                    if value is not None and not self._is_passed_on(name, nodes, parents):
+                        self._report_unyielded(value, f"`{name}` is never yielded")
                 case ast.Return(ast.Call() as value) if self._flow:
-                    self._lost(value, "it is returned, and nobody yields it")
+                    self._report_unyielded(value, "it is returned, and nobody yields it")
                 case ast.Yield() | ast.YieldFrom() if self._flow:
-                    self._yielded(node)
+                    self._check_yield(node)
                 case ast.Call():
-                    self._durations(node)
+                    self._check_durations(node)
                 case _:
                     pass
 
     def _text(self, node: ast.expr) -> str:
-        return called(self._function.module, node)
+        return source_text(self._function.module, node)
 
     # -------------------------------------------------------------- durations
-    def _durations(self, node: ast.Call) -> None:
+    def _check_durations(self, node: ast.Call) -> None:
         """Report a number where an effect expects a duration."""
         match node.func:
             case ast.Attribute(_, "timeout" | "deadline" | "heartbeat"):
-                given = node.args[:1]
+                durations = node.args[:1]
             case ast.Attribute(_, "retry"):
-                given = [one.value for one in node.keywords if one.arg in ("first", "longest")]
+                durations = [one.value for one in node.keywords if one.arg in ("first", "longest")]
             case _:
-                given = node.args[:1] if self._names.effect(node) == "Sleep" else []
-        for one in given:
+                durations = node.args[:1] if self._names.effect(node) == "Sleep" else []
+        for one in durations:
             if self._names.kind(one) in ("int", "float") and self._names.effect(node) is not None:
                 text = _short(self._text(one))
                 self._visitor.report(
@@ -79,7 +79,7 @@ class Steps:
                 )
 
     # -------------------------------------------------------------- effects that are never yielded
-    def _lost(self, value: ast.expr, label: str) -> None:
+    def _report_unyielded(self, value: ast.expr, label: str) -> None:
         effect = self._names.effect(value)
         if effect is None and self._names.kind(value) != "flow":
             return
@@ -90,7 +90,7 @@ class Steps:
             message = f"`{text}` is made and never yielded"
         self._visitor.report("RPY01", message, value, label, help=(f"write `yield from {text}`",))
 
-    def _is_handed_on(self, name: str, nodes: list[ast.AST], parents: dict[int, ast.AST]) -> bool:
+    def _is_passed_on(self, name: str, nodes: list[ast.AST], parents: dict[int, ast.AST]) -> bool:
         """Return whether a variable is used anywhere in a way that could lead to it being yielded."""
         for node in nodes:
             if not (isinstance(node, ast.Name) and node.id == name):
@@ -105,11 +105,11 @@ class Steps:
         return False
 
     # -------------------------------------------------------------- yields of non-effects
-    def _yielded(self, node: ast.Yield | ast.YieldFrom) -> None:
+    def _check_yield(self, node: ast.Yield | ast.YieldFrom) -> None:
         value = node.value
         if value is None:
             help_ = "yield an effect; a workflow without any step has `yield from ()`"
-            self._no_effect(node, "nothing is yielded here", help_)
+            self._report_non_effect(node, "nothing is yielded here", help_)
             return
         match node:
             case ast.YieldFrom(ast.Tuple([]) | ast.List([])):
@@ -120,27 +120,27 @@ class Steps:
         effect = self._names.effect(value)
         if effect is not None:
             if effect == "Saga" and isinstance(node, ast.Yield):
-                self._no_effect(
+                self._report_non_effect(
                     value, "a saga is run by `yield from`", f"write `yield from {text}`"
                 )
             return
         target = self._names.target(value)
-        if isinstance(target, Outside) and target.dotted.startswith("raftoral."):
-            self._no_effect(
+        if isinstance(target, External) and target.dotted.startswith("raftoral."):
+            self._report_non_effect(
                 value, f"`{text}` is the class, not an effect", f"call it: `{text}(...)`"
             )
             return
         kind = self._names.kind(value)
         if isinstance(node, ast.YieldFrom) and kind in ("flow", "generator", "generatorexp"):
             return
-        self._by_kind(node, value, text, kind)
+        self._check_yielded_kind(node, value, text, kind)
 
-    def _by_kind(
+    def _check_yielded_kind(
         self, node: ast.Yield | ast.YieldFrom, value: ast.expr, text: str, kind: object
     ) -> None:
         if isinstance(value, ast.List | ast.Tuple) and _effects_in(self._names, value):
             inner = ", ".join(self._text(one) for one in value.elts)
-            self._no_effect(
+            self._report_non_effect(
                 value,
                 "a list of effects is no effect",
                 f'run them at once: `yield from Parallel("key", {_short(inner)})`',
@@ -158,9 +158,9 @@ class Steps:
                 'yield effects only; record a value with `yield from Checkpoint("key", value)`, '
                 'have a function run with `yield from Compute("key", function, ...)`'
             )
-        self._no_effect(value, f"`{text}` is {what}, not an effect", help_)
+        self._report_non_effect(value, f"`{text}` is {what}, not an effect", help_)
 
-    def _no_effect(self, node: ast.AST, message: str, help_: str) -> None:
+    def _report_non_effect(self, node: ast.AST, message: str, help_: str) -> None:
         self._visitor.report(
             "RPY02", message, node, "a workflow yields effects only", help=(help_,)
         )

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.lint import rules
 from raftoral.lint.modules import Class, Function, Module, Variable
-from raftoral.lint.names import Builtin, Outside, called
-from raftoral.lint.variables import doubt_about, made_as
+from raftoral.lint.names import Builtin, External, source_text
+from raftoral.lint.variables import assigned_as, why_not_constant
 
 if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
@@ -29,7 +29,7 @@ class Visitor(Protocol):
         label: str = "",
         *,
         help: tuple[str, ...] = (),
-        imported: Outside | None = None,
+        imported: External | None = None,
     ) -> None:
         """Report a diagnostic at a node of the function being checked.
 
@@ -42,7 +42,7 @@ class Visitor(Protocol):
         ...
 
 
-ACTIVITY: Final = 'have the owner run it: `yield from Compute("key", {0}, ...)`'
+ACTIVITY_HELP: Final = 'have the owner run it: `yield from Compute("key", {0}, ...)`'
 
 
 class Uses(ast.NodeVisitor):
@@ -54,7 +54,7 @@ class Uses(ast.NodeVisitor):
         self._module = names.function.module
 
     def _text(self, node: ast.expr) -> str:
-        return called(self._module, node)
+        return source_text(self._module, node)
 
     # -------------------------------------------------------------- nodes that are skipped
     def visit_FunctionDef(self, node: ast.FunctionDef) -> None:
@@ -84,19 +84,19 @@ class Uses(ast.NodeVisitor):
             self.visit(node.value)
             return
         self._use(found, node)
-        if not isinstance(self._names.target(node.value), Outside | Module | Class):
+        if not isinstance(self._names.target(node.value), External | Module | Class):
             self.visit(node.value)
 
-    def _use(self, found: Target | None, node: ast.expr, *, called: bool = False) -> None:
+    def _use(self, found: Target | None, node: ast.expr, *, is_called: bool = False) -> None:
         match found:
-            case Outside(dotted) if dotted not in rules.TYPES or called:
+            case External(dotted) if dotted not in rules.TYPES or is_called:
                 rule = rules.rule_of(dotted)
                 if rule is not None:
-                    self._refuse(rule, node, found)
+                    self._report_rule(rule, node, found)
             case Builtin(name):
                 rule = rules.rule_of_builtin(name)
                 if rule is not None:
-                    self._refuse(rule, node)
+                    self._report_rule(rule, node)
             case Variable():
                 self._variable(found, node)
             case Function() if not _is_activity(found, self._names):
@@ -104,25 +104,25 @@ class Uses(ast.NodeVisitor):
             case _:
                 pass
 
-    def _refuse(self, rule: rules.Rule, node: ast.expr, found: Outside | None = None) -> None:
+    def _report_rule(self, rule: rules.Rule, node: ast.expr, found: External | None = None) -> None:
         message = f"`{self._text(node)}` {rule.does}"
         self._visitor.report(rule.code, message, node, help=(rule.help,), imported=found)
 
     def _variable(self, variable: Variable, node: ast.expr) -> None:
-        made = made_as(variable, self._names)
-        if made is not None:
+        role = assigned_as(variable, self._names)
+        if role is not None:
             return
-        doubt = doubt_about(variable, self._names)
-        if doubt is None:
+        problem = why_not_constant(variable, self._names)
+        if problem is None:
             return
-        line = getattr(doubt.node, "lineno", None)
+        line = getattr(problem.node, "lineno", None)
         at = f" (line {line} of {variable.module.path.name})" if line else ""
         self._visitor.report(
             "RPY16",
-            f"the module variable `{variable.name}` {doubt.why}{at}",
+            f"the module variable `{variable.name}` {problem.why}{at}",
             node,
             "may have another value in a replay",
-            help=(doubt.help,),
+            help=(problem.help,),
         )
 
     # -------------------------------------------------------------- calls
@@ -138,18 +138,18 @@ class Uses(ast.NodeVisitor):
                 self._function(found, node)
             case Class():
                 self._instance(found, node)
-            case Variable() if (made := made_as(found, self._names)) is not None:
-                if made[0] == "activity":
-                    self._direct(node)
-            case Outside(dotted) if dotted in rules.NEEDS_ZONE and _arguments(node) < 2:
+            case Variable() if (role := assigned_as(found, self._names)) is not None:
+                if role[0] == "activity":
+                    self._report_direct_call(node)
+            case External(dotted) if dotted in rules.NEEDS_ZONE and _argument_count(node) < 2:
                 self._visitor.report(
                     "RPY10",
                     f"`{self._text(node.func)}` asks the machine for its time zone",
                     node,
                     help=(f"name the zone: `{self._text(node.func)}(..., UTC)`",),
                 )
-            case Outside(dotted) if dotted in rules.TYPES:
-                self._use(found, node.func, called=True)
+            case External(dotted) if dotted in rules.TYPES:
+                self._use(found, node.func, is_called=True)
             case Builtin("isinstance" | "issubclass"):
                 # Naming a type does not use it.
                 for argument in node.args[:1]:
@@ -157,30 +157,32 @@ class Uses(ast.NodeVisitor):
                 return
             case _:
                 self.visit(node.func)
-        self.arguments(node, found)
+        self.check_arguments(node, found)
         for part in (*node.args, *(keyword.value for keyword in node.keywords)):
             self.visit(part)
 
     def _function(self, function: Function, node: ast.Call) -> None:
         if _is_activity(function, self._names):
-            self._direct(node)
+            self._report_direct_call(node)
         elif isinstance(function.node, ast.AsyncFunctionDef):
-            self._async(node, f"`{self._text(node.func)}` is async, and nothing awaits it here")
+            self._report_async(
+                node, f"`{self._text(node.func)}` is async, and nothing awaits it here"
+            )
         else:
             self._visitor.follow(function, node)
         if isinstance(node.func, ast.Attribute):
             self.visit(node.func.value)
 
-    def _direct(self, node: ast.Call) -> None:
+    def _report_direct_call(self, node: ast.Call) -> None:
         name = self._text(node.func)
         self._visitor.report(
             "RPY05",
             f"the activity `{name}` is called directly, so it runs again in each replay",
             node,
-            help=(ACTIVITY.format(name),),
+            help=(ACTIVITY_HELP.format(name),),
         )
 
-    def _async(self, node: ast.AST, message: str) -> None:
+    def _report_async(self, node: ast.AST, message: str) -> None:
         self._visitor.report(
             "RPY06",
             message,
@@ -192,26 +194,26 @@ class Uses(ast.NodeVisitor):
             ),
         )
 
-    def _instance(self, made: Class, node: ast.Call) -> None:
+    def _instance(self, owner: Class, node: ast.Call) -> None:
         """Check the code that runs when a project class is instantiated."""
         for name in ("__new__", "__init__", "__post_init__"):
-            method = self._names.method(made, name)
+            method = self._names.method(owner, name)
             if method is not None:
                 self._visitor.follow(method, node)
-        for part in made.node.body:
+        for part in owner.node.body:
             for field in ast.walk(part) if isinstance(part, ast.AnnAssign) else ():
                 if isinstance(field, ast.keyword) and field.arg in ("default_factory", "factory"):
-                    self._default_factory(made, field.value, node)
+                    self._default_factory(owner, field.value, node)
 
-    def _default_factory(self, made: Class, factory: ast.expr, node: ast.Call) -> None:
-        found = self._names.top(made.module, factory)
-        rule = rules.rule_of(found.dotted) if isinstance(found, Outside) else None
+    def _default_factory(self, owner: Class, factory: ast.expr, node: ast.Call) -> None:
+        found = self._names.top(owner.module, factory)
+        rule = rules.rule_of(found.dotted) if isinstance(found, External) else None
         if rule is not None:
-            text = called(made.module, factory)
+            text = source_text(owner.module, factory)
             self._visitor.report(
                 rule.code,
-                f"`{made.node.name}` has a field made by `{text}` (line {factory.lineno} of "
-                f"{made.module.path.name}), which {rule.does}",
+                f"`{owner.node.name}` has a field made by `{text}` (line {factory.lineno} of "
+                f"{owner.module.path.name}), which {rule.does}",
                 node,
                 help=(f"give that field here; {rule.help}",),
             )
@@ -229,7 +231,7 @@ class Uses(ast.NodeVisitor):
             self._parts(node, skipped=1)
             return
         elif effect == "ForEach" and len(node.args) > 1:
-            self.ordered(node.args[1], node.args[1])
+            self.check_order(node.args[1], node.args[1])
         if isinstance(node.func, ast.Attribute) and effect in ("SetCell", "AwaitCallback"):
             self.visit(node.func.value)
         self._parts(node, skipped=None)
@@ -242,33 +244,33 @@ class Uses(ast.NodeVisitor):
         for keyword in node.keywords:
             self.visit(keyword.value)
 
-    def arguments(self, node: ast.Call, found: Target | None) -> None:
+    def check_arguments(self, node: ast.Call, found: Target | None) -> None:
         """Hook for checking the arguments of a call of ``found``."""
 
-    def ordered(self, value: ast.expr, node: ast.AST) -> None:
+    def check_order(self, value: ast.expr, node: ast.AST) -> None:
         """Hook for checking a value whose iteration order matters."""
 
 
-def _arguments(node: ast.Call) -> int:
+def _argument_count(node: ast.Call) -> int:
     return len(node.args) + len(node.keywords)
 
 
 def _is_activity(function: Function, names: Names) -> bool:
-    return made_by_decorator(function, names) == "activity"
+    return decorated_as(function, names) == "activity"
 
 
-def made_by_decorator(function: Function, names: Names) -> str | None:
+def decorated_as(function: Function, names: Names) -> str | None:
     """Return ``activity`` or ``workflow`` if the function is decorated as one, otherwise None."""
-    made = maker_of(function, names)
-    return None if made is None else made[0]
+    role = role_decorator(function, names)
+    return None if role is None else role[0]
 
 
-def maker_of(function: Function, names: Names) -> tuple[str, ast.expr] | None:
+def role_decorator(function: Function, names: Names) -> tuple[str, ast.expr] | None:
     """Return (``activity`` or ``workflow``, decorator) if the function is decorated as one."""
     for decorator in function.node.decorator_list:
         func = decorator.func if isinstance(decorator, ast.Call) else decorator
         match func, names.top(function.module, func):
-            case _, Outside(dotted) if dotted.startswith("raftoral."):
+            case _, External(dotted) if dotted.startswith("raftoral."):
                 last = dotted.rpartition(".")[2]
             case ast.Attribute(_, last), _:
                 pass  # `registry.workflow(...)`, with any name for the registry.

@@ -7,20 +7,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lint.modules import Class, Function, Variable
-from raftoral.lint.names import Builtin, Outside
+from raftoral.lint.names import Builtin, External
 from raftoral.lint.rules import rule_of, rule_of_builtin
 
 if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
 
-_FRESH: Final = frozenset({"list", "dict", "set", "bytearray", "iter"})
+_MUTABLE_BUILTINS: Final = frozenset({"list", "dict", "set", "bytearray", "iter"})
 _CONTAINERS: Final = frozenset({"collections", "array"})
-_ENDLESS: Final = frozenset({"itertools.count", "itertools.cycle"})
+_STATEFUL_ITERATORS: Final = frozenset({"itertools.count", "itertools.cycle"})
 _FROZEN: Final = ("Enum", "IntEnum", "StrEnum", "Flag", "NamedTuple", "Protocol")
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
+class NonConstant:
     """Why a variable is not a constant, the node that shows it, and what to write instead."""
 
     why: str
@@ -34,26 +34,28 @@ _INSTEAD: Final = (
 )
 
 
-def doubt_about(variable: Variable, names: Names, depth: int = 0) -> Doubt | None:
+def why_not_constant(variable: Variable, names: Names, depth: int = 0) -> NonConstant | None:
     """Return why ``variable`` may differ between two replays, or None if it is a constant."""
     if variable.changed is not None:
-        return Doubt("is changed while the program runs", variable.changed, _INSTEAD)
-    given = [value for value in variable.values if value is not None]
-    if len(variable.values) > 1 and len(given) > 1:
-        return Doubt(f"is assigned in {len(given)} places", given[-1], _INSTEAD)
-    if not given or made_as(variable, names) is not None:
+        return NonConstant("is changed while the program runs", variable.changed, _INSTEAD)
+    values = [value for value in variable.values if value is not None]
+    if len(variable.values) > 1 and len(values) > 1:
+        return NonConstant(f"is assigned in {len(values)} places", values[-1], _INSTEAD)
+    if not values or assigned_as(variable, names) is not None:
         return None
-    value = given[0]
-    outside = _source_of(value, variable, names, depth)
-    if outside is not None:
-        return outside
-    if not _said_constant(variable) and _can_change(value, variable, names):
+    value = values[0]
+    problem = _non_constant_source(value, variable, names, depth)
+    if problem is not None:
+        return problem
+    if not _is_declared_constant(variable) and _is_mutable(value, variable, names):
         help_ = f"write its name as a constant's if it never changes: `{_caps(variable.name)}`"
-        return Doubt("holds something that can be changed", value, f"{help_}; or {_INSTEAD}")
+        return NonConstant("holds something that can be changed", value, f"{help_}; or {_INSTEAD}")
     return None
 
 
-def _source_of(value: ast.expr, variable: Variable, names: Names, depth: int) -> Doubt | None:
+def _non_constant_source(
+    value: ast.expr, variable: Variable, names: Names, depth: int
+) -> NonConstant | None:
     """Return why an assigned value is not constant, judging by the names that it uses."""
     module = variable.module
     for node in ast.walk(value):
@@ -62,30 +64,34 @@ def _source_of(value: ast.expr, variable: Variable, names: Names, depth: int) ->
         found = names.top(module, node)
         text = ast.unparse(node)
         match found:
-            case Outside(dotted) if dotted in _ENDLESS:
-                return Doubt(f"is made by `{text}`, which goes on with each use", node, _INSTEAD)
-            case Outside(dotted, _, statement):
+            case External(dotted) if dotted in _STATEFUL_ITERATORS:
+                return NonConstant(
+                    f"is made by `{text}`, which goes on with each use", node, _INSTEAD
+                )
+            case External(dotted, _, statement):
                 rule = rule_of(dotted)
-                if rule is not None and not module.allows.on(
+                if rule is not None and not module.allows.covers(
                     rule.code, statement.lineno, statement.end_lineno or statement.lineno
                 ):
-                    return Doubt(f"is made from `{text}`, which {rule.does}", node, rule.help)
+                    return NonConstant(f"is made from `{text}`, which {rule.does}", node, rule.help)
             case Builtin(name):
                 rule = rule_of_builtin(name)
                 if rule is not None:
-                    return Doubt(f"is made by `{text}`, which {rule.does}", node, rule.help)
+                    return NonConstant(f"is made by `{text}`, which {rule.does}", node, rule.help)
             case Variable() if found is not variable:
-                inner = doubt_about(found, names, depth + 1)
+                inner = why_not_constant(found, names, depth + 1)
                 if inner is not None:
-                    return Doubt(f"is made from `{text}`, which {inner.why}", node, inner.help)
+                    return NonConstant(
+                        f"is made from `{text}`, which {inner.why}", node, inner.help
+                    )
             case _:
                 pass
     return None
 
 
-def _said_constant(variable: Variable) -> bool:
-    note = variable.annotation
-    if note is not None and ast.unparse(note).partition("[")[0].endswith("Final"):
+def _is_declared_constant(variable: Variable) -> bool:
+    annotation = variable.annotation
+    if annotation is not None and ast.unparse(annotation).partition("[")[0].endswith("Final"):
         return True
     return variable.name.strip("_").isupper()
 
@@ -94,22 +100,22 @@ def _caps(name: str) -> str:
     return name.upper()
 
 
-def _can_change(value: ast.expr, variable: Variable, names: Names) -> bool:
+def _is_mutable(value: ast.expr, variable: Variable, names: Names) -> bool:
     match value:
         case ast.List() | ast.Dict() | ast.Set() | ast.ListComp() | ast.DictComp() | ast.SetComp():
             return True
         case ast.Tuple(elements):
-            return any(_can_change(one, variable, names) for one in elements)
+            return any(_is_mutable(one, variable, names) for one in elements)
         case ast.GeneratorExp():
             return True
         case ast.Call(func):
             match names.top(variable.module, func):
                 case Builtin(name):
-                    return name in _FRESH
-                case Outside(dotted):
+                    return name in _MUTABLE_BUILTINS
+                case External(dotted):
                     return dotted.partition(".")[0] in _CONTAINERS
-                case Class() as made:
-                    return not _is_frozen(made)
+                case Class() as owner:
+                    return not _is_frozen(owner)
                 case Function():
                     return True
                 case _:
@@ -118,22 +124,22 @@ def _can_change(value: ast.expr, variable: Variable, names: Names) -> bool:
             return False
 
 
-def _is_frozen(made: Class) -> bool:
+def _is_frozen(owner: Class) -> bool:
     """Return whether a class's source declares its instances immutable."""
-    if any(ast.unparse(base).rpartition(".")[2] in _FROZEN for base in made.node.bases):
+    if any(ast.unparse(base).rpartition(".")[2] in _FROZEN for base in owner.node.bases):
         return True
-    return any("frozen=True" in ast.unparse(one) for one in made.node.decorator_list)
+    return any("frozen=True" in ast.unparse(one) for one in owner.node.decorator_list)
 
 
-def made_as(variable: Variable, names: Names) -> tuple[str, ast.expr] | None:
+def assigned_as(variable: Variable, names: Names) -> tuple[str, ast.expr] | None:
     """Return ``activity`` or ``workflow`` and the function, for ``f = activity("name")(function)``."""
     match variable.values:
-        case [ast.Call(ast.Call(maker), [function])] | [ast.Call(maker, [*_, function])]:
-            found = names.top(variable.module, maker)
+        case [ast.Call(ast.Call(decorator), [function])] | [ast.Call(decorator, [*_, function])]:
+            found = names.top(variable.module, decorator)
         case _:
             return None
-    if isinstance(function, ast.Constant) or not isinstance(found, Outside):
+    if isinstance(function, ast.Constant) or not isinstance(found, External):
         return None
     last = found.dotted.rpartition(".")[2].lower()
-    is_maker = found.dotted.startswith("raftoral.") and last in ("activity", "workflow")
-    return (last, function) if is_maker else None
+    is_decorator = found.dotted.startswith("raftoral.") and last in ("activity", "workflow")
+    return (last, function) if is_decorator else None

@@ -59,7 +59,7 @@ _SYMBOLS: Final = {
 }
 
 
-class _Open:
+class _OpenDocument:
     """A document that is open in the editor: its current version, and the last version that parsed.
 
     ``units`` returns the length of a string in the encoding that the editor uses for columns.
@@ -68,19 +68,19 @@ class _Open:
     def __init__(self, path: Path, text: str, units: Callable[[str], int]) -> None:
         self.units = units
         self.raw = text
-        self.now = Document(str(path), text, beside(path))
-        self.known = self.now
+        self.current = Document(str(path), text, beside(path))
+        self.last_parsed = self.current
 
     def change(self, path: Path, text: str) -> None:
         """Replace the document's text."""
         self.raw = text
-        self.now = Document(str(path), text, beside(path))
-        if self.now.index is not None:
-            self.known = self.now
+        self.current = Document(str(path), text, beside(path))
+        if self.current.index is not None:
+            self.last_parsed = self.current
 
     def offset(self, position: lsp.Position) -> int:
         """Convert a protocol position to an offset, clamped to the end of its line."""
-        source = self.now.source
+        source = self.current.source
         line = min(position.line, len(source.starts) - 1)
         text = source.line(line + 1)
         units = position.character
@@ -92,7 +92,7 @@ class _Open:
 
     def position(self, offset: int) -> lsp.Position:
         """Convert an offset to a protocol position."""
-        source = self.now.source
+        source = self.current.source
         line, column = source.place(min(offset, len(source.text)))
         before = source.line(line)[: column - 1]
         return lsp.Position(line - 1, self.units(before))
@@ -103,17 +103,23 @@ class _Open:
 
     def tokens(self) -> list[int]:
         """Return the semantic tokens: five integers each, with positions relative to the previous token."""
-        text = self.now.source.text
+        text = self.current.source.text
         found: list[int] = []
         column = last = at = 0
-        for one in painted(text, self.now.index) if self.now.readable else ():
-            between = text[at : one.start]
+        for token in painted(text, self.current.index) if self.current.readable else ():
+            between = text[at : token.start]
             lines = between.count("\n")
             column = (0 if lines else column) + self.units(between[between.rfind("\n") + 1 :])
-            bits = sum(1 << MARKS.index(mark) for mark in one.marks)
-            word = self.units(text[one.start : one.end])
-            found += [lines, column if lines else column - last, word, KINDS.index(one.kind), bits]
-            last, at = column, one.end
+            bits = sum(1 << MARKS.index(mark) for mark in token.marks)
+            word = self.units(text[token.start : token.end])
+            found += [
+                lines,
+                column if lines else column - last,
+                word,
+                KINDS.index(token.kind),
+                bits,
+            ]
+            last, at = column, token.end
             column += word
         return found
 
@@ -132,46 +138,49 @@ class Server(LanguageServer):
     def __init__(self, version: str) -> None:
         # pygls applies incremental changes with `str.splitlines`, which also ends a line at U+2028.
         super().__init__("raftoral", version, lsp.TextDocumentSyncKind.Full)
-        self.open: dict[str, _Open] = {}
+        self.open: dict[str, _OpenDocument] = {}
 
-    def take(self, uri: str) -> None:
+    def refresh(self, uri: str) -> None:
         """Reparse a document and publish its diagnostics."""
         document = self.workspace.get_text_document(uri)
         if uri in self.open:
             self.open[uri].change(_path(uri), document.source)
         else:
             units = document.position_codec.client_num_units
-            self.open[uri] = _Open(_path(uri), document.source, units)
+            self.open[uri] = _OpenDocument(_path(uri), document.source, units)
         text = self.open[uri]
-        found = [_reported(one, text, uri) for one in text.now.read.diagnostics.all()]
+        found = [_to_lsp_diagnostic(one, text, uri) for one in text.current.read.diagnostics.all()]
         self.text_document_publish_diagnostics(
             lsp.PublishDiagnosticsParams(uri, found, document.version)
         )
 
-    def at(self, place: Any) -> tuple[_Open, int]:
+    def at(self, params: Any) -> tuple[_OpenDocument, int]:
         """Return the document and the offset that a request refers to."""
-        text = self.open[place.text_document.uri]
-        return text, text.offset(place.position)
+        text = self.open[params.text_document.uri]
+        return text, text.offset(params.position)
 
 
-def _reported(one: Diagnostic, text: _Open, uri: str) -> lsp.Diagnostic:
-    words = [one.message, *([one.label] if one.label else [])]
-    words += [*(f"help: {more}" for more in one.help), *(f"note: {more}" for more in one.notes)]
-    words += [f"help: {fix.title}" for fix in one.fixes if fix.title != one.label]
+def _to_lsp_diagnostic(diagnostic: Diagnostic, text: _OpenDocument, uri: str) -> lsp.Diagnostic:
+    lines = [diagnostic.message, *([diagnostic.label] if diagnostic.label else [])]
+    lines += [
+        *(f"help: {more}" for more in diagnostic.help),
+        *(f"note: {more}" for more in diagnostic.notes),
+    ]
+    lines += [f"help: {fix.title}" for fix in diagnostic.fixes if fix.title != diagnostic.label]
     severity = lsp.DiagnosticSeverity
-    unused = one.code in ("RWF0501", "RWF0502", "RWF0506", "RWF0232")
+    unused = diagnostic.code in ("RWF0501", "RWF0502", "RWF0506", "RWF0232")
     return lsp.Diagnostic(
-        text.range(one.span),
-        "\n".join(words),
-        severity.Error if one.severity == "error" else severity.Warning,
-        one.code,
+        text.range(diagnostic.span),
+        "\n".join(lines),
+        severity.Error if diagnostic.severity == "error" else severity.Warning,
+        diagnostic.code,
         source="raftoral",
         tags=[lsp.DiagnosticTag.Unnecessary] if unused else None,
         related_information=[
             lsp.DiagnosticRelatedInformation(
                 lsp.Location(uri, text.range(label.span)), label.text or "see here"
             )
-            for label in one.labels
+            for label in diagnostic.labels
         ],
     )
 
@@ -179,21 +188,21 @@ def _reported(one: Diagnostic, text: _Open, uri: str) -> lsp.Diagnostic:
 def make(version: str) -> Server:
     """Return a server with all features registered."""
     server = Server(version)
-    _register_texts(server)
-    _register_names(server)
-    _register_looks(server)
-    _register_changes(server)
+    _register_sync(server)
+    _register_navigation(server)
+    _register_decorations(server)
+    _register_edits(server)
     return server
 
 
-def _register_texts(server: Server) -> None:
+def _register_sync(server: Server) -> None:
     @server.feature(lsp.TEXT_DOCUMENT_DID_OPEN)
     def opened(params: lsp.DidOpenTextDocumentParams) -> None:
-        server.take(params.text_document.uri)
+        server.refresh(params.text_document.uri)
 
     @server.feature(lsp.TEXT_DOCUMENT_DID_CHANGE)
     def changed(params: lsp.DidChangeTextDocumentParams) -> None:
-        server.take(params.text_document.uri)
+        server.refresh(params.text_document.uri)
 
     @server.feature(lsp.TEXT_DOCUMENT_DID_CLOSE)
     def closed(params: lsp.DidCloseTextDocumentParams) -> None:
@@ -202,11 +211,11 @@ def _register_texts(server: Server) -> None:
         server.text_document_publish_diagnostics(lsp.PublishDiagnosticsParams(uri, []))
 
 
-def _register_names(server: Server) -> None:
+def _register_navigation(server: Server) -> None:
     @server.feature(lsp.TEXT_DOCUMENT_HOVER)
     def hover(params: lsp.HoverParams) -> lsp.Hover | None:
         text, offset = server.at(params)
-        found = text.now.hover(offset)
+        found = text.current.hover(offset)
         if found is None:
             return None
         return lsp.Hover(lsp.MarkupContent(lsp.MarkupKind.Markdown, found[0]), text.range(found[1]))
@@ -222,7 +231,7 @@ def _register_names(server: Server) -> None:
                 kind=_KINDS.get(one.kind, lsp.CompletionItemKind.Variable),
                 detail=one.about or None,
             )
-            for one in text.now.offers(offset, text.known)
+            for one in text.current.offers(offset, text.last_parsed)
         ]
 
     @server.feature(
@@ -230,8 +239,8 @@ def _register_names(server: Server) -> None:
     )
     def signature(params: lsp.SignatureHelpParams) -> lsp.SignatureHelp | None:
         text, offset = server.at(params)
-        readable = text.now.readable
-        found = signatures(text.now.source.text, offset, text.known) if readable else []
+        readable = text.current.readable
+        found = signatures(text.current.source.text, offset, text.last_parsed) if readable else []
         shown = [
             lsp.SignatureInformation(
                 one.label,
@@ -246,35 +255,35 @@ def _register_names(server: Server) -> None:
     @server.feature(lsp.TEXT_DOCUMENT_DEFINITION)
     def definition(params: lsp.DefinitionParams) -> lsp.Location | None:
         text, offset = server.at(params)
-        one = text.now.index and text.now.index.at(offset)
-        return lsp.Location(params.text_document.uri, text.range(one.span)) if one else None
+        symbol = text.current.index and text.current.index.at(offset)
+        return lsp.Location(params.text_document.uri, text.range(symbol.span)) if symbol else None
 
     @server.feature(lsp.TEXT_DOCUMENT_REFERENCES)
     def references(params: lsp.ReferenceParams) -> list[lsp.Location]:
         text, offset = server.at(params)
-        one = text.now.index and text.now.index.at(offset)
-        uses = sorted(set(one.uses)) if one else []
-        if one and not params.context.include_declaration:
-            uses.remove(one.span)
+        symbol = text.current.index and text.current.index.at(offset)
+        uses = sorted(set(symbol.uses)) if symbol else []
+        if symbol and not params.context.include_declaration:
+            uses.remove(symbol.span)
         return [lsp.Location(params.text_document.uri, text.range(use)) for use in uses]
 
     @server.feature(lsp.TEXT_DOCUMENT_DOCUMENT_SYMBOL)
     def symbols(params: lsp.DocumentSymbolParams) -> list[lsp.DocumentSymbol]:
         text = server.open[params.text_document.uri]
-        file = text.now.read.file
+        file = text.current.read.file
         return [
             lsp.DocumentSymbol(name, _SYMBOLS[kind], text.range(whole), text.range(place))
             for kind, name, place, whole in (outline(file) if file else ())
         ]
 
 
-def _register_looks(server: Server) -> None:
+def _register_decorations(server: Server) -> None:
     @server.feature(lsp.TEXT_DOCUMENT_INLAY_HINT)
     def hints(params: lsp.InlayHintParams) -> list[lsp.InlayHint]:
         text = server.open[params.text_document.uri]
         found = (
             lsp.InlayHint(text.position(at), label, lsp.InlayHintKind.Type)
-            for at, label in text.now.hints()
+            for at, label in text.current.hints()
         )
         return [
             each
@@ -289,27 +298,27 @@ def _register_looks(server: Server) -> None:
         return lsp.SemanticTokens(server.open[params.text_document.uri].tokens())
 
 
-def _register_changes(server: Server) -> None:
+def _register_edits(server: Server) -> None:
     @server.feature(lsp.TEXT_DOCUMENT_RENAME)
     def rename(params: lsp.RenameParams) -> lsp.WorkspaceEdit | None:
         text, offset = server.at(params)
-        one = text.now.index and text.now.index.at(offset)
-        if not one:
+        symbol = text.current.index and text.current.index.at(offset)
+        if not symbol:
             return None
-        assert text.now.index is not None
-        changes = text.now.index.renamed(one, params.new_name)
+        assert text.current.index is not None
+        changes = text.current.index.renamed(symbol, params.new_name)
         fix = Fix("rename", tuple(Edit(*each) for each in changes.items()))
         _check_rename(text, fix, params.new_name)
         return lsp.WorkspaceEdit({params.text_document.uri: text.edits(fix)})
 
     @server.feature(lsp.TEXT_DOCUMENT_FORMATTING)
     def formatting(params: lsp.DocumentFormattingParams) -> list[lsp.TextEdit]:
-        return _formatted(server.open[params.text_document.uri])
+        return _format_edits(server.open[params.text_document.uri])
 
     @server.feature(lsp.TEXT_DOCUMENT_RANGE_FORMATTING)
     def range_formatting(params: lsp.DocumentRangeFormattingParams) -> list[lsp.TextEdit]:
         first, last = params.range.start.line, params.range.end.line
-        edits = _formatted(server.open[params.text_document.uri])
+        edits = _format_edits(server.open[params.text_document.uri])
         return [e for e in edits if e.range.start.line <= last and e.range.end.line >= first]
 
     @server.feature(
@@ -324,31 +333,31 @@ def _register_changes(server: Server) -> None:
             lsp.CodeAction(
                 fix.title,
                 kind=lsp.CodeActionKind.QuickFix,
-                diagnostics=[_reported(one, text, uri)],
+                diagnostics=[_to_lsp_diagnostic(diagnostic, text, uri)],
                 is_preferred=fix.safe,
                 edit=lsp.WorkspaceEdit({uri: text.edits(fix)}),
             )
-            for one in text.now.read.diagnostics.all()
-            if one.span.start <= end and start <= one.span.end
-            for fix in one.fixes
+            for diagnostic in text.current.read.diagnostics.all()
+            if diagnostic.span.start <= end and start <= diagnostic.span.end
+            for fix in diagnostic.fixes
         ]
 
 
-def _check_rename(text: _Open, fix: Fix, name: str) -> None:
+def _check_rename(text: _OpenDocument, fix: Fix, name: str) -> None:
     """Reject a rename that would increase the number of errors in the document."""
-    new, _ = applied(text.now.source.text, [fix])
-    path = Path(text.now.source.path)
+    new, _ = applied(text.current.source.text, [fix])
+    path = Path(text.current.source.path)
     found = read(Source(str(path), new).clean(), beside(path)).diagnostics.all()
-    before = sum(d.severity == "error" for d in text.now.read.diagnostics.all())
-    wrong = [d for d in found if d.severity == "error"]
-    if len(wrong) > before:
-        raise JsonRpcInvalidParams(f"`{name}` cannot be the name: {wrong[0].message}")
+    before = sum(d.severity == "error" for d in text.current.read.diagnostics.all())
+    errors = [d for d in found if d.severity == "error"]
+    if len(errors) > before:
+        raise JsonRpcInvalidParams(f"`{name}` cannot be the name: {errors[0].message}")
 
 
-def _formatted(text: _Open) -> list[lsp.TextEdit]:
+def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
     """Return the line edits that format the document, or none if it does not parse."""
-    new = format_source(modernized(text.now.source), Diagnostics())
-    if new is None or any(one.code == "RWF0001" for one in text.now.read.diagnostics.all()):
+    new = format_source(modernized(text.current.source), Diagnostics())
+    if new is None or any(one.code == "RWF0001" for one in text.current.read.diagnostics.all()):
         return []
     before, after = _LINE.findall(text.raw), _LINE.findall(new)
 

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.registry")
 
-_sound: WeakKeyDictionary[Workflow[Any, Any], Mail] = WeakKeyDictionary()
+_passed_lint: WeakKeyDictionary[Workflow[Any, Any], Mail] = WeakKeyDictionary()
 """The signals and updates of each workflow that passed the lint. Cached because tests register workflows repeatedly."""
 
 _unchecked: ContextVar[bool] = ContextVar("unchecked", default=False)
@@ -79,16 +79,16 @@ class Registry:
             self.add_activity(each)
         for queue in queues:
             self.add_queue(queue)
-        self._looked_at: set[object] = set()
+        self._types_checked: set[object] = set()
         self.warn_of_unresolved_types()
 
     def warn_of_unresolved_types(self) -> None:
         """Log a warning, once, for each required annotation that cannot be resolved. Called at node startup."""
         registered: list[Any] = [*self.workflows.values(), *self.activities.values()]
-        for one in registered:
-            if one not in self._looked_at:
-                self._looked_at.add(one)
-                for warning in unresolved(one):
+        for item in registered:
+            if item not in self._types_checked:
+                self._types_checked.add(item)
+                for warning in unresolved(item):
                     log.warning("%s", warning)
 
     def add_queue(self, queue: Queue) -> None:
@@ -106,12 +106,12 @@ class Registry:
             )
         if (one.name, one.version) in self.workflows and not replace:
             raise UsageError(f"workflow {one.name} version {one.version} is registered twice")
-        if one not in _sound and not _unchecked.get():
+        if one not in _passed_lint and not _unchecked.get():
             self._check(one)
         self.workflows[one.name, one.version] = one
-        self.mailboxes[one.name, one.version] = Mailboxes(one, _sound.get(one))
+        self.mailboxes[one.name, one.version] = Mailboxes(one, _passed_lint.get(one))
 
-    def _check(self, one: Workflow[Any, Any]) -> None:
+    def _check(self, workflow: Workflow[Any, Any]) -> None:
         """Lint a workflow's current source, and raise `DefinitionRefused` if it has errors.
 
         Warnings are only shown by `raftoral lint`.
@@ -121,15 +121,15 @@ class Registry:
         from raftoral.lint.modules import Project
 
         self._project = self._project or Project()
-        checked = check_workflow(one, self._project)
-        python_definition(one, checked)
+        checked = check_workflow(workflow, self._project)
+        python_definition(workflow, checked)
         if not checked.has_errors:
-            _sound[one] = checked.mail
+            _passed_lint[workflow] = checked.mail
         if not checked.has_errors or not self._lint:
             return
         errors = "".join(render_all(report.errors, report.source) for report in checked.reports)
         raise DefinitionRefused(
-            f"workflow {one.name} version {one.version} cannot be repeated by a replay\n\n"
+            f"workflow {workflow.name} version {workflow.version} cannot be repeated by a replay\n\n"
             f"{errors.rstrip()}\n\n"
             "`raftoral explain CODE` has an example of each. If a line is right all the same, write "
             "why at its end: `# raftoral: allow CODE because ...`"
@@ -140,9 +140,11 @@ class Registry:
         one = as_bound(one)
         if not isinstance(one, Activity):
             raise UsageError(f'{one!r} is not an activity: decorate it with @activity("name")')
-        known = self.activities.get(one.name)
+        existing = self.activities.get(one.name)
         # `@registry.activity` on a method registered the unbound function, which the bound method may replace.
-        if known is not None and known.function is not getattr(one.function, "__func__", None):
+        if existing is not None and existing.function is not getattr(
+            one.function, "__func__", None
+        ):
             raise UsageError(f"activity {one.name} is registered twice")
         one.check_process()
         self.activities[one.name] = one
@@ -153,10 +155,10 @@ class Registry:
         """Return the function that implements a call (None if missing), and whether it runs in a subprocess."""
         if call.function is not None and not call.unbound:
             return call.function, call.process
-        one = self.activities.get(call.activity)
-        if one is None or one.needs_object(call.args):
+        registered = self.activities.get(call.activity)
+        if registered is None or registered.needs_object(call.args):
             return None, False
-        return one.function, one.process
+        return registered.function, registered.process
 
     def activity(
         self, name: str, *, process: bool = False, queue: Queue | str | None = None
@@ -164,9 +166,9 @@ class Registry:
         """Return a decorator that registers a function as an activity. See `raftoral.activity` for the options."""
 
         def add(function: Callable[..., Any]) -> Activity[..., Any]:
-            made = activity(name, process=process, queue=queue)(function)
-            self.add_activity(made)
-            return made
+            decorated = activity(name, process=process, queue=queue)(function)
+            self.add_activity(decorated)
+            return decorated
 
         return add
 
@@ -174,8 +176,8 @@ class Registry:
         """Return a decorator that registers a generator function as a workflow."""
 
         def add(function: Any) -> Workflow[..., Any]:
-            made: Workflow[..., Any] = workflow(name, version=version)(function)
-            self.add_workflow(made)
-            return made
+            decorated: Workflow[..., Any] = workflow(name, version=version)(function)
+            self.add_workflow(decorated)
+            return decorated
 
         return add

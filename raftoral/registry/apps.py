@@ -36,11 +36,11 @@ def load_app(spec: str, prefix: str = "--app: ") -> Registry:
     from raftoral.registry.app import Registry
 
     if spec.endswith(".py"):
-        return _only_registry(_loaded(spec, prefix), spec, prefix)
-    place, name, registry = _named(spec, prefix)
+        return _only_registry(_import_target(spec, prefix), spec, prefix)
+    target, name, registry = _resolve_spec(spec, prefix)
     if not isinstance(registry, Registry):
         raise UsageError(
-            f"{prefix}{name!r} in {place} is a {type(registry).__name__}; it must be a "
+            f"{prefix}{name!r} in {target} is a {type(registry).__name__}; it must be a "
             "raftoral.Registry(workflows=[...], activities=[...])"
         )
     return registry
@@ -50,16 +50,16 @@ def _only_registry(module: ModuleType, spec: str, prefix: str) -> Registry:
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Activity, Workflow
 
-    found = {id(one): (name, one) for name, one in vars(module).items()}.values()
-    registries = [(name, one) for name, one in found if isinstance(one, Registry)]
+    found = {id(value): (name, value) for name, value in vars(module).items()}.values()
+    registries = [(name, value) for name, value in found if isinstance(value, Registry)]
     if len(registries) > 1:
         choice = " or ".join(f"{spec}:{name}" for name, _ in registries)
         raise UsageError(f"{prefix}{spec} has more than one registry; write {choice}")
     if registries:
         return registries[0][1]
     return Registry(
-        workflows=[one for _, one in found if isinstance(one, Workflow)],
-        activities=[one for _, one in found if isinstance(one, Activity)],
+        workflows=[value for _, value in found if isinstance(value, Workflow)],
+        activities=[value for _, value in found if isinstance(value, Activity)],
     )
 
 
@@ -72,49 +72,53 @@ def load_workflows(spec: str) -> list[Workflow[Any, Any]]:
     from raftoral.replay.effects import Workflow
 
     with unchecked():
-        place, name, found = _named(spec, "")
+        target, name, found = _resolve_spec(spec, "")
     if isinstance(found, Registry):
         return list(found.workflows.values())
     if isinstance(found, Workflow):
         return [found]
     raise UsageError(
-        f"{name!r} in {place} is a {type(found).__name__}; it must be a workflow or a "
+        f"{name!r} in {target} is a {type(found).__name__}; it must be a workflow or a "
         "raftoral.Registry"
     )
 
 
 def load_file(path: Path) -> ModuleType:
     """Execute a Python file and return its module. Raises `UsageError` if the file does not exist."""
-    return _file(path, "")
+    return _import_file(path, "")
 
 
-def _named(spec: str, prefix: str) -> tuple[str, str, object]:
+def _resolve_spec(spec: str, prefix: str) -> tuple[str, str, object]:
     """Resolve ``FILE.py:NAME`` or ``MODULE:NAME`` to (file or module, name, object).
 
     Error messages start with ``prefix``, which names the command-line option.
     """
-    place, colon, name = spec.rpartition(":")
-    if not colon or not place or not name.isidentifier():
+    target, colon, name = spec.rpartition(":")
+    if not colon or not target or not name.isidentifier():
         raise UsageError(
             f"{prefix}write FILE.py:NAME or MODULE:NAME, such as app.py:registry, not {spec!r}"
         )
-    module = _loaded(place, prefix)
+    module = _import_target(target, prefix)
     try:
-        return place, name, getattr(module, name)
+        return target, name, getattr(module, name)
     except AttributeError:
-        raise UsageError(f"{prefix}{place} has nothing named {name!r}") from None
+        raise UsageError(f"{prefix}{target} has nothing named {name!r}") from None
 
 
-def _loaded(place: str, prefix: str) -> ModuleType:
+def _import_target(target: str, prefix: str) -> ModuleType:
     """Import a module by file path or by name."""
     try:
-        return _file(Path(place), prefix) if place.endswith(".py") else _module(place, prefix)
+        return (
+            _import_file(Path(target), prefix)
+            if target.endswith(".py")
+            else _import_module(target, prefix)
+        )
     except RaftoralError:
         raise
     except Exception as error:
         # The error is in the user's code, so report its location.
         raise UsageError(
-            f"{prefix}{place} fails at {_where(error)}: {type(error).__name__}: {error}"
+            f"{prefix}{target} fails at {_error_location(error)}: {type(error).__name__}: {error}"
         ) from error
 
 
@@ -124,13 +128,13 @@ def source_folders() -> set[Path]:
     return {Path(file).parent for file in files if file and not file.startswith(INSTALLED)}
 
 
-def _where(error: Exception) -> str:
+def _error_location(error: Exception) -> str:
     """Return ``file:line`` of an error: the innermost frame outside installed packages."""
     if isinstance(error, SyntaxError):
         return f"{error.filename}:{error.lineno}"
     frames = traceback.extract_tb(error.__traceback__)
-    own = [frame for frame in frames if not frame.filename.startswith(INSTALLED)]
-    frame = (own or frames)[-1]
+    user_frames = [frame for frame in frames if not frame.filename.startswith(INSTALLED)]
+    frame = (user_frames or frames)[-1]
     return f"{frame.filename}:{frame.lineno}"
 
 
@@ -141,10 +145,10 @@ INSTALLED: Final = (
 )
 
 
-def _file(path: Path, prefix: str) -> ModuleType:
+def _import_file(path: Path, prefix: str) -> ModuleType:
     if not path.is_file():
         raise UsageError(f"{prefix}there is no file {path}")
-    _importable(path.resolve().parent)
+    _add_to_path(path.resolve().parent)
     spec = importlib.util.spec_from_file_location(path.stem, path.resolve())
     assert spec is not None
     assert spec.loader is not None
@@ -159,8 +163,8 @@ def _file(path: Path, prefix: str) -> ModuleType:
     return module
 
 
-def _module(name: str, prefix: str) -> ModuleType:
-    _importable(Path.cwd())
+def _import_module(name: str, prefix: str) -> ModuleType:
+    _add_to_path(Path.cwd())
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
@@ -172,6 +176,6 @@ def _module(name: str, prefix: str) -> ModuleType:
         raise
 
 
-def _importable(folder: Path) -> None:
+def _add_to_path(folder: Path) -> None:
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))

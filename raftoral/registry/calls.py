@@ -23,20 +23,24 @@ def obstacle(registry: Registry, call: Invocation) -> str:
             return "needs an object. Register its bound method: Registry(activities=[shop.price])"
         return "is not registered. Add it to the node's Registry"
     if type(function) is FunctionType and not call.kwargs:
-        return _cached(function, len(call.args), ())
+        return _cached_binding_error(function, len(call.args), ())
     return unbound(function, len(call.args), dict(call.kwargs))
 
 
 def unbound(function: Callable[..., Any], count: int, names: Iterable[str]) -> str:
     """Return why a function rejects ``count`` positional arguments plus the keywords ``names``, or ""."""
-    check = _cached if isinstance(function, (FunctionType, MethodType)) else _unbound
+    check = (
+        _cached_binding_error
+        if isinstance(function, (FunctionType, MethodType))
+        else _binding_error
+    )
     return check(function, count, tuple(names))
 
 
-def _unbound(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
+def _binding_error(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
     try:
         # Ignore the wrapped function's signature: a decorator may add arguments.
-        signature = signature_of(_bare(function), follow_wrapped=False)
+        signature = signature_of(_without_signature(function), follow_wrapped=False)
     except (TypeError, ValueError):
         return ""  # No signature is available, so only the call itself can fail.
     try:
@@ -49,20 +53,20 @@ def _unbound(function: Callable[..., Any], count: int, names: tuple[str, ...]) -
     return ""
 
 
-_cached = lru_cache(1024)(_unbound)
+_cached_binding_error = lru_cache(1024)(_binding_error)
 
 
-def _bare(function: Callable[..., Any]) -> Callable[..., Any]:
+def _without_signature(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return a copy of a function without the ``__signature__`` that a decorator may have set."""
     if isinstance(function, MethodType):
-        return MethodType(_bare(function.__func__), function.__self__)
+        return MethodType(_without_signature(function.__func__), function.__self__)
     if not isinstance(function, FunctionType):
         return function
-    bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
-    bare.__kwdefaults__ = function.__kwdefaults__
-    return bare
+    plain = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+    plain.__kwdefaults__ = function.__kwdefaults__
+    return plain
 
 
-def refusal(activity: str, path: str, why: str) -> str:
+def refusal(activity: str, path: str, reason: str) -> str:
     """Return the reason to report for a run that cannot continue until a fix is deployed."""
-    return f"activity {activity} (step `{path}`) {why}; the run resumes when a node restarts with the fix"
+    return f"activity {activity} (step `{path}`) {reason}; the run resumes when a node restarts with the fix"

@@ -12,7 +12,7 @@ from raftoral.errors import InvalidInput
 MIN_RUNS: Final = 20
 """Default number of outcomes required before a canary is judged."""
 
-_WHOLE: Final = 10_000
+_BASIS_POINTS: Final = 10_000
 
 Verdict: TypeAlias = Literal["no_limit", "too_early", "within", "beyond", "outage"]
 """``outage`` means that the older version exceeds the limit too, so a rollback would not help."""
@@ -37,7 +37,7 @@ class Limit(NamedTuple):
     @property
     def is_valid(self) -> bool:
         """Whether the limit is in range, so that it is possible to exceed it."""
-        return 0 <= self.basis_points < _WHOLE and self.min_runs > 0
+        return 0 <= self.basis_points < _BASIS_POINTS and self.min_runs > 0
 
 
 class Share(NamedTuple):
@@ -65,7 +65,7 @@ class Outcomes(NamedTuple):
 
     def exceed(self, limit: Limit) -> bool:
         """Return whether the failure rate is above the limit."""
-        return self.bad * _WHOLE > limit.basis_points * self.total
+        return self.bad * _BASIS_POINTS > limit.basis_points * self.total
 
 
 class Rollback(NamedTuple):

@@ -74,7 +74,7 @@ class Standing(NamedTuple):
     rollback: Sequence[int] = ()
 
 
-_decoded: Final = lru_cache(16)(Definition.decode)
+_decode_cached: Final = lru_cache(16)(Definition.decode)
 """Cached, because every start of a run reads a definition."""
 
 
@@ -88,7 +88,7 @@ def find(reader: Reader, name: str, version: int) -> Definition | None:
     if not 0 < version < 2**32:
         return None
     data = reader.get(_key(name, version))
-    return None if data is None else _decoded(data)
+    return None if data is None else _decode_cached(data)
 
 
 def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Definition | None:
@@ -114,39 +114,39 @@ def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | No
     """
     found = None
     for version, data in _versions(reader, name):
-        now = standing(reader, name, version)
-        if now.state == ACTIVE:
+        current = standing(reader, name, version)
+        if current.state == ACTIVE:
             found = data
-            if crc32(run_id.encode()) % 100 < now.percent:
+            if crc32(run_id.encode()) % 100 < current.percent:
                 break
-    return None if found is None else _decoded(found)
+    return None if found is None else _decode_cached(found)
 
 
 def shares(reader: Reader, name: str) -> dict[int, int]:
     """Return the percentage of new runs that `for_new_runs` assigns to each active version, newest first."""
-    found, taken = {}, 0
+    found, assigned = {}, 0
     for version, _ in _versions(reader, name):
-        if (now := standing(reader, name, version)).state == ACTIVE:
-            found[version] = max(now.percent - taken, 0)
-            taken += found[version]
+        if (current := standing(reader, name, version)).state == ACTIVE:
+            found[version] = max(current.percent - assigned, 0)
+            assigned += found[version]
     if found:
-        found[min(found)] += 100 - taken
+        found[min(found)] += 100 - assigned
     return found
 
 
 def canary_of(reader: Reader, name: str) -> int | None:
     """Return the newest version that is active or was rolled back, or None."""
     for version, _ in _versions(reader, name):
-        if (now := standing(reader, name, version)).state == ACTIVE or now.rollback:
+        if (current := standing(reader, name, version)).state == ACTIVE or current.rollback:
             return version
     return None
 
 
 def baseline(reader: Reader, name: str, version: int) -> int:
     """Return the version to compare with: the older one with the largest share, else the newest older one, or 0."""
-    taken = shares(reader, name)
+    percents = shares(reader, name)
     older = [each for each, _ in _versions(reader, name) if each < version]
-    return max(older, key=lambda each: (taken.get(each, -1), each), default=0)
+    return max(older, key=lambda each: (percents.get(each, -1), each), default=0)
 
 
 def limited(reader: Reader) -> list[tuple[str, int]]:
@@ -154,7 +154,7 @@ def limited(reader: Reader) -> list[tuple[str, int]]:
     return [
         (key[2:-5].decode(), int.from_bytes(key[-4:], "big"))
         for key, data in reader.scan(b"s/")
-        if (now := Standing(*unpack_record(data))).state == ACTIVE and now.limit
+        if (current := Standing(*unpack_record(data))).state == ACTIVE and current.limit
     ]
 
 
@@ -167,16 +167,16 @@ def rolled_back(reader: Reader) -> Iterator[Definition]:
 
 
 def roll_back(
-    txn: Transaction, name: str, version: int, since: int, seen: Outcomes, at: int
+    txn: Transaction, name: str, version: int, since: int, outcomes: Outcomes, at: int
 ) -> bool:
     """Retire a canary and return True, unless its state changed after ``since`` or no older version is active."""
-    now = standing(txn, name, version)
-    if (now.state, now.at) != (ACTIVE, since) or not now.limit:
+    current = standing(txn, name, version)
+    if (current.state, current.at) != (ACTIVE, since) or not current.limit:
         return False
     if not _has_older(txn, name, version):
         return False
-    rollback = [*Rollback(since, *seen)]
-    _put_standing(txn, name, version, Standing(RETIRING, at, limit=now.limit, rollback=rollback))
+    rollback = [*Rollback(since, *outcomes)]
+    _put_state(txn, name, version, Standing(RETIRING, at, limit=current.limit, rollback=rollback))
     return True
 
 
@@ -184,7 +184,7 @@ def _has_older(reader: Reader, name: str, version: int) -> bool:
     return any(each < version for each in shares(reader, name))
 
 
-def _bad_share(new: Standing) -> str:
+def _share_error(new: Standing) -> str:
     """Return why a share or its failure limit is invalid, or "" if both are valid."""
     if not 0 <= new.percent <= 100:
         return f"a share is 0 to 100 percent, not {new.percent}"
@@ -212,7 +212,7 @@ def all_definitions(reader: Reader) -> Iterator[Definition]:
         yield Definition.decode(data)
 
 
-def add(txn: Transaction, new: Definition, begins: Standing) -> tuple[bool, str]:
+def add(txn: Transaction, new: Definition, initial: Standing) -> tuple[bool, str]:
     """Deploy ``new``. Return whether it was added, and the reason if it was refused.
 
     Deploying the same code again has no effect. Different code under a deployed version is refused, and so is a
@@ -222,7 +222,7 @@ def add(txn: Transaction, new: Definition, begins: Standing) -> tuple[bool, str]
     if refusal or find(txn, new.name, new.version) is not None:
         return False, refusal
     txn.put(_key(new.name, new.version), new.encode())
-    _put_standing(txn, new.name, new.version, begins)
+    _put_state(txn, new.name, new.version, initial)
     return True, ""
 
 
@@ -239,28 +239,30 @@ def drafts(reader: Reader) -> list[Definition]:
 def in_use(reader: Reader) -> list[Definition]:
     """Return the versions that receive new runs, and the drafts."""
     found: list[Definition] = []
-    taken = ""
+    fully_served = ""
     for key, data in reader.scan(b"d/", reverse=True):
         name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
-        now = standing(reader, name, version)
-        if now.state == DRAFT or (now.state == ACTIVE and name != taken):
+        current = standing(reader, name, version)
+        if current.state == DRAFT or (current.state == ACTIVE and name != fully_served):
             found.append(Definition.decode(data))
-            taken = name if now.state == ACTIVE and now.percent == 100 else taken
+            fully_served = (
+                name if current.state == ACTIVE and current.percent == 100 else fully_served
+            )
     return found
 
 
 def enact(txn: Transaction, name: str, version: int, at: int) -> None:
     """Activate a draft. Has no effect on a version in any other state."""
-    now = standing(txn, name, version)
-    if now.state == DRAFT:
-        _put_standing(txn, name, version, now._replace(state=ACTIVE, at=at))
+    current = standing(txn, name, version)
+    if current.state == DRAFT:
+        _put_state(txn, name, version, current._replace(state=ACTIVE, at=at))
 
 
 def _refusal(reader: Reader, new: Definition) -> str:
     """Return why a definition cannot be deployed, or "" if it can be or already is."""
-    unfit = _unfit(new)
-    if unfit:
-        return unfit
+    invalid = _validation_error(new)
+    if invalid:
+        return invalid
     if find(reader, new.name, new.version) is not None:
         return conflict(reader, new)
     newest = _newest(reader, new.name)
@@ -279,7 +281,7 @@ def add_all(
     txn: Transaction,
     new: Sequence[Definition],
     checked_against: Sequence[str],
-    begins: Standing,
+    initial: Standing,
     checks: Sequence[str] = (),
 ) -> tuple[list[Definition], str]:
     """Deploy all of ``new`` atomically. Return the added definitions, and the reason if the deploy was refused.
@@ -289,49 +291,49 @@ def add_all(
     refused and the check must be repeated. The sequence is empty if no check was run.
 
     Python versions start as drafts, because the nodes may not have their code yet. The share and limit in
-    ``begins`` apply only to workflows that have an older active version to receive the other runs.
+    ``initial`` apply only to workflows that have an older active version to receive the other runs.
     """
     missing = [each for each in new if find(txn, each.name, each.version) is None]
-    if refusal := _bad_share(begins):
+    if refusal := _share_error(initial):
         return [], refusal
-    shared = [each for each in missing if begins.percent < 100 and shares(txn, each.name)]
-    if missing and begins.percent < 100 and not shared:
+    shared = [each for each in missing if initial.percent < 100 and shares(txn, each.name)]
+    if missing and initial.percent < 100 and not shared:
         return [], (
             f"{missing[0]} cannot take a share of the new runs, since no older version is active to take "
             "the others; deploy it without a share"
         )
-    for at, each in enumerate(new):
+    for index, each in enumerate(new):
         refusal = _refusal(txn, each)
         if refusal:
             return [], refusal
-        now = for_new_runs(txn, each.name)
-        seen = checked_against[at] if checked_against else None
-        if each in missing and seen not in (None, now.meaning_hash if now else ""):
+        current = for_new_runs(txn, each.name)
+        checked = checked_against[index] if checked_against else None
+        if each in missing and checked not in (None, current.meaning_hash if current else ""):
             return [], (
-                f"{now or each.name} was deployed while this was checked; check {each} against it: repeat the "
+                f"{current or each.name} was deployed while this was checked; check {each} against it: repeat the "
                 "command"
             )
     for each in new:
         # Update the stored models: the next deploy compares its own with them.
-        if (known := find(txn, each.name, each.version)) and (
-            kept := with_models(known, each)
-        ) != known:
-            txn.put(_key(each.name, each.version), kept.encode())
-    found = dict(zip(new, checks, strict=False))
+        if (deployed := find(txn, each.name, each.version)) and (
+            updated := with_models(deployed, each)
+        ) != deployed:
+            txn.put(_key(each.name, each.version), updated.encode())
+    check_of = dict(zip(new, checks, strict=False))
     for each in missing:
-        state = DRAFT if each.kind == "python" else begins.state
-        first = begins if each in shared else begins._replace(percent=100, limit=())
-        add(txn, each, first._replace(state=state, check=found.get(each, "")[:CHECK_LENGTH_MAX]))
+        state = DRAFT if each.kind == "python" else initial.state
+        first = initial if each in shared else initial._replace(percent=100, limit=())
+        add(txn, each, first._replace(state=state, check=check_of.get(each, "")[:CHECK_LENGTH_MAX]))
     return missing, ""
 
 
-def _put_standing(txn: Transaction, name: str, version: int, now: Standing) -> None:
+def _put_state(txn: Transaction, name: str, version: int, new: Standing) -> None:
     key = _key(name, version, b"s")
-    now = now._replace(check=now.check or standing(txn, name, version).check)
-    if now == Standing():
+    new = new._replace(check=new.check or standing(txn, name, version).check)
+    if new == Standing():
         txn.delete(key)  # Release 0.2 does not write this key.
     else:
-        txn.put(key, pack_record(trimmed(now)))
+        txn.put(key, pack_record(trimmed(new)))
 
 
 def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
@@ -351,7 +353,7 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
     if new.state == ACTIVE:
         if not 1 <= new.percent <= 100:
             return f"a share is 1 to 100 percent, not {new.percent}"
-        if refusal := _bad_share(new):
+        if refusal := _share_error(new):
             return refusal
         if new.percent < 100:
             new = new._replace(limit=new.limit or old.limit)
@@ -367,7 +369,7 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
             )
         for each in others:
             if each > version:
-                _put_standing(txn, name, each, new._replace(state=RETIRING))
+                _put_state(txn, name, each, new._replace(state=RETIRING))
     elif new.limit:
         return "only an active version has a failure limit"
     elif new.state == REMOVED:
@@ -377,7 +379,7 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
         for meaning in definition.amends:
             txn.delete(_key(name, version, b"r") + meaning.encode())
         new = new._replace(meaning_hash=definition.meaning_hash)
-    _put_standing(txn, name, version, new)
+    _put_state(txn, name, version, new)
     return ""
 
 
@@ -387,47 +389,46 @@ def amend(txn: Transaction, new: Definition, instead_of: str, *, keep: bool) -> 
     ``instead_of`` is the version's meaning hash at the time its runs' histories were checked against ``new``.
     With ``keep``, the old `.rwf` code is stored as a revision. Python code exists only in the processes.
     """
-    unfit = _unfit(new)
-    known = find(txn, new.name, new.version)
-    if unfit or known is None:
-        return False, unfit or f"{new} is not deployed, so there is nothing to amend"
-    if known.meaning_hash == new.meaning_hash:
+    invalid = _validation_error(new)
+    deployed = find(txn, new.name, new.version)
+    if invalid or deployed is None:
+        return False, invalid or f"{new} is not deployed, so there is nothing to amend"
+    if deployed.meaning_hash == new.meaning_hash:
         return False, ""
-    if known.meaning_hash != instead_of:
+    if deployed.meaning_hash != instead_of:
         return False, f"{new} was amended meanwhile; compare its runs with your code once more"
-    if keep and known.kind == "rwf":
-        txn.put(_key(new.name, new.version, b"r") + instead_of.encode(), known.encode())
-    amended = replace(new, amends=(*known.amends, known.meaning_hash))
+    if keep and deployed.kind == "rwf":
+        txn.put(_key(new.name, new.version, b"r") + instead_of.encode(), deployed.encode())
+    amended = replace(new, amends=(*deployed.amends, deployed.meaning_hash))
     txn.put(_key(new.name, new.version), amended.encode())
     return True, ""
 
 
 def conflict(reader: Reader, new: Definition) -> str:
     """Return how ``new`` conflicts with the code deployed under its version, or "" if it does not."""
-    known = find(reader, new.name, new.version)
-    if known is None or known.meaning_hash == new.meaning_hash:
+    deployed = find(reader, new.name, new.version)
+    if deployed is None or deployed.meaning_hash == new.meaning_hash:
         return ""
-    return difference(known, new, _newest(reader, new.name))
+    return difference(deployed, new, _newest(reader, new.name))
 
 
 def parameters_of(definition: Definition) -> tuple[str, ...]:
     """Return the names of a workflow's parameters, in order."""
     if definition.kind == "python":
         return Interface.of(definition).parameters
-    from raftoral.lang.compile import (
-        interface,
-    )  # Imported lazily: clients rarely need the compiler.
+    # Imported lazily: clients rarely need the compiler.
+    from raftoral.lang.compile import interface
 
     return tuple(name for name, _ in interface(definition.ir).inputs)
 
 
-def difference(known: Definition, new: Definition, newest: int) -> str:
-    """Like `conflict`, given the deployed definition ``known`` and the workflow's ``newest`` version."""
-    if known.meaning_hash == new.meaning_hash:
+def difference(deployed: Definition, new: Definition, newest: int) -> str:
+    """Like `conflict`, given the ``deployed`` definition and the workflow's ``newest`` version."""
+    if deployed.meaning_hash == new.meaning_hash:
         return ""
-    other = f"another meaning ({known.meaning_hash[:12]}, this is {new.meaning_hash[:12]})"
-    if known.kind == new.kind == "python":
-        changed = changes(known, new)
+    other = f"another meaning ({deployed.meaning_hash[:12]}, this is {new.meaning_hash[:12]})"
+    if deployed.kind == new.kind == "python":
+        changed = changes(deployed, new)
         if not changed:
             return ""
         other = f"another {changed}"
@@ -437,7 +438,7 @@ def difference(known: Definition, new: Definition, newest: int) -> str:
     )
 
 
-def _unfit(new: Definition) -> str:
+def _validation_error(new: Definition) -> str:
     """Return why a definition is malformed, or "" if it is valid."""
     try:
         for part in new.name.split("."):

@@ -70,8 +70,8 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
             help_ = f'register it: `@activity("{name}")`, in the Registry that --with names'
             found.append(Breach("RWF0701", name, message, help_))
             continue
-        found += _parameters(name, params, activity.function)
-        wrong = _result(result, result_type(activity.function), fields)
+        found += _parameter_breaches(name, params, activity.function)
+        wrong = _result_mismatch(result, result_type(activity.function), fields)
         if wrong:
             message = f"`{name}` results in {boundary.show(result)}, and its function in {wrong}"
             help_ = "change the function's annotation, or what the activity is declared to give"
@@ -81,8 +81,12 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
 
 def mismatch(unit: Unit, registry: Registry) -> str:
     """Summarize, in one line, up to three signature errors of the activities that the application registers."""
-    found = [one for one in breaches(unit, registry) if one.code in _MISMATCHES and not one.warning]
-    return "; ".join(f"{one.message}: {one.help} [{one.code}]" for one in found[:3])
+    found = [
+        breach
+        for breach in breaches(unit, registry)
+        if breach.code in _MISMATCHES and not breach.warning
+    ]
+    return "; ".join(f"{breach.message}: {breach.help} [{breach.code}]" for breach in found[:3])
 
 
 def is_mismatch(reason: str) -> bool:
@@ -98,110 +102,110 @@ def broken(found: Read, source: Source, registry: Registry) -> tuple[Diagnostic,
 
     An activity that is declared in an imported file is reported at the import.
     """
-    told = dict.fromkeys(one for unit in found.units for one in breaches(unit, registry))
-    places = _places(source, found.sources)
+    unique = dict.fromkeys(breach for unit in found.units for breach in breaches(unit, registry))
+    spans = _declaration_spans(source, found.sources)
     return tuple(
         Diagnostic(
-            one.code,
-            one.message,
-            places.get(one.activity, Span(0, 1)),
-            help=(one.help,),
-            severity="warning" if one.warning else "error",
+            breach.code,
+            breach.message,
+            spans.get(breach.activity, Span(0, 1)),
+            help=(breach.help,),
+            severity="warning" if breach.warning else "error",
         )
-        for one in told
+        for breach in unique
     )
 
 
-def _places(source: Source, imported: Mapping[str, Source]) -> dict[str, Span]:
+def _declaration_spans(source: Source, imported: Mapping[str, Source]) -> dict[str, Span]:
     found: dict[str, Span] = {}
     file = parse(source, Diagnostics())
     for item in file.items if file else ():
         if isinstance(item, ast.ActivityDef):
             found[item.name.text] = item.name.span
         elif isinstance(item, ast.Import) and item.path in imported:
-            others = {path: one for path, one in imported.items() if path != item.path}
-            for name in _places(imported[item.path], others):
+            others = {path: breach for path, breach in imported.items() if path != item.path}
+            for name in _declaration_spans(imported[item.path], others):
                 found.setdefault(name, item.path_span)
     return found
 
 
 # ------------------------------------------------------------------ parameters
-def _parameters(name: str, params: list[Any], function: Any) -> Iterator[Breach]:
+def _parameter_breaches(name: str, params: list[Any], function: Any) -> Iterator[Breach]:
     try:
-        taken = list(signature_of(function).parameters.values())
+        parameters = list(signature_of(function).parameters.values())
     except (TypeError, ValueError):
         return
-    places = [p for p in taken if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
-    required = [p for p in places if p.default is p.empty]
-    rest = any(p.kind is p.VAR_POSITIONAL for p in taken)
-    only = [p.name for p in taken if p.kind is p.KEYWORD_ONLY and p.default is p.empty]
+    positional = [p for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
+    required = [p for p in positional if p.default is p.empty]
+    has_varargs = any(p.kind is p.VAR_POSITIONAL for p in parameters)
+    keyword_only = [p.name for p in parameters if p.kind is p.KEYWORD_ONLY and p.default is p.empty]
     help_ = "arguments are handed over by position, all of them"
-    if only:
-        message = f"`{name}` needs {only[0]!r} by name, and workflows give arguments by position"
+    if keyword_only:
+        message = (
+            f"`{name}` needs {keyword_only[0]!r} by name, and workflows give arguments by position"
+        )
         yield Breach("RWF0702", name, message, help_)
         return
-    if len(params) < len(required) or (len(params) > len(places) and not rest):
-        takes = (
+    if len(params) < len(required) or (len(params) > len(positional) and not has_varargs):
+        expected = (
             f"{len(required)}"
-            if len(required) == len(places)
-            else f"{len(required)} to {len(places)}"
+            if len(required) == len(positional)
+            else f"{len(required)} to {len(positional)}"
         )
         message = (
-            f"`{name}` is declared with {len(params)} parameters, and its function takes {takes}"
+            f"`{name}` is declared with {len(params)} parameters, and its function takes {expected}"
         )
         yield Breach("RWF0702", name, message, help_)
         return
     hints = hints_of(function)
-    for (given, kind, _), place in zip(params, places, strict=False):
-        taken_as = hints.get(place.name, Any)
-        if not _takes(kind, taken_as):
-            message = f"`{name}` is handed {given} as {boundary.show(kind)}, and its function takes {type_text(taken_as)}"
-            yield Breach("RWF0702", name, message, _advice(kind))
-        elif _is_record(kind, taken_as):
-            message = (
-                f"`{name}` is handed {given} as maps, and its function takes {type_text(taken_as)}"
-            )
-            note = "annotate a dict or a TypedDict; only Python workflows hand over objects"
-            yield Breach("RWF0704", name, message, note, warning=True)
+    for (declared, kind, _), parameter in zip(params, positional, strict=False):
+        annotation = hints.get(parameter.name, Any)
+        if not _accepts(kind, annotation):
+            message = f"`{name}` is handed {declared} as {boundary.show(kind)}, and its function takes {type_text(annotation)}"
+            yield Breach("RWF0702", name, message, _type_help(kind))
+        elif _expects_object(kind, annotation):
+            message = f"`{name}` is handed {declared} as maps, and its function takes {type_text(annotation)}"
+            hint = "annotate a dict or a TypedDict; only Python workflows hand over objects"
+            yield Breach("RWF0704", name, message, hint, warning=True)
     names = [param[0] for param in params]
-    places_named = [place.name for place in places[: len(params)]]
-    if sorted(names) == sorted(places_named) and names != places_named:
+    function_names = [parameter.name for parameter in positional[: len(params)]]
+    if sorted(names) == sorted(function_names) and names != function_names:
         message = f"the parameters of `{name}` have another order in its function"
-        note = f"declared {', '.join(names)}; the function takes {', '.join(places_named)}"
-        yield Breach("RWF0702", name, message, note)
+        hint = f"declared {', '.join(names)}; the function takes {', '.join(function_names)}"
+        yield Breach("RWF0702", name, message, hint)
 
 
-def _advice(kind: list[Any]) -> str:
+def _type_help(kind: list[Any]) -> str:
     """Return the help for a parameter of the wrong type, naming the Python class that would be passed."""
     while kind[0] in ("optional", "list", "map"):
         kind = kind[1]
     if kind[0] not in _PLAIN:
         return "change one of the two"
-    arrives = _PLAIN[kind[0]][0]
+    python_type = _PLAIN[kind[0]][0]
     module = {"builtins": "", Money.__module__: "raftoral."}.get(
-        arrives.__module__, f"{arrives.__module__}."
+        python_type.__module__, f"{python_type.__module__}."
     )
-    return f"change one of the two; {kind[0]} arrives as `{module}{arrives.__name__}`"
+    return f"change one of the two; {kind[0]} arrives as `{module}{python_type.__name__}`"
 
 
-def _takes(kind: list[Any], annotation: Any) -> bool:
+def _accepts(kind: list[Any], annotation: Any) -> bool:
     """Return whether a parameter with this ``annotation`` accepts values of the `.rwf` type ``kind``."""
-    annotation, maybe = _required(annotation)
+    annotation, allows_none = _strip_none(annotation)
     if annotation in _ANY or isinstance(annotation, (typing.TypeVar, str)):
         return True
     if isinstance(annotation, tuple):
-        return any(_takes(kind, part) for part in annotation)
+        return any(_accepts(kind, part) for part in annotation)
     match kind:
         case ["optional", inner]:
-            return maybe and _takes(inner, annotation)
+            return allows_none and _accepts(inner, annotation)
         case ["list", inner]:
-            outer, parts = _parts(annotation)
-            return outer in _LISTS and (not parts or _takes(inner, parts[0]))
+            outer, parts = _origin_and_args(annotation)
+            return outer in _LISTS and (not parts or _accepts(inner, parts[0]))
         case ["map", inner]:
-            outer, parts = _parts(annotation)
-            return outer in (dict, Mapping) and (len(parts) < 2 or _takes(inner, parts[1]))
+            outer, parts = _origin_and_args(annotation)
+            return outer in (dict, Mapping) and (len(parts) < 2 or _accepts(inner, parts[1]))
         case ["record", _]:
-            return _parts(annotation)[0] in (dict, Mapping) or has_fields(annotation)
+            return _origin_and_args(annotation)[0] in (dict, Mapping) or has_fields(annotation)
         case ["json" | "enum", *_]:
             return True
         case [name, *_]:
@@ -210,65 +214,72 @@ def _takes(kind: list[Any], annotation: Any) -> bool:
             return True
 
 
-def _is_record(kind: list[Any], annotation: Any) -> bool:
+def _expects_object(kind: list[Any], annotation: Any) -> bool:
     """Return whether a record would arrive as a dict where the annotation expects an object."""
-    annotation, _ = _required(annotation)
+    annotation, _ = _strip_none(annotation)
     match kind:
         case ["record", _]:
             return has_fields(annotation) and not typing.is_typeddict(annotation)
         case ["optional", inner]:
-            return _is_record(inner, annotation)
+            return _expects_object(inner, annotation)
         case ["list" | "map", inner]:
-            parts = _parts(annotation)[1]
-            return bool(parts) and _is_record(inner, parts[-1])
+            parts = _origin_and_args(annotation)[1]
+            return bool(parts) and _expects_object(inner, parts[-1])
         case _:
             return False
 
 
 # ------------------------------------------------------------------ results
-def _result(kind: list[Any], annotation: Any, fields: dict[str, dict[str, list[Any]]]) -> str:
+def _result_mismatch(
+    kind: list[Any], annotation: Any, fields: dict[str, dict[str, list[Any]]]
+) -> str:
     """Describe a return annotation that does not match ``kind``. Return "" if it matches or is missing."""
     if kind == ["none"] or annotation in _ANY or isinstance(annotation, (typing.TypeVar, str)):
         return ""
-    inner, maybe = _required(annotation)
+    inner, allows_none = _strip_none(annotation)
     if annotation is type(None):
         return "" if kind[0] in ("optional", "json") else "none"
     if kind[0] == "optional":
-        return _result(kind[1], inner, fields)
-    if maybe and kind[0] != "json":
+        return _result_mismatch(kind[1], inner, fields)
+    if allows_none and kind[0] != "json":
         return f"{type_text(annotation)}, which may be None"
     if isinstance(inner, tuple):
         return ""  # A union: only the actual value can be checked.
     match kind:
         case ["list", item]:
-            outer, parts = _parts(inner)
-            fits = outer in (*_LISTS, tuple, set, frozenset)
-            wrong = fits and parts and parts[0] is not Ellipsis and _result(item, parts[0], fields)
-            return "" if fits and not wrong else type_text(annotation)
+            outer, parts = _origin_and_args(inner)
+            matches = outer in (*_LISTS, tuple, set, frozenset)
+            wrong = (
+                matches
+                and parts
+                and parts[0] is not Ellipsis
+                and _result_mismatch(item, parts[0], fields)
+            )
+            return "" if matches and not wrong else type_text(annotation)
         case ["map", item]:
-            outer, parts = _parts(inner)
-            fits = outer in (dict, Mapping)
-            wrong = fits and len(parts) == 2 and _result(item, parts[1], fields)
-            return "" if fits and not wrong else type_text(annotation)
+            outer, parts = _origin_and_args(inner)
+            matches = outer in (dict, Mapping)
+            wrong = matches and len(parts) == 2 and _result_mismatch(item, parts[1], fields)
+            return "" if matches and not wrong else type_text(annotation)
         case ["record", name]:
-            return _record(fields.get(name, {}), inner)
+            return _record_mismatch(fields.get(name, {}), inner)
         case ["json" | "enum", *_]:
             return ""
         case [name, *_]:
-            fitting = (*_PLAIN.get(name, (inner,)), *((float, int) if name == "decimal" else ()))
+            accepted = (*_PLAIN.get(name, (inner,)), *((float, int) if name == "decimal" else ()))
             if name == "int":
-                fitting = (int,)
+                accepted = (int,)
             if name == "string" and isinstance(inner, type) and is_text(inner):
                 return ""
             is_enum = isinstance(inner, type) and issubclass(inner, Enum)
-            return "" if inner in fitting or is_enum else type_text(annotation)
+            return "" if inner in accepted or is_enum else type_text(annotation)
         case _:
             return ""
 
 
-def _record(fields: dict[str, list[Any]], kind: Any) -> str:
+def _record_mismatch(fields: dict[str, list[Any]], kind: Any) -> str:
     if not has_fields(kind):
-        return "" if _parts(kind)[0] in (dict, Mapping) else type_text(kind)
+        return "" if _origin_and_args(kind)[0] in (dict, Mapping) else type_text(kind)
     names = set(hints_of(kind))
     missing = [n for n, (_, type_, default) in fields.items()
                if n not in names and not default and type_[0] != "optional"]  # fmt: skip
@@ -276,14 +287,14 @@ def _record(fields: dict[str, list[Any]], kind: Any) -> str:
 
 
 # ------------------------------------------------------------------ annotations
-def _required(annotation: Any) -> tuple[Any, bool]:
+def _strip_none(annotation: Any) -> tuple[Any, bool]:
     """Return the type without None (a tuple, for a union), and whether it allows None."""
     annotation = _underlying(annotation)
     if typing.get_origin(annotation) not in (typing.Union, types.UnionType):
         return annotation, annotation is type(None)
     parts = [_underlying(part) for part in typing.get_args(annotation) if part is not type(None)]
-    maybe = len(parts) < len(typing.get_args(annotation))
-    return (parts[0] if len(parts) == 1 else tuple(parts)), maybe
+    allows_none = len(parts) < len(typing.get_args(annotation))
+    return (parts[0] if len(parts) == 1 else tuple(parts)), allows_none
 
 
 def _underlying(annotation: Any) -> Any:
@@ -297,5 +308,5 @@ def _underlying(annotation: Any) -> Any:
     return annotation
 
 
-def _parts(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
+def _origin_and_args(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
     return typing.get_origin(annotation) or annotation, typing.get_args(annotation)

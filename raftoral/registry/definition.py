@@ -63,7 +63,7 @@ class Definition:
         if has_reach or not self.reach:
             return self
         interface = Interface.of(self)
-        return replace(self, meaning_hash=_meaning(interface, interface.pieces), reach=b"")
+        return replace(self, meaning_hash=_meaning_hash(interface, interface.pieces), reach=b"")
 
     def runs(self, meaning_hash: str) -> bool:
         """Return whether this definition can run a run that is pinned to ``meaning_hash``."""
@@ -115,7 +115,7 @@ def rwf_definition(unit: WorkflowUnit) -> Definition:
     )
 
 
-_defined: WeakKeyDictionary[Workflow[Any, Any], Definition] = WeakKeyDictionary()
+_definition_cache: WeakKeyDictionary[Workflow[Any, Any], Definition] = WeakKeyDictionary()
 
 
 def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = None) -> Definition:
@@ -124,11 +124,11 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
     The definition is built once, at registration, so later edits to the files do not affect it. ``checked`` is
     the lint result, if the caller already has it. Raises `UsageError` if the source is not available.
     """
-    known = _defined.get(workflow)
-    if known is None:
+    cached = _definition_cache.get(workflow)
+    if cached is None:
         from raftoral.lint.check import check_workflow
 
-        source, pieces, reach = _code(workflow, checked or check_workflow(workflow))
+        source, pieces, reach = _read_code(workflow, checked or check_workflow(workflow))
         interface = Interface(
             tuple(workflow.signature.parameters),
             workflow.search,
@@ -137,26 +137,26 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
             pieces,
             tuple(one.__name__ for one in workflow.raises),
         )
-        known = _defined[workflow] = Definition(
+        cached = _definition_cache[workflow] = Definition(
             workflow.name,
             workflow.version,
             "python",
-            _meaning(interface, reach.pieces),
+            _meaning_hash(interface, reach.pieces),
             sha256(source.encode()).hexdigest(),
             source,
             interface.encode(),
             reach=b"" if reach == Reach(pieces) else pack_record(reach),
         )
-    return known
+    return cached
 
 
-def _meaning(interface: Interface, pieces: Pieces) -> str:
+def _meaning_hash(interface: Interface, pieces: Pieces) -> str:
     # Moving code does not change the hash, so sort the digests and omit the names.
     meaning = [*interface._replace(pieces=()), sorted(digest for _, digest in pieces)]
     return sha256(pack_record(meaning)).hexdigest()
 
 
-def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, Reach]:
+def _read_code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, Reach]:
     """Return a workflow's source, the pieces that it references directly, and its full `Reach`."""
     from raftoral.lint import pieces
 
@@ -170,8 +170,8 @@ def _code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pieces, 
             source = dedent(inspect.getsource(function))
             # Code from `exec` has the file name "<string>", and since Python 3.13 so does `python -c`.
             if f"def {function.__name__}(" in source:
-                own = (pieces.typed(function.__qualname__, source),)
-                return source, own, Reach(own)
+                only_piece = (pieces.typed(function.__qualname__, source),)
+                return source, only_piece, Reach(only_piece)
     except (OSError, TypeError, SyntaxError):
         pass
     raise UsageError(
@@ -205,7 +205,7 @@ class Interface(NamedTuple):
     def of(cls, definition: Definition) -> Interface:
         """Return the interface of a Python definition."""
         try:
-            return cast("Interface", _read(definition.ir))
+            return cast("Interface", _read_interface(definition.ir))
         except UNREADABLE as error:
             raise CorruptionError(
                 f"the interface of {definition} cannot be read: {error}"
@@ -235,56 +235,62 @@ class Reach(NamedTuple):
             raise CorruptionError(f"the pieces of {definition} cannot be read: {error}") from None
 
 
-_read: Final = record_reader(Interface)
+_read_interface: Final = record_reader(Interface)
 _read_reach: Final = record_reader(Reach)
 
 
-def changes(deployed: Definition, here: Definition) -> str:
+def changes(deployed: Definition, local: Definition) -> str:
     """Name the parts of a Python workflow that differ from the deployed definition, or return "".
 
     A piece that exists only locally is not a change: identical code references the same things, so an extra piece
     only means that a later release follows more references.
     """
-    old, new = Interface.of(deployed), Interface.of(here)
+    old, new = Interface.of(deployed), Interface.of(local)
     if not old.pieces and deployed.source:  # Deployed by commit a8fbda7, which stored no pieces.
         from raftoral.registry.legacy import is_same_code
 
-        return "" if is_same_code(deployed.source, here.source) else f"`{deployed.name}`"
-    was, now = Reach.of(deployed), Reach.of(here)
-    known = {digest for _, digest in (*new.pieces, *now.pieces)}
-    names = [name for name, digest in was.pieces if digest not in known]
+        return "" if is_same_code(deployed.source, local.source) else f"`{deployed.name}`"
+    old_reach, new_reach = Reach.of(deployed), Reach.of(local)
+    local_digests = {digest for _, digest in (*new.pieces, *new_reach.pieces)}
+    names = [name for name, digest in old_reach.pieces if digest not in local_digests]
     if names:  # For a changed model, name the field.
-        unsafe = [each.field for each in model_changes(was.models, now.models) if not each.safe]
+        unsafe = [
+            each.field
+            for each in model_changes(old_reach.models, new_reach.models)
+            if not each.safe
+        ]
         fields = {field.partition(".")[0]: field.partition(".")[2] for field in reversed(unsafe)}
         names = [
             f"{name}.{field}" if (field := fields.get(name.rpartition(".")[2])) else name
             for name in names
         ]
     found = [f"`{name}`" for name in dict.fromkeys(names)]
-    classes = dict(now.specials)  # A class that is missing here was only used in a type hint.
-    added = [each for each in was.specials if each[0] in classes and each not in now.specials]
+    classes = dict(new_reach.specials)  # A class that is missing here was only used in a type hint.
+    added = [
+        each for each in old_reach.specials if each[0] in classes and each not in new_reach.specials
+    ]
     found = found or [f"`{name}`" for name, _ in added]
     options = ("search", "raises", "retention", "id_retention")
     found += [f"`{name}`" for name in options if getattr(old, name) != getattr(new, name)]
     return " and ".join(found[:3])
 
 
-def changed_models(deployed: Definition, here: Definition) -> list[ModelChange]:
+def changed_models(deployed: Definition, local: Definition) -> list[ModelChange]:
     """Return how a Python workflow's models have changed since it was last deployed."""
-    if not deployed.kind == here.kind == "python":
+    if not deployed.kind == local.kind == "python":
         return []
-    return model_changes(Reach.of(deployed).models, Reach.of(here).models)
+    return model_changes(Reach.of(deployed).models, Reach.of(local).models)
 
 
-def with_models(deployed: Definition, here: Definition) -> Definition:
-    """Return ``deployed`` with its models replaced by those of ``here``, which has the same code."""
+def with_models(deployed: Definition, local: Definition) -> Definition:
+    """Return ``deployed`` with its models replaced by those of ``local``, which has the same code."""
     if (
-        not here.reach
-        or not deployed.kind == here.kind == "python"
+        not local.reach
+        or not deployed.kind == local.kind == "python"
         or not Interface.of(deployed).pieces
     ):
         return deployed
-    reach = Reach.of(deployed)._replace(models=Reach.of(here).models)
+    reach = Reach.of(deployed)._replace(models=Reach.of(local).models)
     return replace(deployed, reach=pack_record(reach))
 
 

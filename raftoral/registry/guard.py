@@ -60,19 +60,19 @@ class _Guard:
     def copy(self) -> FunctionType:
         names = self._function.__globals__
         if self._copy is None or not (
-            _same(names, self._names) and _same(vars(builtins), self._builtins)
+            _is_identical(names, self._names) and _is_identical(vars(builtins), self._builtins)
         ):
             self._names, self._builtins = dict(names), dict(vars(builtins))
-            self._copy = _copied(self._function, _guarded_names(names))
+            self._copy = _with_globals(self._function, _guarded_names(names))
         return self._copy
 
 
-def _same(now: Mapping[str, Any], then: Mapping[str, Any]) -> bool:
+def _is_identical(current: Mapping[str, Any], snapshot: Mapping[str, Any]) -> bool:
     """Return whether two mappings hold identical objects, without calling their ``__eq__``."""
     return (
-        len(now) == len(then)
-        and all(map(is_, now.values(), then.values()))
-        and now.keys() == then.keys()
+        len(current) == len(snapshot)
+        and all(map(is_, current.values(), snapshot.values()))
+        and current.keys() == snapshot.keys()
     )
 
 
@@ -81,21 +81,21 @@ def _guarded_names(names: dict[str, Any]) -> dict[str, Any]:
     copy = dict(names)
     for name, value in names.items():
         if isinstance(value, FunctionType) and value.__globals__ is names:
-            copy[name] = _copied(value, copy)
+            copy[name] = _with_globals(value, copy)
         else:
             copy[name] = _guarded_value(value)
     copy["__builtins__"] = {
         **vars(builtins),
         **{
             name: RefusedName(name, getattr(builtins, name), rules.rule_of_builtin(name))
-            for name in rules.AT_RUN
+            for name in rules.GUARDED_BUILTINS
         },
         "__import__": _import,
     }
     return copy
 
 
-def _copied(function: FunctionType, names: dict[str, Any]) -> FunctionType:
+def _with_globals(function: FunctionType, names: dict[str, Any]) -> FunctionType:
     """Return a function that runs the same code with different globals."""
     cells = function.__closure__
     if cells is not None:
@@ -105,8 +105,8 @@ def _copied(function: FunctionType, names: dict[str, Any]) -> FunctionType:
     copy.__qualname__ = function.__qualname__
     copy.__module__ = function.__module__
     # Python 3.14 evaluates annotations lazily; do not trigger that here.
-    late = "__annotate__" if hasattr(function, "__annotate__") else "__annotations__"
-    setattr(copy, late, getattr(function, late))
+    attribute = "__annotate__" if hasattr(function, "__annotate__") else "__annotations__"
+    setattr(copy, attribute, getattr(function, attribute))
     vars(copy).update(vars(function))
     vars(copy).pop(_GUARD, None)
     vars(copy)[ORIGINAL] = function
@@ -124,14 +124,14 @@ def _guarded_cell(function: FunctionType, cell: CellType, names: dict[str, Any])
         return cell
     assert isinstance(inner, FunctionType)
     same = inner.__globals__ is function.__globals__
-    return CellType(_copied(inner, names if same else _guarded_names(inner.__globals__)))
+    return CellType(_with_globals(inner, names if same else _guarded_names(inner.__globals__)))
 
 
 def _guarded_value(value: object) -> object:
     """Return the value itself or, if workflows may not use it, a proxy that refuses every use."""
     if isinstance(value, ModuleType):
         return guarded_module(value, _ALIASES.get(value.__name__, value.__name__))
-    name = _dotted(value)
+    name = _dotted_name(value)
     rule = rules.rule_of(name) if name is not None else None
     if name is None or rule is None or rule is rules.UNKNOWN:
         return value
@@ -143,7 +143,7 @@ def guarded_module(module: ModuleType, name: str) -> ModuleType:
     return RefusedModule(name, module) if rules.refuses_in(name) else module
 
 
-def _dotted(value: object) -> str | None:
+def _dotted_name(value: object) -> str | None:
     """Return the dotted name of a library function, method or class, or None for other values."""
     owner = getattr(value, "__self__", None)
     name = getattr(value, "__name__", None)
@@ -152,10 +152,11 @@ def _dotted(value: object) -> str | None:
     if isinstance(value, type) and issubclass(value, BaseException):
         return None
     if callable(value) and name is not None:
-        home = getattr(value, "__module__", None)
-        if home is None:
-            home = type(owner).__module__  # `random.random` is a method of a hidden generator.
-        return f"{_ALIASES.get(home, home)}.{name}"
+        module_name = getattr(value, "__module__", None)
+        if module_name is None:
+            # `random.random` is a method of a hidden generator.
+            module_name = type(owner).__module__
+        return f"{_ALIASES.get(module_name, module_name)}.{name}"
     kind = type(value)
     return "os.environ" if (kind.__module__, kind.__name__) == ("os", "_Environ") else None
 
@@ -164,9 +165,9 @@ def _import(
     name: str,
     names: Mapping[str, object] | None = None,
     local: Mapping[str, object] | None = None,
-    wanted: tuple[str, ...] | None = None,
+    fromlist: tuple[str, ...] | None = None,
     level: int = 0,
 ) -> ModuleType:
     """Replacement for ``__import__`` that returns the guarded module."""
-    module = builtins.__import__(name, names, local, wanted or (), level)
+    module = builtins.__import__(name, names, local, fromlist or (), level)
     return guarded_module(module, _ALIASES.get(module.__name__, module.__name__))

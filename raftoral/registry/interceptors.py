@@ -117,7 +117,7 @@ def log_fields(record: logging.LogRecord) -> bool:
     Install it with ``handler.addFilter(log_fields)`` to see which run an activity's log lines belong to. Outside
     an activity, the fields are None.
     """
-    now = attempting.get(None)
+    current = attempting.get(None)
     for name in ("run", "workflow", "step", "attempt"):
-        vars(record).setdefault(name, getattr(now, name, None))
+        vars(record).setdefault(name, getattr(current, name, None))
     return True

@@ -23,15 +23,15 @@ _RENAMED: Final = {
 
 
 @lru_cache(256)
-def is_same_code(deployed: str, here: str) -> bool:
+def is_same_code(deployed: str, local: str) -> bool:
     """Return whether two function sources differ only in comments, layout and deprecated names.
 
     The stored hash is not used, because for functions with f-strings it depends on the Python version.
     """
     try:
-        return _tokens(deployed) == _tokens(here)
+        return _tokens(deployed) == _tokens(local)
     except (tokenize.TokenError, SyntaxError):
-        return deployed == here
+        return deployed == local
 
 
 def _tokens(source: str) -> list[tuple[int, str]]:

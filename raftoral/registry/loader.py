@@ -45,8 +45,8 @@ class Loader:
     def refusal(self, wait: ComputeWait) -> str:
         """Return why this application cannot start an attempt of a step, or "" if it can."""
         call = wait.effect.call
-        why = calls.obstacle(self._registry, call)
-        return why and calls.refusal(call.activity, wait.path, why)
+        reason = calls.obstacle(self._registry, call)
+        return reason and calls.refusal(call.activity, wait.path, reason)
 
     def breaches(self, definition: Definition) -> str:
         """Describe how the application's activity signatures conflict with a `.rwf` definition, or return ""."""
@@ -86,23 +86,23 @@ class Loader:
                 return language.start(ir, started.input, started)
 
             return start_rwf
-        workflow = self._python(definition)
+        workflow = self._python_workflow(definition)
 
-        def start_own(started: RunStarted) -> Body:
+        def start_registered(started: RunStarted) -> Body:
             return start_python(workflow, started)
 
-        return start_own
+        return start_registered
 
-    def _python(self, definition: Definition) -> Workflow[Any, Any]:
+    def _python_workflow(self, definition: Definition) -> Workflow[Any, Any]:
         workflow = self.own(definition.name, definition.version)
         if workflow is None:
             raise UnknownDefinition(
                 f"{definition} is a Python workflow that this application does not register; "
                 "pass it in the node's Registry"
             )
-        own = python_definition(workflow)
-        changed = changes(definition, own)
-        if changed and {own.meaning_hash, own.in_format(2).meaning_hash} & {*definition.amends}:
+        local = python_definition(workflow)
+        changed = changes(definition, local)
+        if changed and {local.meaning_hash, local.in_format(2).meaning_hash} & {*definition.amends}:
             raise UnknownDefinition(
                 f"{definition} was amended, and this process still has the old code; restart it with "
                 "the new code"
@@ -119,12 +119,12 @@ class Loader:
         """Return why this node cannot own runs of ``definition``, or "" if it can."""
         if definition.kind == "python":
             try:
-                self._python(definition)
+                self._python_workflow(definition)
             except UnknownDefinition as error:
                 return str(error)
             return ""
-        wanted = language.activities(definition.ir)
-        absent = [name for name in wanted if name not in self._registry.activities]
+        required = language.activities(definition.ir)
+        absent = [name for name in required if name not in self._registry.activities]
         if not absent:
             return ""
         return (
@@ -156,7 +156,7 @@ class Loader:
                 if noun == "callback"
                 else language.decode_mail(definition.ir, noun, name, plain)
             )
-        workflow = self._python(definition)
+        workflow = self._python_workflow(definition)
         mailboxes = self._registry.mailboxes[workflow.name, workflow.version]
         return mailboxes.checked(noun, name, payload, rules.values)
 
@@ -170,19 +170,19 @@ class Loader:
         if definition.kind == "rwf":
             queries: Mapping[str, Any] = language.queries(definition.ir)
         else:
-            queries = self._python(definition).queries
+            queries = self._python_workflow(definition).queries
         if query not in queries:
             known = f"there are: {', '.join(sorted(queries))}" if queries else "it has none"
             raise UnknownQuery(f"{definition} has no query {query!r:.60}; {known}")
         try:
-            answer = queries[query]({path: result_as(value) for path, value in cells.items()})
+            result = queries[query]({path: result_as(value) for path, value in cells.items()})
         except (Exception, SystemExit) as error:
             kind, message, _ = failure_of(error)
             raise QueryFailed(f"query {query} of {definition} failed: {kind!s}").quoting(
                 str(message)
             ) from error
         try:
-            return (rules.values if definition.kind == "python" else EARLIER_VALUES).data(answer)
+            return (rules.values if definition.kind == "python" else EARLIER_VALUES).data(result)
         except Exception as error:  # An application's serializer may raise anything.
             what = f"the answer of query {query} of {definition} cannot be stored"
             raise QueryFailed(what).quoting(str(error)) from None
@@ -198,7 +198,7 @@ class Loader:
         workflow = self.own(definition.name, definition.version)
         if workflow is not None:
             return python_input(workflow, given, rules)
-        return rules.values.unchecked(rules.values.input(_named(definition, given)))
+        return rules.values.unchecked(rules.values.input(_by_parameter(definition, given)))
 
     def check_started(self, definition: Definition, started: RunStarted) -> None:
         """Raise `InvalidInput` unless ``definition`` accepts the stored input of a run."""
@@ -221,7 +221,7 @@ class Loader:
         return interface.retention, interface.id_retention
 
 
-def _named(definition: Definition, given: object) -> dict[str, object]:
+def _by_parameter(definition: Definition, given: object) -> dict[str, object]:
     """Map an input to parameter names, for a Python workflow whose code is not on this node."""
     parameters = Interface.of(definition).parameters
     takes = f"{definition} takes ({', '.join(parameters)})"

@@ -53,90 +53,96 @@ class Mailboxes:
         kinds, complete = self.boxes(noun)
         if noun == "callback":
             # Callback keys may be computed, so the types of those callbacks are candidates too.
-            wanted = [*kinds.get(name, ()), *kinds.get(_COMPUTED, ())]
+            expected = [*kinds.get(name, ()), *kinds.get(_COMPUTED, ())]
         elif name not in kinds and complete:
             from raftoral.lang.boundary import unknown_mail
 
             raise unknown_mail(noun, name, self._workflow.name, kinds)
         else:
-            wanted = kinds.get(name, [])
-        if not wanted or _UNKNOWN in wanted:
+            expected = kinds.get(name, [])
+        if not expected or _UNKNOWN in expected:
             return values.data(payload, f"{noun} {name}")
         try:
-            return values.payload(payload, wanted, f"{noun} {name}")
+            return values.payload(payload, expected, f"{noun} {name}")
         except InvalidInput as error:
-            takes = " or ".join(shape(kind) for kind in wanted)
-            raise InvalidInput(f"{error}; workflow {self._workflow.name} takes {takes}") from None
+            accepted = " or ".join(shape(kind) for kind in expected)
+            raise InvalidInput(
+                f"{error}; workflow {self._workflow.name} takes {accepted}"
+            ) from None
 
     def boxes(self, noun: str) -> Boxes:
         """Return the names of the signals or updates (``noun``), with their types."""
         if noun not in self._boxes:
-            self._boxes[noun] = self._look(noun)
+            self._boxes[noun] = self._resolve_boxes(noun)
         return self._boxes[noun]
 
     # -------------------------------------------------------------- resolving expressions to types
-    def _look(self, noun: str) -> Boxes:
+    def _resolve_boxes(self, noun: str) -> Boxes:
         kinds: dict[str, list[Any]] = {}
         complete = self._found is not None and self._found.complete
-        for taking in [] if self._found is None else self._found.takings:
-            if taking.noun != noun:
+        for receiver in [] if self._found is None else self._found.receivers:
+            if receiver.noun != noun:
                 continue
-            name = self._value(taking.name, taking.function)
+            name = self._resolve(receiver.name, receiver.function)
             if noun == "callback" and not isinstance(name, str):
-                name = noun if taking.name is None or name is None else _COMPUTED
+                name = noun if receiver.name is None or name is None else _COMPUTED
             if isinstance(name, str):
-                kind = Any if taking.kind is None else self._value(taking.kind, taking.function)
+                kind = (
+                    Any
+                    if receiver.kind is None
+                    else self._resolve(receiver.kind, receiver.function)
+                )
                 known = kinds.setdefault(name, [])
                 if kind not in known:
                     known.append(kind)
             else:
                 complete = False
-        said = self._workflow.mail.get(noun)
-        if said is None:
+        declared = self._workflow.mail.get(noun)
+        if declared is None:
             return Boxes(kinds, complete)
-        return Boxes(kinds | {name: [kind] for name, kind in said.items()}, complete=True)
+        return Boxes(kinds | {name: [kind] for name, kind in declared.items()}, complete=True)
 
-    def _value(self, node: ast.expr | None, function: Function) -> Any:
+    def _resolve(self, node: ast.expr | None, function: Function) -> Any:
         """Resolve an expression in ``function`` to the object that it names, or to `_UNKNOWN`."""
         try:
-            return self._found_at(node, function)
+            return self._evaluate(node, function)
         except Exception:  # Application types may raise anything.
             return _UNKNOWN
 
-    def _found_at(self, node: ast.expr | None, function: Function) -> Any:
+    def _evaluate(self, node: ast.expr | None, function: Function) -> Any:
         match node:
             case ast.Constant(value):
                 return value
             case ast.Name(name):
-                return self._named(name, function)
+                return self._lookup(name, function)
             case ast.Attribute(value, name):
-                return getattr(self._found_at(value, function), name)
+                return getattr(self._evaluate(value, function), name)
             case ast.Subscript(value, index):
-                return self._found_at(value, function)[self._found_at(index, function)]
+                return self._evaluate(value, function)[self._evaluate(index, function)]
             case ast.Tuple(items):
-                return tuple(self._found_at(item, function) for item in items)
+                return tuple(self._evaluate(item, function) for item in items)
             case ast.BinOp(left, ast.BitOr(), right):
-                return self._found_at(left, function) | self._found_at(right, function)
+                return self._evaluate(left, function) | self._evaluate(right, function)
             case _:
                 raise LookupError("it is worked out")
 
-    def _named(self, name: str, function: Function) -> Any:
-        own = inspect.unwrap(self._workflow.function)
-        inside: Function | None = function
-        while inside is not None and name not in inside.names:
-            inside = inside.outer
-        if inside is None:
-            names = _names_of(function.module.path, own)
+    def _lookup(self, name: str, function: Function) -> Any:
+        workflow_function = inspect.unwrap(self._workflow.function)
+        scope: Function | None = function
+        while scope is not None and name not in scope.names:
+            scope = scope.outer
+        if scope is None:
+            names = _globals_of(function.module.path, workflow_function)
             return names[name] if name in names else vars(builtins)[name]
-        if own.__qualname__.startswith(f"{inside.qualname}.<locals>."):
-            return inspect.getclosurevars(own).nonlocals[name]
+        if workflow_function.__qualname__.startswith(f"{scope.qualname}.<locals>."):
+            return inspect.getclosurevars(workflow_function).nonlocals[name]
         raise LookupError("a variable of the workflow")
 
 
-def _names_of(path: Path, own: Any) -> dict[str, Any]:
+def _globals_of(path: Path, workflow_function: Any) -> dict[str, Any]:
     """Return the globals of the module imported from ``path``, or an empty dict if there is none."""
     modules = [getattr(module, "__dict__", {}) for module in [*sys.modules.values()]]
-    for names in [own.__globals__, *modules]:
+    for names in [workflow_function.__globals__, *modules]:
         file = names.get("__file__")
         if isinstance(file, str) and file.endswith(path.name) and Path(file).resolve() == path:
             return dict(names)

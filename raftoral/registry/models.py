@@ -16,9 +16,11 @@ if TYPE_CHECKING:
 Models: TypeAlias = tuple[tuple[str, tuple[tuple[str, str, str], ...]], ...]
 """For each class, its name and a tuple of `raftoral.lint.models.Member`."""
 
-_LIMITED: Final = re.compile(r"con([a-z]+)|(?:Strict|Finite|(?:Non)?(?:Positive|Negative))(\w+)")
+_CONSTRAINED: Final = re.compile(
+    r"con([a-z]+)|(?:Strict|Finite|(?:Non)?(?:Positive|Negative))(\w+)"
+)
 _WRAPPERS: Final = ("Annotated", "Final", "Required", "NotRequired", "ReadOnly")
-_OTHER_NAMES: Final = {"List", "Dict", "Set", "FrozenSet", "Tuple"}
+_TYPING_ALIASES: Final = {"List", "Dict", "Set", "FrozenSet", "Tuple"}
 _WIDER: Final = {
     "int": ("float",),
     "list": ("Sequence", "MutableSequence", "Collection", "Iterable"),
@@ -40,12 +42,12 @@ class ModelChange(NamedTuple):
         return f"`{self.field}` {self.what}"
 
 
-def model_changes(deployed: Models, here: Models) -> list[ModelChange]:
+def model_changes(deployed: Models, local: Models) -> list[ModelChange]:
     """Return the changes to the classes that exist on both sides, unsafe changes first."""
-    now, found = dict(here), list[ModelChange]()
+    local_models, found = dict(local), list[ModelChange]()
     for name, members in deployed:
-        if name in now and sum(each == name for each, _ in (*deployed, *here)) == 2:
-            found += _changes(name, _by_name(members), _by_name(now[name]))
+        if name in local_models and sum(each == name for each, _ in (*deployed, *local)) == 2:
+            found += _changes(name, _by_name(members), _by_name(local_models[name]))
     return sorted(found, key=lambda change: change.safe)
 
 
@@ -56,16 +58,16 @@ def _by_name(members: tuple[tuple[str, str, str], ...]) -> dict[str, tuple[str, 
 def _changes(
     owner: str, old: dict[str, tuple[str, str]], new: dict[str, tuple[str, str]]
 ) -> Iterator[ModelChange]:
-    for name, (was, sort) in old.items():
+    for name, (old_text, sort) in old.items():
         field = f"{owner}.{name}"
         if name not in new:
             yield ModelChange(field, "is removed or renamed", safe=False)
-        elif (now := new[name][0]) != was and sort == "member":
+        elif (new_text := new[name][0]) != old_text and sort == "member":
             yield ModelChange(field, "has another value", safe=False)
-        elif now != was and not _is_within(_type(was), _type(now)):
-            yield ModelChange(field, f"changes from `{was}` to `{now}`", safe=False)
-        elif now != was and not _is_within(_type(now), _type(was)):
-            yield ModelChange(field, f"is widened to `{now}`", safe=True)
+        elif new_text != old_text and not _is_subtype(_parse_type(old_text), _parse_type(new_text)):
+            yield ModelChange(field, f"changes from `{old_text}` to `{new_text}`", safe=False)
+        elif new_text != old_text and not _is_subtype(_parse_type(new_text), _parse_type(old_text)):
+            yield ModelChange(field, f"is widened to `{new_text}`", safe=True)
         elif sort == "constant" and new[name][1] != sort:
             yield ModelChange(field, "loses its constant default", safe=False)
     for name in [each for each in new if each not in old]:
@@ -89,7 +91,7 @@ class _Type(NamedTuple):
     parts: tuple[list[_Type], ...] = ()
 
 
-def _type(text: str) -> list[_Type]:
+def _parse_type(text: str) -> list[_Type]:
     try:
         return _members(ast.parse(text, mode="eval").body)
     except SyntaxError:
@@ -101,23 +103,23 @@ def _members(node: ast.expr) -> list[_Type]:
         case ast.BinOp(left, ast.BitOr(), right):
             return _members(left) + _members(right)
         case ast.Constant(str(text)):
-            return _type(text)
+            return _parse_type(text)
         case ast.Subscript(outer, inner):
             return _generic(_name(outer), inner.elts if isinstance(inner, ast.Tuple) else [inner])
         case _:
             return [_Type(_name(node))]
 
 
-def _generic(name: str, given: list[ast.expr]) -> list[_Type]:
+def _generic(name: str, arguments: list[ast.expr]) -> list[_Type]:
     if name == "Literal":
-        return [_Type(name, ([_Type(ast.unparse(each))],)) for each in given]
+        return [_Type(name, ([_Type(ast.unparse(each))],)) for each in arguments]
     if name in _WRAPPERS:
-        return _members(given[0])
+        return _members(arguments[0])
     if name in ("Union", "Optional"):
-        return [each for one in given for each in _members(one)] + [_Type("None")] * (
+        return [each for one in arguments for each in _members(one)] + [_Type("None")] * (
             name == "Optional"
         )
-    return [_Type(name, tuple(map(_members, given)))]
+    return [_Type(name, tuple(map(_members, arguments)))]
 
 
 def _name(node: ast.expr) -> str:
@@ -125,12 +127,12 @@ def _name(node: ast.expr) -> str:
     name = (
         ast.unparse(node.func if isinstance(node, ast.Call) else node).rpartition(".")[2] or "..."
     )
-    if limited := _LIMITED.fullmatch(name):
-        return (limited[1] or limited[2]).lower()
-    return name.lower() if name in _OTHER_NAMES else name
+    if constrained := _CONSTRAINED.fullmatch(name):
+        return (constrained[1] or constrained[2]).lower()
+    return name.lower() if name in _TYPING_ALIASES else name
 
 
-def _is_within(narrow: list[_Type], wide: list[_Type]) -> bool:
+def _is_subtype(narrow: list[_Type], wide: list[_Type]) -> bool:
     """Return whether every value of the union ``narrow`` is also a value of ``wide``."""
     return all(any(_covers(other, each) for other in wide) for each in narrow)
 
@@ -138,7 +140,7 @@ def _is_within(narrow: list[_Type], wide: list[_Type]) -> bool:
 def _covers(wide: _Type, narrow: _Type) -> bool:
     if wide.name in ("Any", "object"):
         # Without a declared class, an object would be read back as plain data.
-        inside = narrow.name == "Literal" or all(_is_within(part, [wide]) for part in narrow.parts)
+        inside = narrow.name == "Literal" or all(_is_subtype(part, [wide]) for part in narrow.parts)
         return narrow.name in (*_PLAIN, "Any", "object") and inside
     if narrow.name == "Literal" and wide.name != narrow.name:
         text = narrow.parts[0][0].name
@@ -147,4 +149,4 @@ def _covers(wide: _Type, narrow: _Type) -> bool:
         )
     if wide.name != narrow.name and wide.name not in _WIDER.get(narrow.name, ()):
         return False
-    return len(wide.parts) == len(narrow.parts) and all(map(_is_within, narrow.parts, wide.parts))
+    return len(wide.parts) == len(narrow.parts) and all(map(_is_subtype, narrow.parts, wide.parts))

@@ -95,9 +95,11 @@ def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
     kinds = rules.hints.of(workflow.function)
     if outer_tag(given)[:1] == RECORD:
         # If the workflow's only parameter is a record, pass the object; otherwise spread its fields.
-        first, *more = [*workflow.signature.parameters] or [""]
-        takes_one = not more and any(map(has_fields, parts_of(kinds.get(first, Any), lambda _: {})))
-        given = [given] if takes_one else rules.values.fields(given)
+        first, *others = [*workflow.signature.parameters] or [""]
+        is_sole_argument = not others and any(
+            map(has_fields, parts_of(kinds.get(first, Any), lambda _: {}))
+        )
+        given = [given] if is_sole_argument else rules.values.fields(given)
     bound = _bind(workflow, given)
     bound.apply_defaults()
     to_store = partial(rules.hints.to_store, workflow.function)

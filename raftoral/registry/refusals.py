@@ -72,13 +72,13 @@ class RefusedName:
         return other | self._real
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _itself, (self._real,)
+        return _identity, (self._real,)
 
     def __repr__(self) -> str:
         return repr(self._real)
 
 
-def _itself(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -117,10 +117,10 @@ class RefusedModule(ModuleType):
 
 def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
     """Raise `NotRepeatable`, unless the use was typed into a debugger or a comment on its line allows it."""
-    here = inspect.currentframe()
-    assert here is not None
-    assert here.f_back is not None
-    frame = here.f_back.f_back
+    current = inspect.currentframe()
+    assert current is not None
+    assert current.f_back is not None
+    frame = current.f_back.f_back
     assert frame is not None
     file, line = frame.f_code.co_filename, frame.f_lineno
     if file.startswith("<") or rule is None:

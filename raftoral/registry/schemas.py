@@ -45,9 +45,9 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     components: dict[str, Schema] = {}
 
     def schema(kind: Any) -> Schema:
-        found, more = schema_of(kind, f"#/components/schemas/{prefix}{{name}}")
-        components.update({f"{prefix}{name}": _portable(each) for name, each in more.items()})
-        for name, each in more.items():
+        found, referenced = schema_of(kind, f"#/components/schemas/{prefix}{{name}}")
+        components.update({f"{prefix}{name}": _portable(each) for name, each in referenced.items()})
+        for name, each in referenced.items():
             if each == _MONEY_AS_A_CLASS:  # Money is a string in JSON.
                 components[f"{prefix}{name}"] = {"type": "string", "examples": ["9.99EUR"]}
         return cast("Schema", _portable(found))
@@ -66,8 +66,8 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
 
     hints = hints_of(workflow.function)
     fields = [
-        (name, schema(hints.get(name, Any)), one.default is one.empty)
-        for name, one in workflow.signature.parameters.items()
+        (name, schema(hints.get(name, Any)), item.default is item.empty)
+        for name, item in workflow.signature.parameters.items()
     ]
     result = schema(flow_result(workflow.function))
     return Schemas(
@@ -138,8 +138,8 @@ class _Program:
             unit.name,
             self._fields(unit.inputs),
             self._schema(unit.output),
-            {one[0]: self._fields(one[1]) for one in unit.signals},
-            {one[0]: self._fields(one[1]) for one in unit.updates},
+            {item[0]: self._fields(item[1]) for item in unit.signals},
+            {item[0]: self._fields(item[1]) for item in unit.updates},
             components,
         )
 

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
 
 
-def unresolved(one: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[str]:
+def unresolved(definition: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[str]:
     """Yield a warning for each unresolved annotation whose values would be read back as plain data.
 
     An activity's parameters only matter if it runs in a subprocess; otherwise its arguments are passed unchanged.
     """
-    noun = "activity" if isinstance(one, Activity) else "workflow"
-    hints, missing = resolve(one.function)
-    needed = ["return"] if isinstance(one, Activity) and not one.process else [*hints]
+    noun = "activity" if isinstance(definition, Activity) else "workflow"
+    hints, missing = resolve(definition.function)
+    needed = ["return"] if isinstance(definition, Activity) and not definition.process else [*hints]
     places = {
         "its result" if name == "return" else f"parameter `{name}`": missing[name]
         for name in needed
@@ -32,18 +32,18 @@ def unresolved(one: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[str]:
     def fields(kind: type) -> dict[str, Any]:
         if hasattr(kind, "model_fields") or not (has_fields(kind) or hasattr(kind, "_fields")):
             return {}  # Pydantic resolves its own annotations.
-        inner, lost = resolve(kind)
-        for name, why in lost.items():
+        inner, unresolved_fields = resolve(kind)
+        for name, reason in unresolved_fields.items():
             if inner[name] is Any:
-                places[f"field `{kind.__name__}.{name}`"] = why
+                places[f"field `{kind.__name__}.{name}`"] = reason
         return inner
 
     for name in needed:
         for _ in parts_of(hints.get(name, Any), fields):
             pass
-    for place, why in places.items():
+    for place, reason in places.items():
         yield (
-            f"{noun} {one.name}: the type of {place} cannot be resolved ({why}), so its values are not "
+            f"{noun} {definition.name}: the type of {place} cannot be resolved ({reason}), so its values are not "
             "checked and come back as plain data. Define or import the name at the top level of the "
             "module, outside `if TYPE_CHECKING:`"
         )

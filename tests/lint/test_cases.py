@@ -99,8 +99,8 @@ def test_any_function_can_be_read(name: str) -> None:
     checker = Checker()
     module = checker._project.module_at(Path(found.origin))
     for function in module.functions:
-        checker._waiting.append((function, True, ()))
-    checker._work()
+        checker._pending.append((function, True, ()))
+    checker._drain()
     assert len(checker._read) >= len(module.functions)
     assert checker.checked().has_errors
 

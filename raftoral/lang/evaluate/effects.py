@@ -16,8 +16,8 @@ from raftoral.lang.evaluate.frames import (
     FLOW,
     STEP,
     Sound,
-    beside,
     bounded,
+    fork_frame,
 )
 from raftoral.lang.ir import damaged
 from raftoral.replay.effects import (
@@ -75,36 +75,44 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
             accept = None if slot is None else store(slot)
             return STEP, compute(c, slot, key, activity, args, clauses, undo), accept
         case ["call", slot, key, name, version, pairs]:
-            made = _given(c, pairs)
-            take = _decode_into(c, slot, c.results[name, version], f"workflow {name}")
-            return STEP, lambda f: CallWorkflow(key, name, **made(f)).at(version), take
+            arguments = _named_arguments(c, pairs)
+            accept_result = _decode_into(c, slot, c.results[name, version], f"workflow {name}")
+            return (
+                STEP,
+                lambda f: CallWorkflow(key, name, **arguments(f)).at(version),
+                accept_result,
+            )
         case ["call_within", *call, timeout]:
-            _, step, take = statement(c, ["call", call[0], None, *call[2:]])
-            return STEP, *_call_within(call[1], call[2], step, take, expr(timeout))
+            _, step, accept_result = statement(c, ["call", call[0], None, *call[2:]])
+            return STEP, *_call_within(call[1], call[2], step, accept_result, expr(timeout))
         case ["now", slot, key]:
             return STEP, lambda f: Now(key), None if slot is None else store(slot)
         case ["start", slot, key, name, version, pairs, close]:
-            made = _given(c, pairs)
+            arguments = _named_arguments(c, pairs)
             accept = None if slot is None else store(slot)
             return (
                 STEP,
-                lambda f: StartWorkflow(key, name, **made(f)).at(version).on_close(close),
+                lambda f: StartWorkflow(key, name, **arguments(f)).at(version).on_close(close),
                 accept,
             )
         case ["restart", pairs]:
-            made = _given(c, pairs)
-            return STEP, lambda f: ContinueAsNew(**made(f)), None
+            arguments = _named_arguments(c, pairs)
+            return STEP, lambda f: ContinueAsNew(**arguments(f)), None
         case ["renew", pairs]:
-            made = _given(c, pairs)
-            return STEP, lambda f: ContinueAsNew(**made(f)).on_newest(), None
+            arguments = _named_arguments(c, pairs)
+            return STEP, lambda f: ContinueAsNew(**arguments(f)).on_newest(), None
         case ["callback", slot, name, kind, timeout, heartbeat]:
-            return STEP, callback(name, c.maybe(timeout), c.maybe(heartbeat)), opened(slot, kind)
+            return (
+                STEP,
+                callback(name, c.maybe(timeout), c.maybe(heartbeat)),
+                store_callback(slot, kind),
+            )
         case ["sleep", value]:
             pause = expr(value)
             return STEP, lambda f: Sleep(pause(f)), None
         case ["until", value]:
-            moment = expr(value)
-            return STEP, lambda f: SleepUntil(moment(f)), None
+            timestamp = expr(value)
+            return STEP, lambda f: SleepUntil(timestamp(f)), None
         case ["log", value]:
             line = expr(value)
             return STEP, lambda f: Log(line(f)), None
@@ -121,8 +129,8 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
 def store(slot: int) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that stores the result in a slot."""
 
-    def accept(f: Frame, answer: Any) -> None:
-        f[slot] = answer
+    def accept(f: Frame, result: Any) -> None:
+        f[slot] = result
 
     return accept
 
@@ -132,9 +140,9 @@ def _decode_into(
 ) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that checks the result against its declared type, then stores it."""
 
-    def accept(f: Frame, answer: Any) -> None:
+    def accept(f: Frame, result: Any) -> None:
         try:
-            value = c.decoder.value(answer, kind, "result")
+            value = c.decoder.value(result, kind, "result")
         except Misfit as misfit:
             raise WorkflowFailed("BadResult", f"{what}: {misfit}") from None
         if slot is not None:
@@ -185,30 +193,30 @@ def compute(
     undo: Node | None,
 ) -> Pure:
     """Return the closure that builds a `Compute`."""
-    made = options(c, clauses)
+    make_options = options(c, clauses)
     invoked = _invocation(c, activity, args)
     if undo is None:
-        return lambda f: Compute.of(key, invoked(f), made(f))
+        return lambda f: Compute.of(key, invoked(f), make_options(f))
     name, undo_args, undo_clauses = undo
-    back = _invocation(c, name, undo_args)
-    back_options = options(c, undo_clauses)
+    undo_invocation = _invocation(c, name, undo_args)
+    undo_options = options(c, undo_clauses)
     reads_result = slot is not None and _reads(undo, slot)
 
     def step(f: Frame) -> Compute[Any]:
         # Snapshot the variables: the compensation may be built after the program has moved on.
-        own = beside(f)
+        snapshot = fork_frame(f)
 
-        def taken_back(_result: Any) -> Compute[Any]:
-            with Sound(own[0]):
-                return Compute.of(None, back(own), back_options(own))
+        def compensation(_result: Any) -> Compute[Any]:
+            with Sound(snapshot[0]):
+                return Compute.of(None, undo_invocation(snapshot), undo_options(snapshot))
 
         def with_result(result: Any) -> Compute[Any]:
             assert slot is not None
-            own[slot] = result
-            return taken_back(None)
+            snapshot[slot] = result
+            return compensation(None)
 
-        compute = Compute.of(key, invoked(f), made(f))
-        return compute.undone_by(with_result if reads_result else taken_back)
+        compute = Compute.of(key, invoked(f), make_options(f))
+        return compute.undone_by(with_result if reads_result else compensation)
 
     return step
 
@@ -242,15 +250,23 @@ def options(c: Compiler, clauses: Node) -> Callable[[Frame], Options]:
     if policy is None and token is None and not once and not any(parts) and not limit:
         plain = Options()
         return lambda f: plain
-    words = ("a timeout", "a deadline", "a heartbeat")
+    labels = ("a timeout", "a deadline", "a heartbeat")
 
     def make(f: Frame) -> Options:
-        within, by, silence = [
-            None if part is None else positive(part(f), word)
-            for part, word in zip(parts, words, strict=True)
+        within, by, heartbeat_timeout = [
+            None if part is None else positive(part(f), label)
+            for part, label in zip(parts, labels, strict=True)
         ]
-        own = None if token is None else _idempotency_key(f, token(f))
-        return Options(make_policy(f), within, by, silence, once, own, place=make_place(f))
+        idempotency_key = None if token is None else _idempotency_key(f, token(f))
+        return Options(
+            make_policy(f),
+            within,
+            by,
+            heartbeat_timeout,
+            once,
+            idempotency_key,
+            place=make_place(f),
+        )
 
     return make
 
@@ -294,11 +310,17 @@ def _policy(c: Compiler, policy: Node | None) -> Callable[[Frame], RetryPolicy]:
     from_, to = c.expr(first), c.expr(longest)
     names = tuple(only)
     return lambda f: RetryPolicy(
-        attempts, _is(from_(f), timedelta), _is(to(f), timedelta), factor, jitter, names, never
+        attempts,
+        _require_type(from_(f), timedelta),
+        _require_type(to(f), timedelta),
+        factor,
+        jitter,
+        names,
+        never,
     )
 
 
-def _is(value: T, kind: type[T]) -> T:
+def _require_type(value: T, kind: type[T]) -> T:
     """Check a value's type now, so that it does not cause an error later, outside the program."""
     if type(value) is not kind:
         raise TypeError(f"{value!r:.40} is no {kind.__name__}")
@@ -307,25 +329,25 @@ def _is(value: T, kind: type[T]) -> T:
 
 # ------------------------------------------------------------------ children
 def _call_within(
-    key: str | None, name: str, call: Pure, take: Callable[[Frame, Any], None], limit: Pure
+    key: str | None, name: str, call: Pure, accept_result: Callable[[Frame, Any], None], limit: Pure
 ) -> tuple[Pure, Callable[[Frame, Any], None]]:
     """Return the closures of a `call` with a timeout, which races the child against a timer."""
 
     def accept(f: Frame, won: Won[Any]) -> None:
         if won.index:
             raise WorkflowFailed("Timeout", f"workflow {name} did not end in time")
-        take(f, won.value)
+        accept_result(f, won.value)
 
     return lambda f: Race(key, call=call(f), after=Sleep(positive(limit(f)))), accept
 
 
-def _given(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
+def _named_arguments(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
     parts = [(name, c.expr(value)) for name, value in pairs]
 
     def make(f: Frame) -> dict[str, Any]:
-        given = {name: part(f) for name, part in parts}
-        bounded(given)
-        return given
+        arguments = {name: part(f) for name, part in parts}
+        bounded(arguments)
+        return arguments
 
     return make
 
@@ -345,11 +367,11 @@ def callback(name: str, timeout: Pure | None, heartbeat: Pure | None) -> Pure:
     return step
 
 
-def opened(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
+def store_callback(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that stores an open callback."""
 
-    def accept(f: Frame, answer: Pending[Any]) -> None:
-        f[slot] = Waiting(answer, kind)
+    def accept(f: Frame, result: Pending[Any]) -> None:
+        f[slot] = Waiting(result, kind)
 
     return accept
 
@@ -362,35 +384,35 @@ def wait(c: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any], None] 
             return lambda f: ReceiveSignal(name, kind), None if slot is None else store(slot)
         case ["signal", name, slot, condition]:
             return _matching(c, name, slot, condition), store(slot)
-        case ["update", name, slot, answer]:
-            return update(c, name, slot, c.maybe(answer)), store(slot)
+        case ["update", name, slot, result]:
+            return update(c, name, slot, c.maybe(result)), store(slot)
         case ["callback", place, slot]:
-            return lambda f: f[place].pending.wait(), _completed(c, place, slot)
+            return lambda f: f[place].pending.wait(), _accept_callback(c, place, slot)
         case _:
             raise AssertionError(f"decode admits no source {source!r:.40}")
 
 
-def _completed(c: Compiler, place: int, slot: int | None) -> Callable[[Frame, Any], None]:
-    def accept(f: Frame, answer: Any) -> None:
+def _accept_callback(c: Compiler, place: int, slot: int | None) -> Callable[[Frame, Any], None]:
+    def accept(f: Frame, result: Any) -> None:
         waiting: Waiting = f[place]
-        _decode_into(c, slot, waiting.kind, "callback")(f, answer)
+        _decode_into(c, slot, waiting.kind, "callback")(f, result)
 
     return accept
 
 
-def update(c: Compiler, name: str, slot: int, answer: Pure | None) -> Pure:
+def update(c: Compiler, name: str, slot: int, result: Pure | None) -> Pure:
     """Return the closure that receives an update. If computing the response fails, the update is rejected."""
     kind: Any = Payload(c.unit, "update", name)
 
     def step(f: Frame) -> Update[Any]:
         def handler(value: Any) -> Any:
             # Only the owner calls this, so it must not change the run's state.
-            own = beside(f)
-            own[slot] = value
-            if answer is None:
+            scratch = fork_frame(f)
+            scratch[slot] = value
+            if result is None:
                 return None
-            with Sound(own[0]):
-                return answer(own)
+            with Sound(scratch[0]):
+                return result(scratch)
 
         return Update(name, kind, handler)
 
@@ -409,7 +431,7 @@ def receive(
 
     if block is None:
         return STEP, step, _or_timeout(name, accept)
-    in_time, otherwise = c.noting.way(0, nothing), c.noting.way(1, c.flow(block))
+    in_time, otherwise = c.instrument.way(0, nothing), c.instrument.way(1, c.flow(block))
     return FLOW, _receive_or(step, accept, in_time, otherwise), None
 
 
@@ -418,19 +440,19 @@ def _matching(
 ) -> Callable[..., Generator[Effect[Any], Any, Any]]:
     """Return a generator function that receives signals until one meets the condition.
 
-    With ``at_once``, it only considers signals that are already in the mailbox.
+    With ``immediately``, it only considers signals that are already in the mailbox.
     """
     kind: Any = Payload(c.unit, "signal", name)
-    holds = c.expr(condition)
+    test = c.expr(condition)
 
-    def run(f: Frame, *, at_once: bool = False) -> Generator[Effect[Any], Any, Any]:
+    def run(f: Frame, *, immediately: bool = False) -> Generator[Effect[Any], Any, Any]:
         while True:
-            own = beside(f)
+            scratch = fork_frame(f)
             effect: ReceiveSignal[Any] = ReceiveSignal(name, kind)
-            own[slot] = yield effect.timeout(timedelta(0)) if at_once else effect
-            with Sound(own[0]):
-                if own[slot] is None or holds(own):
-                    return own[slot]
+            scratch[slot] = yield effect.timeout(timedelta(0)) if immediately else effect
+            with Sound(scratch[0]):
+                if scratch[slot] is None or test(scratch):
+                    return scratch[slot]
 
     return run
 
@@ -442,19 +464,19 @@ def receive_where(
     matching, within = _matching(c, name, slot, condition), c.maybe(timeout)
     accept, in_time, otherwise = _or_timeout(name, store(slot)), nothing, None
     if block is not None:
-        accept, in_time = store(slot), c.noting.way(0, nothing)
-        otherwise = c.noting.way(1, c.flow(block))
+        accept, in_time = store(slot), c.instrument.way(0, nothing)
+        otherwise = c.instrument.way(1, c.flow(block))
 
     def run(f: Frame) -> Steps:
         span = None if within is None else within(f)
         f[0].left = f[0].limit
         if span is None or span <= timedelta(0):
-            answer = yield from matching(f, at_once=span is not None)
+            result = yield from matching(f, immediately=span is not None)
         else:
             won = yield Race(None, signal=matching(f), after=Sleep(span))
-            answer = None if won.index else won.value
-        accept(f, answer)
-        if answer is None and otherwise is not None:
+            result = None if won.index else won.value
+        accept(f, result)
+        if result is None and otherwise is not None:
             signal: int | None = yield from otherwise(f)
             return signal
         in_time(f)
@@ -468,13 +490,13 @@ def _or_timeout(
 ) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that fails with ``Timeout`` if no signal arrived in time."""
 
-    def take(f: Frame, answer: Any) -> None:
-        if answer is None:
+    def accept_result(f: Frame, result: Any) -> None:
+        if result is None:
             raise WorkflowFailed("Timeout", f"no signal {name} came in time")
         if accept is not None:
-            accept(f, answer)
+            accept(f, result)
 
-    return take
+    return accept_result
 
 
 def _receive_or(
@@ -489,10 +511,10 @@ def _receive_or(
         meter = f[0]
         effect = step(f)
         meter.left = meter.limit
-        answer = yield effect
+        result = yield effect
         if accept is not None:
-            accept(f, answer)
-        if answer is None:
+            accept(f, result)
+        if result is None:
             return (yield from otherwise(f))
         in_time(f)
         return None

@@ -46,7 +46,7 @@ class Caught(WorkflowFailed):
             raise WorkflowFailed("BadValue", f"the error's field {value} (the error was {self})")
         return value
 
-    def sound_fields(self) -> dict[str, Any]:
+    def valid_fields(self) -> dict[str, Any]:
         """Return the declared fields that are valid."""
         return {name: one for name, one in self._checked.items() if not isinstance(one, Misfit)}
 

@@ -86,27 +86,27 @@ def expression(node: Node, around: Around) -> Pure:
         case ["self", name]:
             return lambda f: f[0].shared.own[name]
         case ["token", callback]:
-            of = inner(callback)
-            return lambda f: of(f).pending.token
+            get = inner(callback)
+            return lambda f: get(f).pending.token
         case ["field", ["local", slot], name]:
             return lambda f: f[slot][name]
         case ["field", base, name]:
-            of = inner(base)
-            return lambda f: of(f)[name]
+            get = inner(base)
+            return lambda f: get(f)[name]
         case ["maybe", base, name]:
-            of = inner(base)
-            return lambda f: None if (record := of(f)) is None else record[name]
+            get = inner(base)
+            return lambda f: None if (record := get(f)) is None else record[name]
         case ["error_field", base, name]:
             return error_field(inner(base), name)
         case ["is_none", operand]:
-            of = inner(operand)
-            return lambda f: of(f) is None
+            get = inner(operand)
+            return lambda f: get(f) is None
         case ["is", operand, pattern]:
-            of, test = inner(operand), tester(pattern)
-            return lambda f: test(f, of(f))
+            get, test = inner(operand), tester(pattern)
+            return lambda f: test(f, get(f))
         case ["not", operand]:
-            of = inner(operand)
-            return lambda f: not of(f)
+            get = inner(operand)
+            return lambda f: not get(f)
         case ["and", left, right]:
             a, b = inner(left), inner(right)
             return lambda f: a(f) and b(f)
@@ -124,11 +124,11 @@ def expression(node: Node, around: Around) -> Pure:
             return lambda f: [part(f) for part in parts]
         case ["map", pairs]:
             entries = [(key, inner(value)) for key, value in pairs]
-            return lambda f: {key: of(f) for key, of in entries}
+            return lambda f: {key: get(f) for key, get in entries}
         case ["update", base, pairs]:
-            of = inner(base)
+            get = inner(base)
             entries = [(key, inner(value)) for key, value in pairs]
-            return lambda f: of(f) | {key: one(f) for key, one in entries}
+            return lambda f: get(f) | {key: one(f) for key, one in entries}
         case ["each", index, slot, source, condition, item]:
             when = None if condition is None else inner(condition)
             return each(index, slot, inner(source), when, inner(item))
@@ -177,10 +177,10 @@ def from_end(items: Pure, index: Pure) -> Pure:
     at = PRIMITIVES["at.list"][1]
 
     def run(f: Frame) -> Any:
-        among, place = items(f), index(f)
-        if -len(among) <= place < 0 and f[0].shared.rules.counts_from_end:
-            return among[place]
-        return at(among, place)
+        values, position = items(f), index(f)
+        if -len(values) <= position < 0 and f[0].shared.rules.counts_from_end:
+            return values[position]
+        return at(values, position)
 
     return run
 
@@ -224,12 +224,12 @@ def each(index: int | None, slot: int, source: Pure, condition: Pure | None, ite
     def run(f: Frame) -> list[Any]:
         items = source(f)
         f[0].spend(len(items))
-        kept = []
+        result = []
         for one in items:
             f[slot] = one
             if condition is None or condition(f):
-                kept.append(item(f))
-        return kept
+                result.append(item(f))
+        return result
 
     if index is None:
         return run
@@ -237,13 +237,13 @@ def each(index: int | None, slot: int, source: Pure, condition: Pure | None, ite
     def numbered(f: Frame) -> list[Any]:
         items = source(f)
         f[0].spend(len(items))
-        kept = []
+        result = []
         for number, one in items_of(items):
             f[index] = number
             f[slot] = one
             if condition is None or condition(f):
-                kept.append(item(f))
-        return kept
+                result.append(item(f))
+        return result
 
     return numbered
 
@@ -269,7 +269,7 @@ def call(function: Function, args: list[Pure]) -> Pure:
 
 def make_error(name: str, message: Pure, pairs: list[tuple[str, Pure]]) -> Pure:
     """Return the closure that builds an error."""
-    return lambda f: WorkflowFailed(name, message(f), {key: of(f) for key, of in pairs})
+    return lambda f: WorkflowFailed(name, message(f), {key: get(f) for key, get in pairs})
 
 
 def error_field(base: Pure, name: str) -> Pure:

@@ -18,9 +18,9 @@ from raftoral.lang.evaluate.frames import (
     Frame,
     Pure,
     Steps,
-    nobody_catches,
+    is_uncatchable,
 )
-from raftoral.lang.evaluate.pure import too_many
+from raftoral.lang.evaluate.pure import loop_limit_error
 from raftoral.replay.effects import scope
 from raftoral.replay.effects.base import KEY_LENGTH_MAX
 from raftoral.replay.failures import WHERE_MAX
@@ -28,7 +28,7 @@ from raftoral.replay.failures import WHERE_MAX
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-TURN_KEY_MAX: Final = 150
+ITERATION_KEY_MAX: Final = 150
 
 
 class Lines(NamedTuple):
@@ -112,9 +112,9 @@ def flow_block(steps: tuple[tuple[int, int, Any, Any], ...], lines: Lines) -> Fl
                 if kind == STEP:
                     effect = step(f)
                     meter.left = meter.limit
-                    answer = yield effect
+                    result = yield effect
                     if accept is not None:
-                        accept(f, answer)
+                        accept(f, result)
                     continue
                 signal: int | None = step(f) if kind == PURE else (yield from step(f))
             except WorkflowFailed as error:
@@ -154,7 +154,7 @@ def for_flow(
             if index is not None:
                 f[index] = key
             f[slot] = item
-            name = str(number) if by is None else turn_key(by(f), seen, len(stem) + 2)
+            name = str(number) if by is None else iteration_key(by(f), seen, len(stem) + 2)
             with scope(f"{stem}[{name}]"):
                 signal = yield from body(f)
             if signal == BREAK:
@@ -166,16 +166,16 @@ def for_flow(
     return run
 
 
-def turn_key(value: Any, seen: set[str], around: int = 0) -> str:
+def iteration_key(value: Any, seen: set[str], reserved: int = 0) -> str:
     """Convert the value of `by` to an iteration's key. Fails with ``BadKey`` if it is invalid or a duplicate.
 
-    ``around`` is the number of other characters in the same path segment.
+    ``reserved`` is the number of other characters in the same path segment.
     """
     key = str(value)
-    most = min(TURN_KEY_MAX, KEY_LENGTH_MAX - around)
-    if not key or "/" in key or "]" in key or not key.isprintable() or len(key) > most:
+    maximum = min(ITERATION_KEY_MAX, KEY_LENGTH_MAX - reserved)
+    if not key or "/" in key or "]" in key or not key.isprintable() or len(key) > maximum:
         raise WorkflowFailed(
-            "BadKey", f"a key has 1 to {most} printable characters, no `/` and no `]`"
+            "BadKey", f"a key has 1 to {maximum} printable characters, no `/` and no `]`"
         )
     if key in seen:
         raise WorkflowFailed("BadKey", f"two turns have the key {key!r:.60}")
@@ -188,14 +188,14 @@ def while_flow(stem: str, condition: Pure, limit: Pure, body: Flow) -> Flow:
 
     def run(f: Frame) -> Steps:
         meter = f[0]
-        turns, most = 0, limit(f)
+        iterations, maximum = 0, limit(f)
         while condition(f):
-            if turns >= most:
-                raise too_many(most)
+            if iterations >= maximum:
+                raise loop_limit_error(maximum)
             meter.spend(1)
-            with scope(f"{stem}[{turns}]"):
+            with scope(f"{stem}[{iterations}]"):
                 signal = yield from body(f)
-            turns += 1
+            iterations += 1
             if signal == BREAK:
                 break
             if signal is not None and signal != CONTINUE:
@@ -219,7 +219,7 @@ def catching(
             original = failure = failed
         except Cancelled as stop:
             original, failure = stop, WorkflowFailed("Cancelled", stop.reason)
-        if nobody_catches(failure):
+        if is_uncatchable(failure):
             raise original
         found = handler_of(failure, names)
         if found is None:
@@ -248,7 +248,7 @@ def finally_(body: Flow, final: Flow) -> Flow:
             yield from final(f)
             meter.result = result
             return signal
-        if nobody_catches(failure):
+        if is_uncatchable(failure):
             raise failure
         yield from final(f)
         raise failure

@@ -68,12 +68,12 @@ class Meter:
             raise Exhausted
 
 
-def beside(frame: Frame) -> Frame:
+def fork_frame(frame: Frame) -> Frame:
     """Return a copy of a frame for concurrent code, with the same variables and its own fuel."""
     meter: Meter = frame[0]
-    own = Meter(meter.limit, meter.shared)
-    own.at = meter.at
-    return [own, *frame[1:]]
+    forked = Meter(meter.limit, meter.shared)
+    forked.at = meter.at
+    return [forked, *frame[1:]]
 
 
 class Sound:
@@ -98,14 +98,14 @@ class Sound:
             raise WorkflowFailed(
                 FUEL_EXHAUSTED, f"{limit} pure steps without an effect, in line of no end"
             ) from None
-        if isinstance(error, _FOREIGN):
+        if isinstance(error, _PYTHON_ERRORS):
             raise CorruptionError(f"the program does not fit its own types: {error}") from None
 
 
-_FOREIGN: Final = (TypeError, AttributeError, LookupError, ValueError, RecursionError)
+_PYTHON_ERRORS: Final = (TypeError, AttributeError, LookupError, ValueError, RecursionError)
 
 
-def nobody_catches(failure: BaseException) -> bool:
+def is_uncatchable(failure: BaseException) -> bool:
     """Return whether a failure bypasses every `catch` and `finally`."""
     return isinstance(failure, WorkflowFailed) and failure.name == FUEL_EXHAUSTED
 
@@ -120,12 +120,12 @@ def bounded(value: Any) -> int:
     count = 1
     todo = [(value, 1)]
     while todo:
-        one, depth = todo.pop()
-        count += len(one)
+        container, depth = todo.pop()
+        count += len(container)
         if count > NODES_MAX:
             raise WorkflowFailed("TooLarge", f"a value may have {NODES_MAX:,} parts")
         if depth > DEPTH_MAX:
             raise WorkflowFailed("TooLarge", f"a value may be nested {DEPTH_MAX} levels deep")
-        inner = one.values() if type(one) is dict else one
+        inner = container.values() if type(container) is dict else container
         todo.extend((i, depth + 1) for i in inner if type(i) is list or type(i) is dict)
     return count

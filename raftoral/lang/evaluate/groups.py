@@ -12,8 +12,8 @@ from raftoral.errors import CorruptionError, WorkflowFailed
 from raftoral.lang.evaluate import effects
 from raftoral.lang.evaluate.errors import Caught
 from raftoral.lang.evaluate.expressions import items_of
-from raftoral.lang.evaluate.flows import turn_key
-from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, Sound, beside
+from raftoral.lang.evaluate.flows import iteration_key
+from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, Sound, fork_frame
 from raftoral.lang.ir import errors_read
 from raftoral.replay.effects import ForEach, Parallel, Race, Saga, Sleep, SleepUntil, undo_now
 from raftoral.replay.effects.branches import DONE, FAILED, TOO_MANY
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
     """Compile a statement with branches to (kind, closure, accept)."""
-    noting = c.noting
+    instrument = c.instrument
     match node:
         case ["saga", block]:
             return FLOW, saga(c.flow(block)), None
@@ -44,16 +44,17 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
         case ["parallel", slot, key, limits, arms]:
             bounds = Bounds(c, limits)
             flows = [
-                (name, noting.way(way, c.flow(block))) for way, (_, name, block) in enumerate(arms)
+                (name, instrument.way(way, c.flow(block)))
+                for way, (_, name, block) in enumerate(arms)
             ]
-            return STEP, parallel(key, bounds, flows), _named(slot, bounds)
+            return STEP, parallel(key, bounds, flows), _accept_named(slot, bounds)
         case ["fan", slot, key, index, item, source, by, limits, block]:
             bounds = Bounds(c, limits)
-            items = noting.either(c.expr(source))
-            made = fan(key, index, item, items, c.maybe(by), bounds, c.flow(block))
-            return STEP, made, _listed(slot, bounds)
-        case ["race", slot, key, ways]:
-            arms_ = [_way(c, way, noting, number) for number, way in enumerate(ways)]
+            items = instrument.either(c.expr(source))
+            step = fan(key, index, item, items, c.maybe(by), bounds, c.flow(block))
+            return STEP, step, _accept_list(slot, bounds)
+        case ["race", slot, key, arm_nodes]:
+            arms_ = [_race_arm(c, arm, instrument, number) for number, arm in enumerate(arm_nodes)]
             return FLOW, race(slot, key, arms_), None
         case _:
             raise CorruptionError(f"unknown statement {node[0]!r:.30}")
@@ -79,7 +80,7 @@ class Bounds:
     """A group's options: concurrency limit, required successes, tolerated failures, and `outcomes`."""
 
     def __init__(self, c: Compiler, limits: Node) -> None:
-        limit, least, tolerate, *told = limits
+        limit, least, tolerate, *outcomes = limits
         self.limit = c.maybe(limit)
         self.least = c.maybe(least)
         self.share: int | None = None
@@ -89,14 +90,14 @@ class Bounds:
                 self.share = tolerate[1]
             else:
                 self.failures = c.expr(tolerate[1])
-        self.told = bool(told)
-        self.errors = c.errors if told and errors_read(c.unit.body, c.unit.functions) else None
-        self.tolerant = self.told or least is not None or tolerate is not None
+        self.returns_outcomes = bool(outcomes)
+        self.errors = c.errors if outcomes and errors_read(c.unit.body, c.unit.functions) else None
+        self.tolerant = self.returns_outcomes or least is not None or tolerate is not None
 
-    def applied(self, f: Frame, group: Any) -> Effect[Any]:
+    def apply(self, f: Frame, group: Any) -> Effect[Any]:
         """Apply these options to a group effect."""
-        made: Effect[Any] = self._limited(f, self._tolerated(f, group))
-        return made
+        effect: Effect[Any] = self._limited(f, self._tolerated(f, group))
+        return effect
 
     def _limited(self, f: Frame, group: Any) -> Any:
         if self.limit is None:
@@ -119,7 +120,7 @@ class Bounds:
 
         With the `outcomes` option, return each branch's outcome instead, and never fail.
         """
-        if self.told:
+        if self.returns_outcomes:
             return [_outcome(each, self.errors) for each in outcomes]
         values = [each.value if each.status == DONE else None for each in outcomes]
         short = self.least is not None and len(outcomes.values()) < self.least(f)
@@ -129,18 +130,18 @@ class Bounds:
         return values
 
 
-def _outcome(one: Outcome[Any], errors: Errors | None) -> Value:
+def _outcome(outcome: Outcome[Any], errors: Errors | None) -> Value:
     """Return a branch's outcome as a `types.OutcomeType` case. With ``errors``, include the error's fields."""
-    if one.status == DONE:
-        return ["Completed", {"value": one.value}]
-    if one.status != FAILED or one.error is None:
+    if outcome.status == DONE:
+        return ["Completed", {"value": outcome.value}]
+    if outcome.status != FAILED or outcome.error is None:
         return "Unfinished"
-    name, message, _ = failure_of(one.error)
+    name, message, _ = failure_of(outcome.error)
     fields: dict[str, Value] = {"name": name, "message": message}
     if errors is not None:
-        error = one.error
+        error = outcome.error
         caught = errors.caught(error, error.name) if isinstance(error, WorkflowFailed) else None
-        fields["details"] = caught.sound_fields() if isinstance(caught, Caught) else {}
+        fields["details"] = caught.valid_fields() if isinstance(caught, Caught) else {}
     return ["Failed", fields]
 
 
@@ -155,18 +156,18 @@ def parallel(key: str | None, bounds: Bounds, flows: list[tuple[str, Flow]]) -> 
     """Return the closure that builds a `Parallel` of named branches."""
 
     def step(f: Frame) -> Effect[Any]:
-        made: dict[str, Any] = {name: branch(flow, beside(f)) for name, flow in flows}
-        return bounds.applied(f, Parallel(key, **made))
+        branches: dict[str, Any] = {name: branch(flow, fork_frame(f)) for name, flow in flows}
+        return bounds.apply(f, Parallel(key, **branches))
 
     return step
 
 
-def _named(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
-    def accept(f: Frame, answer: Any) -> None:
-        values = answer
+def _accept_named(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
+    def accept(f: Frame, result: Any) -> None:
+        values = result
         if bounds.tolerant:
-            found = bounds.values(f, answer)
-            values = {each.name: value for each, value in zip(answer, found, strict=True)}
+            found = bounds.values(f, result)
+            values = {each.name: value for each, value in zip(result, found, strict=True)}
         if slot is not None:
             f[slot] = values
 
@@ -187,37 +188,44 @@ def fan(
     def step(f: Frame) -> Effect[Any]:
         items = [*items_of(source(f))]
         if len(items) > BRANCHES_MAX:
-            _check_long(len(items), bounds, f[0].shared.rules)
+            _check_large_fan_out(len(items), bounds, f[0].shared.rules)
         f[0].spend(len(items))
         seen: set[str] = set()
-        turns: list[tuple[str, Frame]] = []
+        iterations: list[tuple[str, Frame]] = []
         for number, (name, item) in enumerate(items):
-            own = beside(f)
-            own[slot] = item
+            frame = fork_frame(f)
+            frame[slot] = item
             if index is not None:
-                own[index] = name
-            turns.append((str(number) if by is None else turn_key(by(own), seen), own))
+                frame[index] = name
+            iterations.append(
+                (str(number) if by is None else iteration_key(by(frame), seen), frame)
+            )
         group: ForEach[Any] = ForEach(
-            key, turns, lambda turn: branch(body, turn[1]), by=lambda turn: turn[0]
+            key,
+            iterations,
+            lambda iteration: branch(body, iteration[1]),
+            by=lambda iteration: iteration[0],
         )
-        return bounds.applied(f, group)
+        return bounds.apply(f, group)
 
     return step
 
 
-def _check_long(turns: int, bounds: Bounds, rules: Rules) -> None:
+def _check_large_fan_out(iterations: int, bounds: Bounds, rules: Rules) -> None:
     """Reject a fan-out with over `BRANCHES_MAX` items, unless it has a limit and at most `ITEMS_MAX`."""
     if bounds.limit is None or not rules.long_fan_outs:
-        raise WorkflowFailed("TooLarge", f"{turns:,} turns at once; {BRANCHES_MAX:,} are possible")
-    if turns > ITEMS_MAX:
         raise WorkflowFailed(
-            "TooLarge", f"{turns:,} turns; with a limit {ITEMS_MAX:,} are possible"
+            "TooLarge", f"{iterations:,} turns at once; {BRANCHES_MAX:,} are possible"
+        )
+    if iterations > ITEMS_MAX:
+        raise WorkflowFailed(
+            "TooLarge", f"{iterations:,} turns; with a limit {ITEMS_MAX:,} are possible"
         )
 
 
-def _listed(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
-    def accept(f: Frame, answer: Any) -> None:
-        values = bounds.values(f, answer) if bounds.tolerant else answer
+def _accept_list(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
+    def accept(f: Frame, result: Any) -> None:
+        values = bounds.values(f, result) if bounds.tolerant else result
         if slot is not None:
             f[slot] = values
 
@@ -225,38 +233,50 @@ def _listed(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
 
 
 # ------------------------------------------------------------------ race
-def _way(
-    c: Compiler, way: Node, noting: Instrumentation, number: int
+def _race_arm(
+    c: Compiler, arm: Node, instrument: Instrumentation, number: int
 ) -> tuple[str, Any, Any, Flow | None]:
     """Compile a race arm to (name, closure that builds its effect, accept, block to run if it wins)."""
-    match way:
+    match arm:
         case ["branch", name, block]:
             flow = c.flow(block)
-            return name, lambda f: branch(flow, beside(f)), noting.way(number, _dropped), None
+            return (
+                name,
+                lambda f: branch(flow, fork_frame(f)),
+                instrument.way(number, _discard),
+                None,
+            )
         case ["after" | "until" as word, pause, block]:
             time, timer = c.expr(pause), Sleep if word == "after" else SleepUntil
-            return "after", lambda f: timer(time(f)), _dropped, noting.way(number, c.flow(block))
+            return (
+                "after",
+                lambda f: timer(time(f)),
+                _discard,
+                instrument.way(number, c.flow(block)),
+            )
         case ["on", name, source, block]:
             make, accept = effects.wait(c, source)
-            return name, make, accept or _dropped, noting.way(number, c.flow(block))
+            return name, make, accept or _discard, instrument.way(number, c.flow(block))
         case _:
-            raise CorruptionError(f"unknown arm {way[0]!r:.30}")
+            raise CorruptionError(f"unknown arm {arm[0]!r:.30}")
 
 
-def _dropped(f: Frame, value: Any) -> None:
+def _discard(f: Frame, value: Any) -> None:
     """Discard the value of an arm that does not bind it."""
 
 
-def race(slot: int | None, key: str | None, ways: list[tuple[str, Any, Any, Flow | None]]) -> Flow:
+def race(
+    slot: int | None, key: str | None, compiled: list[tuple[str, Any, Any, Flow | None]]
+) -> Flow:
     """Return the flow of a race: wait for the winner, then run its block in the current frame."""
 
     def run(f: Frame) -> Steps:
         meter: Meter = f[0]
-        arms = {name: make(f) for name, make, _, _ in ways}
+        arms = {name: make(f) for name, make, _, _ in compiled}
         effect: Race[Any] = Race(key, **arms)
         meter.left = meter.limit
         won: Won[Any] = yield effect
-        _, _, accept, block = ways[won.index]
+        _, _, accept, block = compiled[won.index]
         accept(f, won.value)
         if block is None:
             if slot is not None:

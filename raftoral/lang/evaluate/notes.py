@@ -24,11 +24,11 @@ class Notes:
     def statement(self, number: int, run: Any, accept: Any) -> tuple[Any, Any]:
         """Return a statement's closures, instrumented to record that it was reached."""
 
-        def noting(f: Frame) -> Any:
+        def recording(f: Frame) -> Any:
             self.reached.add(number)
             return run(f)
 
-        return noting, accept
+        return recording, accept
 
     def function(self, index: int) -> Notes | None:
         """Return the notes for one of the unit's functions, or None to leave it uninstrumented."""
@@ -64,11 +64,11 @@ class Instrumentation:
             return run
         seen, taken = self._notes.taken, (self._number, way)
 
-        def noting(*given: Any) -> Any:
+        def recording(*given: Any) -> Any:
             seen.add(taken)
             return run(*given)
 
-        return noting
+        return recording
 
     def either(self, test: Pure) -> Pure:
         """Wrap an expression to record branch 0 if its value is truthy, otherwise branch 1."""
@@ -76,12 +76,12 @@ class Instrumentation:
             return test
         seen, number = self._notes.taken, self._number
 
-        def noting(f: Frame) -> Any:
+        def recording(f: Frame) -> Any:
             value = test(f)
             seen.add((number, 0 if value else 1))
             return value
 
-        return noting
+        return recording
 
     def before(self, test: Pure, run: Any) -> Any:
         """Wrap the closure of a loop to record its condition before the first iteration."""
@@ -89,13 +89,13 @@ class Instrumentation:
             return run
         first = self.either(test)
 
-        def noting(f: Frame) -> Any:
+        def recording(f: Frame) -> Any:
             fuel = f[0].left
             first(f)  # The test is pure, so evaluating it twice only affects the fuel.
             f[0].left = fuel
             return run(f)
 
-        return noting
+        return recording
 
     def passed(self, way: int, flow: Flow) -> Flow:
         """Wrap a flow to record that it finished without a failure."""
@@ -103,9 +103,9 @@ class Instrumentation:
             return flow
         seen, taken = self._notes.taken, (self._number, way)
 
-        def noting(f: Frame) -> Steps:
+        def recording(f: Frame) -> Steps:
             signal = yield from flow(f)
             seen.add(taken)
             return signal
 
-        return noting
+        return recording

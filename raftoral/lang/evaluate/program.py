@@ -53,7 +53,7 @@ class Compiler:
     def __init__(self, unit: Unit, notes: Notes | None = None) -> None:
         self.unit = unit
         self.notes = notes
-        self.noting = Instrumentation(None, 0)
+        self.instrument = Instrumentation(None, 0)
         """The instrumentation for the statement being compiled."""
         self.decoder = Decoder(dict(unit.records), dict(unit.enums), strict=False)
         self.results = {(name, version): result for name, version, _, result in unit.children}
@@ -70,18 +70,21 @@ class Compiler:
 
     def functions_of(self, functions: Node, places: Sequence[Node] = ()) -> None:
         """Compile functions for use by code that is compiled later. Callees must precede their callers."""
-        own = self.notes
+        workflow_notes = self.notes
         for index, (_, slots, body) in enumerate(functions):
             function = Function(slots)
             if places:
                 name, path, lines = places[index]
                 self.lines = flows.Lines(path, lines, f" in {name}")
-            self.notes, self.number = None if own is None else own.function(index), 0
+            self.notes, self.number = (
+                None if workflow_notes is None else workflow_notes.function(index),
+                0,
+            )
             kind, run = self.block(body, count=False)
             assert kind == PURE, "decode admits no effect in a function"
             function.body = run if self.notes is None else self.notes.called(run)
             self.around.functions.append(function)
-        self.notes = own
+        self.notes = workflow_notes
 
     def expr(self, node: Node) -> Pure:
         """Return the closure of an expression."""
@@ -101,9 +104,9 @@ class Compiler:
         for statement in block:
             number = self.number
             self.number += 1
-            self.noting = noting = Instrumentation(self.notes, number)
+            self.instrument = instrument = Instrumentation(self.notes, number)
             kind, run, accept = self.statement(statement, count=count)
-            steps.append((kind, number, *noting.reached(run, accept)))
+            steps.append((kind, number, *instrument.reached(run, accept)))
         if any(kind != PURE for kind, *_ in steps):
             return FLOW, flows.flow_block(tuple(steps), self.lines)
         return PURE, flows.pure_block(
@@ -112,7 +115,7 @@ class Compiler:
 
     def statement(self, node: Node, *, count: bool) -> tuple[int, Any, Any]:
         """Compile a statement to (kind, closure, accept)."""
-        expr, noting = self.expr, self.noting
+        expr, instrument = self.expr, self.instrument
         match node:
             case ["let", slot, value]:
                 return PURE, pure.let(slot, expr(value)), None
@@ -123,69 +126,69 @@ class Compiler:
             case ["fail", error]:
                 return PURE, pure.fail(expr(error)), None
             case ["require", condition, error]:
-                return PURE, pure.require(noting.either(expr(condition)), expr(error)), None
+                return PURE, pure.require(instrument.either(expr(condition)), expr(error)), None
             case ["break"]:
                 return PURE, lambda f: BREAK, None
             case ["continue"]:
                 return PURE, lambda f: CONTINUE, None
             case ["if", arms, otherwise]:
-                return self.choice(arms, otherwise, count=count)
+                return self.if_(arms, otherwise, count=count)
             case ["match", subject, slot, cases]:
                 return self.match(expr(subject), slot, cases, count=count)
             case ["for", stem, index, slot, source, by, body]:
                 kind, run = self.block(body, count=count)
-                items = noting.either(expr(source))
+                items = instrument.either(expr(source))
                 if kind == PURE:
                     return kind, pure.for_(index, slot, items, run), None
                 return kind, flows.for_flow(stem, index, slot, items, self.maybe(by), run), None
             case ["while", condition, limit, number, body]:
                 kind, run = self.block(body, count=count)
-                test, most = expr(condition), expr(limit)
+                test, maximum = expr(condition), expr(limit)
                 if kind == PURE:
-                    return kind, noting.before(test, pure.while_(test, most, run)), None
-                loop = flows.while_flow(f"while#{number}", test, most, run)
-                return kind, noting.before(test, loop), None
+                    return kind, instrument.before(test, pure.while_(test, maximum, run)), None
+                loop = flows.while_flow(f"while#{number}", test, maximum, run)
+                return kind, instrument.before(test, loop), None
             case ["try", body, catches, final]:
-                return self.guarded(body, catches, final, count=count)
+                return self.try_(body, catches, final, count=count)
             case ["parallel" | "fan" | "race" | "saga" | "undo", *_]:
                 return groups.statement(self, node)
             case _:
                 return effects.statement(self, node)
 
-    def choice(self, arms: Node, otherwise: Node | None, *, count: bool) -> tuple[int, Any, Any]:
+    def if_(self, arms: Node, otherwise: Node | None, *, count: bool) -> tuple[int, Any, Any]:
         """Compile an `if`."""
-        noting = self.noting
+        instrument = self.instrument
         tests = []
         runs = []
         for way, (condition, body) in enumerate(arms):
             tests.append(self.expr(condition))
             kind, run = self.block(body, count=count)
-            runs.append((kind, noting.way(way, run)))
+            runs.append((kind, instrument.way(way, run)))
         last = None
-        if otherwise is not None or noting:
+        if otherwise is not None or instrument:
             kind, run = (PURE, nothing) if otherwise is None else self.block(otherwise, count=count)
-            last = kind, noting.way(len(runs), run)
+            last = kind, instrument.way(len(runs), run)
         if all(kind == PURE for kind, _ in runs) and (last is None or last[0] == PURE):
             pairs = tuple(zip(tests, [run for _, run in runs], strict=True))
             return PURE, pure.if_(pairs, nothing if last is None else last[1]), None
-        ways = tuple(zip(tests, [flows.as_flow(*one) for one in runs], strict=True))
-        return FLOW, flows.if_flow(ways, None if last is None else flows.as_flow(*last)), None
+        flow_arms = tuple(zip(tests, [flows.as_flow(*one) for one in runs], strict=True))
+        return FLOW, flows.if_flow(flow_arms, None if last is None else flows.as_flow(*last)), None
 
     def match(self, subject: Pure, slot: int, cases: Node, *, count: bool) -> tuple[int, Any, Any]:
         """Compile a `match`."""
-        noting = self.noting
+        instrument = self.instrument
         tests = []
         runs = []
         for way, (test, guard, body) in enumerate(cases):
             tests.append(pure.case(test, slot, self.maybe(guard)))
             kind, block = self.block(body, count=count)
-            runs.append((kind, noting.way(way, block)))
+            runs.append((kind, instrument.way(way, block)))
         first = pure.let(slot, subject)
         if all(kind == PURE for kind, _ in runs):
             choose = pure.if_(tuple(zip(tests, [run for _, run in runs], strict=True)), nothing)
             return PURE, lambda f: first(f) or choose(f), None
-        ways = tuple(zip(tests, [flows.as_flow(*one) for one in runs], strict=True))
-        flow = flows.if_flow(ways, None)
+        flow_arms = tuple(zip(tests, [flows.as_flow(*one) for one in runs], strict=True))
+        flow = flows.if_flow(flow_arms, None)
 
         def run(f: Frame) -> Steps:
             first(f)
@@ -193,18 +196,18 @@ class Compiler:
 
         return FLOW, run, None
 
-    def guarded(
+    def try_(
         self, body: Node, catches: Node, final: Node | None, *, count: bool
     ) -> tuple[int, Any, Any]:
         """Compile a `try`."""
-        noting = self.noting
+        instrument = self.instrument
         flow = flows.as_flow(*self.block(body, count=count))
         handlers = []
         for way, (names, slot, block) in enumerate(catches, 1):
             handler = flows.as_flow(*self.block(block, count=count))
-            handlers.append((frozenset(names), slot, noting.way(way, handler)))
+            handlers.append((frozenset(names), slot, instrument.way(way, handler)))
         if handlers:
-            flow = flows.catching(noting.passed(0, flow), tuple(handlers), self.errors)
+            flow = flows.catching(instrument.passed(0, flow), tuple(handlers), self.errors)
         if final is not None:
             flow = flows.finally_(flow, flows.as_flow(*self.block(final, count=count)))
         return FLOW, flow, None

@@ -116,11 +116,11 @@ def while_(condition: Pure, limit: Pure, body: Pure) -> Pure:
 
     def run(f: Frame) -> int | None:
         meter = f[0]
-        turns, most = 0, limit(f)
+        iterations, maximum = 0, limit(f)
         while condition(f):
-            if turns >= most:
-                raise too_many(most)
-            turns += 1
+            if iterations >= maximum:
+                raise loop_limit_error(maximum)
+            iterations += 1
             meter.spend(1)
             signal: int | None = body(f)
             if signal == BREAK:
@@ -132,9 +132,9 @@ def while_(condition: Pure, limit: Pure, body: Pure) -> Pure:
     return run
 
 
-def too_many(most: int) -> WorkflowFailed:
+def loop_limit_error(maximum: int) -> WorkflowFailed:
     """Return the error for a loop that exceeds its iteration limit."""
-    return WorkflowFailed("LoopLimit", f"the loop may turn {most} times and is not done")
+    return WorkflowFailed("LoopLimit", f"the loop may turn {maximum} times and is not done")
 
 
 def case(pattern: Node, slot: int, guard: Pure | None) -> Pure:

@@ -72,7 +72,7 @@ class Evaluation:
         """Return the generator, so that Python workflows can ``yield from`` an evaluation."""
         return self.generator
 
-    def _place(self, generator: Any) -> Frame:
+    def _frame_of(self, generator: Any) -> Frame:
         """Return the frame of a branch's generator, or the workflow's own frame for None."""
         while generator is not None:
             frame = self._shared.places.get(generator)
@@ -83,7 +83,7 @@ class Evaluation:
 
     def span(self, generator: Any = None) -> tuple[int, int]:
         """Return the line and column of the current statement, or (0, 0) before the first one."""
-        at = self._place(generator)[0].at
+        at = self._frame_of(generator)[0].at
         return (0, 0) if at < 0 else (self._unit.spans[2 * at], self._unit.spans[2 * at + 1])
 
     def where(self, generator: Any = None) -> tuple[str, int]:
@@ -92,8 +92,8 @@ class Evaluation:
 
     def bug(self, error: BaseException, generator: Any = None) -> str:
         """Describe an unexpected error or ``FuelExhausted``. Return "" for any other failure or a cancellation."""
-        on_purpose = isinstance(error, WorkflowFailed | Cancelled)
-        if on_purpose and getattr(error, "name", "") != FUEL_EXHAUSTED:
+        is_expected = isinstance(error, WorkflowFailed | Cancelled)
+        if is_expected and getattr(error, "name", "") != FUEL_EXHAUSTED:
             return ""
         path, line = self.where(generator)
         return f"{error} at {path}:{line}"
@@ -104,7 +104,7 @@ class Evaluation:
 
     def variables(self, generator: Any = None) -> dict[str, object]:
         """Return the variables in scope at the current statement. A checkpoint shows its recorded value."""
-        frame = self._place(generator)
+        frame = self._frame_of(generator)
         at = max(frame[0].at, 0)
         found = {}
         for name, slot, is_cell, first, last in self._unit.variables:
@@ -134,15 +134,15 @@ def start(data: bytes, values: Value, started: RunStarted | None = None) -> Eval
 
 def begin(program: Program, values: Value, started: RunStarted | None = None) -> Evaluation:
     """Start a run of a compiled program; see `start`."""
-    misfit = f"the stored input does not fit workflow {program.unit.name}"
+    message = f"the stored input does not fit workflow {program.unit.name}"
     if not isinstance(values, dict):
-        raise CorruptionError(misfit)
+        raise CorruptionError(message)
     if any(field[0] not in values for field in program.unit.inputs):
         try:
             # The run started on an older version, which had fewer inputs.
             values = dict(decode_input(program.unit, values))
         except InvalidInput as error:
-            raise CorruptionError(f"{misfit}: {error}") from None
+            raise CorruptionError(f"{message}: {error}") from None
     own: dict[str, Value] = {"version": program.unit.version, "parent": None, "generation": 0}
     if started is not None:
         own["started"] = instant_of(started.at)
@@ -154,10 +154,10 @@ def begin(program: Program, values: Value, started: RunStarted | None = None) ->
 def queries_of(data: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]:
     """Return a stored program's queries by name. Each is a pure function of a run's committed checkpoints."""
     program = load(data)
-    return {name: partial(_ask, program, name) for name in program.queries}
+    return {name: partial(_run_query, program, name) for name in program.queries}
 
 
-def _ask(program: Program, query: str, cells: Mapping[str, Value]) -> Value:
+def _run_query(program: Program, query: str, cells: Mapping[str, Value]) -> Value:
     names, slots, expr = program.queries[query]
     if any(name.startswith(INPUT) for name in names):
         given = decode_input(program.unit, cells[INPUT])

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias, assert_never
 
 from raftoral.lang.graph.flow import (
+    Branch,
     Choice,
     End,
     Flow,
@@ -20,7 +21,6 @@ from raftoral.lang.graph.flow import (
     Lanes,
     Node,
     Step,
-    Way,
     gives,
     leaves,
 )
@@ -36,7 +36,7 @@ SMALL: Final = 6.65
 """The width of a character at 11 px."""
 GAP: Final = 26
 """The vertical gap between two figures, which leaves space for an arrow."""
-ASIDE: Final = 34
+SIDE_GAP: Final = 34
 """The horizontal gap between two branches."""
 LINE: Final = 17
 WORDS_MAX: Final = 46
@@ -61,16 +61,16 @@ class Figure:
     place: str = ""
 
 
-def short(text: str, most: int = WORDS_MAX) -> str:
-    """Truncate a string to ``most`` characters, with an ellipsis."""
-    return text if len(text) <= most else f"{text[: most - 1]}…"
+def short(text: str, limit: int = WORDS_MAX) -> str:
+    """Truncate a string to ``limit`` characters, with an ellipsis."""
+    return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
 
-def lines_of(text: str, most: int = WORDS_MAX) -> list[str]:
+def lines_of(text: str, limit: int = WORDS_MAX) -> list[str]:
     """Wrap a string to at most `LINES_MAX` lines."""
-    found = textwrap.wrap(text, most, subsequent_indent="  ", break_on_hyphens=False) or [""]
+    found = textwrap.wrap(text, limit, subsequent_indent="  ", break_on_hyphens=False) or [""]
     if len(found) > LINES_MAX:
-        found = [*found[: LINES_MAX - 1], short(found[LINES_MAX - 1] + " " * most, most).rstrip()]
+        found = [*found[: LINES_MAX - 1], short(found[LINES_MAX - 1] + " " * limit, limit).rstrip()]
     return found
 
 
@@ -91,7 +91,7 @@ def _stacked(figures: list[Figure], *, ends: bool) -> Figure:
         for number, one in enumerate(figures):
             canvas.needs, canvas.then = one.place, then[number]
             if number and not figures[number - 1].ends:
-                _to(canvas, one)([(x + axis, y - GAP), (x + axis, y)])
+                _edge_to(canvas, one)([(x + axis, y - GAP), (x + axis, y)])
             elif one.always:
                 canvas.line([(x + axis, y - GAP), (x + axis, y)], "back")
             one.paint(canvas, x + axis - one.axis, y)
@@ -100,7 +100,7 @@ def _stacked(figures: list[Figure], *, ends: bool) -> Figure:
     return Figure(axis + right, height, axis, ends, paint, framed=figures[0].framed)
 
 
-def _to(canvas: Canvas, figure: Figure) -> Callable[[list[tuple[float, float]]], None]:
+def _edge_to(canvas: Canvas, figure: Figure) -> Callable[[list[tuple[float, float]]], None]:
     """Return the function that draws the edge into a figure. A frame draws the arrowhead itself, inside."""
     return canvas.line if figure.framed else canvas.arrow
 
@@ -142,22 +142,22 @@ def _step(step: Step) -> Figure:
     """Return a box with a coloured edge that shows a step's kind and text, with its clauses below."""
     plain = step.kind == "let"
     kicker = "" if plain else step.kind
-    beside = len(kicker) * SMALL + 10 if kicker else 0
-    words = lines_of(step.text)
+    indent = len(kicker) * SMALL + 10 if kicker else 0
+    text = lines_of(step.text)
     small = [line for one in step.clauses for line in lines_of(one, WORDS_MAX + 6)]
     undo = f"undone by {step.undo}" if step.undo else ""
     small += [undo] if undo else []
-    widths = [beside + len(one) * LETTER for one in words] + [len(one) * SMALL for one in small]
+    widths = [indent + len(one) * LETTER for one in text] + [len(one) * SMALL for one in small]
     width = max([*widths, 90]) + 30
-    height = 13 + LINE * (len(words) + len(small))
+    height = 13 + LINE * (len(text) + len(small))
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         canvas.box(x, y, width, height, f"step {step.kind}", hint=f"{step.kind} {step.text}")
         if kicker:
             canvas.text(x + 16, y + 19.5, kicker, f"kicker {step.kind}")
         y += 19.5
-        for one in words:
-            canvas.text(x + 16 + beside, y, one, "faint code" if plain else "code")
+        for one in text:
+            canvas.text(x + 16 + indent, y, one, "faint code" if plain else "code")
             y += LINE
         for one in small:
             canvas.text(x + 16, y, one, "small undo" if one is undo else "small")
@@ -167,16 +167,16 @@ def _step(step: Step) -> Figure:
 
 
 def _end(end: End) -> Figure:
-    words = lines_of(f"{end.kind} {end.text}".strip())
-    width = max(len(one) for one in words) * LETTER + 36
-    height = 11 + LINE * len(words)
+    text = lines_of(f"{end.kind} {end.text}".strip())
+    width = max(len(one) for one in text) * LETTER + 36
+    height = 11 + LINE * len(text)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         hint = f"{end.kind} {end.text}"
         canvas.pill(x, y, width, height, f"end {end.kind}", hint=hint, radius=14)
-        for number, one in enumerate(words):
-            at = x + width / 2 if len(words) == 1 else x + 18
-            style = "code middle" if len(words) == 1 else "code"
+        for number, one in enumerate(text):
+            at = x + width / 2 if len(text) == 1 else x + 18
+            style = "code middle" if len(text) == 1 else "code"
             canvas.text(at, y + 18.5 + LINE * number, one, style)
 
     return Figure(width, height, width / 2, ends=True, paint=paint)
@@ -184,21 +184,21 @@ def _end(end: End) -> Figure:
 
 def _head(label: str, style: str) -> Figure:
     """Return the small label at the top of a lane or an error handler."""
-    words = short(label, 40)
-    width = len(words) * SMALL + 24
+    text = short(label, 40)
+    width = len(text) * SMALL + 24
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         canvas.pill(x, y, width, 24, f"head {style}", hint=label)
-        canvas.text(x + width / 2, y + 16, words, "small-code middle")
+        canvas.text(x + width / 2, y + 16, text, "small-code middle")
 
     return Figure(width, 24, width / 2, ends=False, paint=paint)
 
 
 # ------------------------------------------------------------------ choices
 def _diamond(choice: Choice) -> Figure:
-    words = short(choice.text, 44)
+    text = short(choice.text, 44)
     kicker = "await " if choice.waits else ""
-    inner = len(words) * LETTER + len(kicker) * SMALL
+    inner = len(text) * LETTER + len(kicker) * SMALL
     width, height = max(inner / 0.72 + 16, 110), 50.0
     if choice.waits:
         width, height = inner + 44, 32.0
@@ -208,10 +208,10 @@ def _diamond(choice: Choice) -> Figure:
         if choice.waits:
             canvas.box(x, y, width, height, "step await", hint=hint)
             canvas.text(x + 18, y + 20.5, "await", "kicker await")
-            canvas.text(x + 18 + len(kicker) * SMALL + 3, y + 20.5, words, "code")
+            canvas.text(x + 18 + len(kicker) * SMALL + 3, y + 20.5, text, "code")
         else:
             canvas.diamond(x, y, width, height, hint=hint)
-            canvas.text(x + width / 2, y + height / 2 + 4, words, "code middle")
+            canvas.text(x + width / 2, y + height / 2 + 4, text, "code middle")
 
     return Figure(width, height, width / 2, ends=False, paint=paint)
 
@@ -219,41 +219,45 @@ def _diamond(choice: Choice) -> Figure:
 def _choice(choice: Choice) -> Figure:
     """Return a diamond with the main branch straight below it, and the other branches to its right."""
     head = _marked(_diamond(choice), choice.place, "step" if choice.waits else "test")
-    ways = list(choice.ways)
-    straight = next((way for way in ways if not leaves(way.flow) and way.flow), None)
-    straight = straight or next((way for way in ways if not leaves(way.flow)), ways[0])
-    aside = [way for way in ways if way is not straight]
+    branches = list(choice.branches)
+    straight = next(
+        (branch for branch in branches if not leaves(branch.flow) and branch.flow), None
+    )
+    straight = straight or next(
+        (branch for branch in branches if not leaves(branch.flow)), branches[0]
+    )
+    aside = [branch for branch in branches if branch is not straight]
     main = sequence(straight.flow)
-    sides = [sequence(way.flow) for way in aside]
+    sides = [sequence(branch.flow) for branch in aside]
     drop = GAP + 8 if main.height else 14
 
     axis = max(head.axis, main.axis)
     inside = max(head.width - head.axis, main.width - main.axis, len(straight.label) * SMALL + 10)
-    labels = [short(way.label, 30) for way in aside]
+    labels = [short(branch.label, 30) for branch in aside]
     # Place each branch to the right of the previous ones, and of the label on its edge.
-    at, tip_at = axis + inside + ASIDE, axis + head.width - head.axis
+    at, tip_at = axis + inside + SIDE_GAP, axis + head.width - head.axis
     centres: list[float] = []
     for side, label in zip(sides, labels, strict=True):
-        room = len(label) * SMALL + 22
-        centres.append(max(at + side.axis, tip_at + room))
+        label_width = len(label) * SMALL + 22
+        centres.append(max(at + side.axis, tip_at + label_width))
         tip_at = centres[-1]
-        at = max(tip_at + side.width - side.axis + ASIDE, tip_at + 12)
-    width = max(at - ASIDE, tip_at + 4)
+        at = max(tip_at + side.width - side.axis + SIDE_GAP, tip_at + 12)
+    width = max(at - SIDE_GAP, tip_at + 4)
     tallest = max([main.height, *(side.height for side in sides)])
-    ends = all(leaves(way.flow) for way in ways)
+    ends = all(leaves(branch.flow) for branch in branches)
     height = head.height + drop + tallest + (0 if ends else 16)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         middle = x + axis
         # An empty branch was taken if no other branch was, and the run continued.
-        others = (f"-{way.place}" for way in ways if way.place)
+        others = (f"-{branch.place}" for branch in branches if branch.place)
         empty = " ".join([choice.place, canvas.then, *others])
         canvas.needs = straight.place or empty
         head.paint(canvas, middle - head.axis, y)
         top = y + head.height
         under = top + drop + main.height
         if main.height:
-            _to(canvas, main)([(middle, top), (middle, top + drop)])
+            _edge_to(canvas, main)([(middle, top), (middle, top + drop)])
         else:
             canvas.line([(middle, top), (middle, under)])
         canvas.text(middle + 6, top + 13, short(straight.label, 30), "label")
@@ -262,19 +266,19 @@ def _choice(choice: Choice) -> Figure:
             canvas.leaves(straight.place or empty)
             canvas.line([(middle, under), (middle, y + height)])
         tip = middle + head.width - head.axis
-        for way, side, offset, label in zip(aside, sides, centres, labels, strict=True):
-            centre, canvas.needs = x + offset, way.place or empty
-            begin, from_ = y + head.height / 2, (tip, y + head.height / 2)
-            canvas.text(centre - 9, begin - 6, label, "label right")
+        for branch, side, offset, label in zip(aside, sides, centres, labels, strict=True):
+            centre, canvas.needs = x + offset, branch.place or empty
+            start, from_ = y + head.height / 2, (tip, y + head.height / 2)
+            canvas.text(centre - 9, start - 6, label, "label right")
             if side.height:
-                _to(canvas, side)([from_, (centre, begin), (centre, top + drop)])
+                _edge_to(canvas, side)([from_, (centre, start), (centre, top + drop)])
                 side.paint(canvas, centre - side.axis, top + drop)
-            if not leaves(way.flow):
-                canvas.leaves(way.place or empty)
+            if not leaves(branch.flow):
+                canvas.leaves(branch.place or empty)
                 bottom = top + drop + side.height
                 points = [(centre, bottom), (centre, y + height - 8), (middle, y + height - 8)]
-                canvas.line(points if side.height else [from_, (centre, begin), *points[1:]])
-        if not ends and any(not leaves(way.flow) for way in aside):
+                canvas.line(points if side.height else [from_, (centre, start), *points[1:]])
+        if not ends and any(not leaves(branch.flow) for branch in aside):
             canvas.dot(middle, y + height - 8)
 
     return Figure(width, height, axis, ends, paint)
@@ -283,18 +287,18 @@ def _choice(choice: Choice) -> Figure:
 # ------------------------------------------------------------------ frames
 def _framed(inner: Figure, title: str, style: str, *, back: bool = False) -> Figure:
     """Put a figure in a titled frame. ``back`` adds the edge that loops back to its top."""
-    words = short(title, 64)
+    text = short(title, 64)
     left = 30 if back else 18
-    width = max(inner.width + left + 18, len(words) * SMALL + 40)
+    width = max(inner.width + left + 18, len(text) * SMALL + 40)
     shift = max(left, (width - inner.width) / 2 if inner.width + left + 18 < width else left)
     head, tail = 40.0, 22.0 if back else 18.0
     height = head + inner.height + tail
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         canvas.frame(x, y, width, height, style)
-        canvas.text(x + 14, y + 17, words, f"title {style}")
+        canvas.text(x + 14, y + 17, text, f"title {style}")
         middle, top, bottom = x + shift + inner.axis, y + head, y + head + inner.height
-        _to(canvas, inner)([(middle, y), (middle, top)])
+        _edge_to(canvas, inner)([(middle, y), (middle, top)])
         inner.paint(canvas, x + shift, top)
         if back:
             points = [(middle, bottom), (middle, bottom + 11), (x + 13, bottom + 11)]
@@ -309,68 +313,68 @@ def _frame(frame: Frame) -> Figure:
     if not frame.flow:
         inner = _step(Step("let", "nothing"))
     loop = frame.kind == "loop"
-    made = _framed(inner, frame.text, frame.kind, back=loop and not inner.ends)
+    figure = _framed(inner, frame.text, frame.kind, back=loop and not inner.ends)
     if frame.kind in ("loop", "fan"):
-        made = replace(made, ends=False)
+        figure = replace(figure, ends=False)
     if frame.kind == "finally":
-        made = replace(made, always=True)
+        figure = replace(figure, always=True)
     if frame.kind != "fan":
-        return made
+        return figure
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         for shift in (10, 5):  # Stacked frames suggest the other iterations.
-            canvas.frame(x + shift, y + shift, made.width, made.height, "fan behind")
-        made.paint(canvas, x, y)
+            canvas.frame(x + shift, y + shift, figure.width, figure.height, "fan behind")
+        figure.paint(canvas, x, y)
 
-    return replace(made, width=made.width + 10, height=made.height + 10, paint=paint)
+    return replace(figure, width=figure.width + 10, height=figure.height + 10, paint=paint)
 
 
 def _lanes(lanes: Lanes) -> Figure:
     """Return lanes side by side between two bars."""
-    columns = [_lane(way, lanes.place) for way in lanes.lanes]
-    gives_ = [gives(way.flow) for way in lanes.lanes]
+    columns = [_lane(branch, lanes.place) for branch in lanes.lanes]
+    gives_ = [gives(branch.flow) for branch in lanes.lanes]
     tall = max(one.height for one in columns)
     wide = sum(one.width for one in columns) + 14 * (len(columns) - 1)
-    words = short(f"{lanes.kind}: {lanes.text}", 64)
-    width = max(wide, 2 * (len(words) * SMALL + 14))  # Keep the title left of the incoming line.
+    text = short(f"{lanes.kind}: {lanes.text}", 64)
+    width = max(wide, 2 * (len(text) * SMALL + 14))  # Keep the title left of the incoming line.
     head, pad = 26.0, 12.0
     height = head + 6 + pad + tall + pad + 6
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
-        canvas.text(x + 2, y + 17, words, f"title {lanes.kind}")
+        canvas.text(x + 2, y + 17, text, f"title {lanes.kind}")
         canvas.bar(x, y + head, width, lanes.kind)
         canvas.arrow([(x + width / 2, y), (x + width / 2, y + head)])
         at, top = x + (width - wide) / 2, y + head + 6 + pad
-        for column, given in zip(columns, gives_, strict=True):
+        for column, has_give in zip(columns, gives_, strict=True):
             canvas.frame(at, top, column.width, tall, f"lane {lanes.kind}")
             middle, canvas.needs = at + column.axis, lanes.place
             canvas.arrow([(middle, top - pad), (middle, top + 10)])
             column.paint(canvas, at, top)
-            if given or not column.ends:
+            if has_give or not column.ends:
                 canvas.leaves(column.place)
                 # A `give` exits the lane from any position.
-                begin = top + (tall if column.ends else column.height - 10)
-                canvas.arrow([(middle, begin), (middle, top + tall + pad)])
+                start = top + (tall if column.ends else column.height - 10)
+                canvas.arrow([(middle, start), (middle, top + tall + pad)])
             at += column.width + 14
         canvas.bar(x, y + height - 6, width, lanes.kind)
 
     return Figure(width, height, width / 2, ends=False, paint=paint, framed=True)
 
 
-def _lane(way: Way, around: str) -> Figure:
-    kind = "step arm" if way.label.startswith(("on ", "after ")) else "test"
+def _lane(branch: Branch, around: str) -> Figure:
+    kind = "step arm" if branch.label.startswith(("on ", "after ")) else "test"
     figures = [
-        _marked(_head(way.label, "lane"), around, kind),
-        *(_figure(node) for node in way.flow),
+        _marked(_head(branch.label, "lane"), around, kind),
+        *(_figure(node) for node in branch.flow),
     ]
-    inner = _stacked(figures, ends=leaves(way.flow))
+    inner = _stacked(figures, ends=leaves(branch.flow))
     return Figure(
         inner.width + 24,
         inner.height + 20,
         inner.axis + 12,
         inner.ends,
         lambda canvas, x, y: inner.paint(canvas, x + 12, y + 10),
-        place=way.place,
+        place=branch.place,
     )
 
 
@@ -378,17 +382,17 @@ def _guard(guard: Guard) -> Figure:
     """Return a framed `try` block, with its error handlers to the right."""
     body = _framed(sequence(guard.flow), "try", "try")
     catches = []
-    for way in guard.catches:
+    for branch in guard.catches:
         figures = [
-            _marked(_head(way.label, "catch"), way.place, "test"),
-            *(_figure(node) for node in way.flow),
+            _marked(_head(branch.label, "catch"), branch.place, "test"),
+            *(_figure(node) for node in branch.flow),
         ]
-        catches.append(_stacked(figures, ends=leaves(way.flow)))
+        catches.append(_stacked(figures, ends=leaves(branch.flow)))
     lefts = []
-    at = body.width + ASIDE + 10
+    at = body.width + SIDE_GAP + 10
     for one in catches:
         lefts.append(at)
-        at += one.width + ASIDE
+        at += one.width + SIDE_GAP
     drop = 44.0
     ends = body.ends and all(one.ends for one in catches)
     tallest = max([body.height, *(drop + one.height for one in catches)])
@@ -400,14 +404,14 @@ def _guard(guard: Guard) -> Figure:
         if not body.ends:
             canvas.leaves(guard.place)
             canvas.line([(middle, y + body.height), (middle, y + height)])
-        for way, one, left in zip(guard.catches, catches, lefts, strict=True):
-            centre, canvas.needs = x + left + one.axis, way.place
+        for branch, one, left in zip(guard.catches, catches, lefts, strict=True):
+            centre, canvas.needs = x + left + one.axis, branch.place
             canvas.arrow([(x + body.width, y + 20), (centre, y + 20), (centre, y + drop)], "error")
             one.paint(canvas, x + left, y + drop)
             if not one.ends:
-                canvas.leaves(way.place)
+                canvas.leaves(branch.place)
                 under = y + height - 8
                 canvas.line([(centre, y + drop + one.height), (centre, under), (middle, under)])
                 canvas.dot(middle, under)
 
-    return Figure(at - ASIDE, height, body.axis, ends, paint, framed=True)
+    return Figure(at - SIDE_GAP, height, body.axis, ends, paint, framed=True)

@@ -27,7 +27,7 @@ _COMMA = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 Kind: TypeAlias = Literal[
     "await", "call", "callback", "checkpoint", "compute", "let", "log", "sleep", "start", "undo"
 ]  # fmt: skip
-Leaving: TypeAlias = Literal["return", "fail", "restart", "give", "break", "continue"]
+ExitKind: TypeAlias = Literal["return", "fail", "restart", "give", "break", "continue"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +55,12 @@ class Step(Placed):
 class End(Placed):
     """A statement that exits its block, such as `return` or `fail`."""
 
-    kind: Leaving
+    kind: ExitKind
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Way(Placed):
+class Branch(Placed):
     """A labelled branch: an alternative of a choice, a lane, or an error handler."""
 
     label: str
@@ -72,7 +72,7 @@ class Choice(Placed):
     """A choice between branches. With ``waits``, the run waits here instead of testing a condition."""
 
     text: str
-    ways: tuple[Way, ...]
+    branches: tuple[Branch, ...]
     waits: bool = False
 
 
@@ -91,7 +91,7 @@ class Lanes(Placed):
 
     kind: Literal["parallel", "race"]
     text: str
-    lanes: tuple[Way, ...]
+    lanes: tuple[Branch, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ class Guard(Placed):
     """A `try` block with its error handlers."""
 
     flow: Flow
-    catches: tuple[Way, ...]
+    catches: tuple[Branch, ...]
 
 
 Node: TypeAlias = "Step | End | Choice | Frame | Lanes | Guard"
@@ -124,12 +124,12 @@ def _gives(node: Node) -> bool:
     match node:
         case End(kind):
             return kind == "give"
-        case Choice(_, ways):
-            return any(gives(way.flow) for way in ways)
+        case Choice(_, branches):
+            return any(gives(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
             return kind != "fan" and gives(flow)
         case Guard(flow, catches):
-            return gives(flow) or any(gives(way.flow) for way in catches)
+            return gives(flow) or any(gives(branch.flow) for branch in catches)
         case Step() | Lanes():  # A `give` in a nested lane only ends that lane.
             return False
         case _:
@@ -142,14 +142,14 @@ def _leaves(node: Node) -> bool:
             return False
         case End():
             return True
-        case Choice(_, ways):
-            return all(leaves(way.flow) for way in ways)
+        case Choice(_, branches):
+            return all(leaves(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
             return kind in ("saga", "finally") and leaves(flow)
         case Lanes():
             return False
         case Guard(flow, catches):
-            return leaves(flow) and all(leaves(way.flow) for way in catches)
+            return leaves(flow) and all(leaves(branch.flow) for branch in catches)
         case _:
             assert_never(node)
 
@@ -166,8 +166,10 @@ def brief(flow: Flow) -> Flow:
 
 
 def _brief(node: Node) -> Node:
-    def shorter(ways: tuple[Way, ...]) -> tuple[Way, ...]:
-        return tuple(Way(w.label, brief(w.flow), place=_first(w.flow)) for w in ways)
+    def shorter(branches: tuple[Branch, ...]) -> tuple[Branch, ...]:
+        return tuple(
+            Branch(each.label, brief(each.flow), place=_first(each.flow)) for each in branches
+        )
 
     match node:
         case Step():
@@ -175,7 +177,7 @@ def _brief(node: Node) -> Node:
         case End():
             return replace(node, text=node.text.partition("(")[0][:28])
         case Choice():
-            return replace(node, ways=shorter(node.ways))
+            return replace(node, branches=shorter(node.branches))
         case Frame():
             return replace(node, flow=brief(node.flow))
         case Lanes():
@@ -225,8 +227,8 @@ class _Reader:
         """Widen a span to balance its parentheses: the span of `(a + b) * c` starts at `a`."""
         quiet = QUIET.sub(lambda found: " " * len(found[0]), self._text[start:end])
         depth = lowest = 0
-        for sign in quiet:
-            depth += (sign == "(") - (sign == ")")
+        for character in quiet:
+            depth += (character == "(") - (character == ")")
             lowest = min(lowest, depth)
         for _ in range(-lowest):
             start = self._text.rindex("(", 0, start)
@@ -278,7 +280,7 @@ class _Reader:
                 return []  # Declarations are not steps.
             case ast.Require(_, condition, otherwise):
                 error = (End("fail", self.text(otherwise), place=f"{self._place(one)}!"),)
-                return [Choice(self.text(condition), (Way("yes", ()), Way("no", error)))]
+                return [Choice(self.text(condition), (Branch("yes", ()), Branch("no", error)))]
             case ast.Return(_, value):
                 return [End("return", self.text(value))]
             case ast.Fail(_, error_):
@@ -298,17 +300,19 @@ class _Reader:
             case ast.If(_, arms, otherwise_):
                 rest: Flow = () if otherwise_ is None else self.block(otherwise_)
                 if len(arms) > 2:
-                    found = [Way(self.text(arm.condition), self.block(arm.block)) for arm in arms]
-                    return [Choice("the first that holds", (*found, Way("else", rest)))]
+                    found = [
+                        Branch(self.text(arm.condition), self.block(arm.block)) for arm in arms
+                    ]
+                    return [Choice("the first that holds", (*found, Branch("else", rest)))]
                 for arm in reversed(arms):
                     then = self.block(arm.block)
                     if arm is not arms[-1]:
                         rest = (replace(rest[0], place=f"{self._place(one)} -{_first(then)}"),)
-                    ways = (Way("yes", then), Way("no", rest))
-                    rest = (Choice(self.text(arm.condition), ways),)
+                    yes_no = (Branch("yes", then), Branch("no", rest))
+                    rest = (Choice(self.text(arm.condition), yes_no),)
                 return rest
             case ast.Match(_, subject, cases):
-                found = [Way(self._case(case), self.block(case.block)) for case in cases]
+                found = [Branch(self._case(case), self.block(case.block)) for case in cases]
                 return [Choice(self.text(subject), tuple(found))]
             case ast.While(_, condition, limit, block):
                 most = "" if limit is None else f" max {self.text(limit)}"
@@ -317,7 +321,7 @@ class _Reader:
             case ast.For():
                 return [self._for(one)]
             case ast.Try(_, block, catches, final):
-                caught = tuple(Way(self._caught(c), self.block(c.block)) for c in catches)
+                caught = tuple(Branch(self._caught(c), self.block(c.block)) for c in catches)
                 nodes: list[Node] = [Guard(self.block(block), caught)]
                 if final is not None:
                     nodes.append(Frame("finally", "finally", self.block(final)))
@@ -325,8 +329,8 @@ class _Reader:
             case ast.Saga(_, block):
                 return [Frame("saga", "saga: undone together if it fails", self.block(block))]
             case ast.Parallel(_, _, _, _, _, name, branches):
-                lanes = tuple(Way(b.name.text, self.block(b.block)) for b in branches)
-                words = self._all("all of them", one)
+                lanes = tuple(Branch(b.name.text, self.block(b.block)) for b in branches)
+                words = self._with_options("all of them", one)
                 return [Lanes("parallel", words + (f", as {name.text}" if name else ""), lanes)]
             case ast.Race(_, name, arms_):
                 lanes = tuple(self._arm(arm) for arm in arms_)
@@ -336,8 +340,8 @@ class _Reader:
                 assert_never(one)
 
     def _compute(self, one: ast.ComputeStmt) -> Step:
-        behind = [*one.clauses, *([] if one.compensate is None else [one.compensate])]
-        end = behind[0].span.start if behind else one.span.end
+        trailing = [*one.clauses, *([] if one.compensate is None else [one.compensate])]
+        end = trailing[0].span.start if trailing else one.span.end
         call = self._between(one.activity.span.start, end)
         words = call if one.name is None else f"{one.name.text} = {call}"
         undo = "" if one.compensate is None else one.compensate.activity.text
@@ -351,8 +355,8 @@ class _Reader:
         limit = self.text(one.timeout)
         if one.otherwise is None:
             return Step("await", words, (f"timeout {limit}",))
-        late = Way(f"after {limit}", self.block(one.otherwise))
-        return Choice(words, (Way("it came", ()), late), waits=True)
+        late = Branch(f"after {limit}", self.block(one.otherwise))
+        return Choice(words, (Branch("it came", ()), late), waits=True)
 
     def _case(self, case: ast.Case) -> str:
         guard = "" if case.guard is None else f" if {self.text(case.guard)}"
@@ -369,24 +373,24 @@ class _Reader:
         if one.fan is None:
             return Frame("loop", words, self.block(one.block))
         fan = one.fan
-        words += ": " + self._all("side by side", fan)
+        words += ": " + self._with_options("side by side", fan)
         return Frame("fan", words, self.block(one.block))
 
-    def _all(self, words: str, one: ast.Fan | ast.Parallel) -> str:
+    def _with_options(self, words: str, one: ast.Fan | ast.Parallel) -> str:
         words += "" if one.limit is None else f", {self.text(one.limit)} at a time"
         words += "" if one.least is None else f", at least {self.text(one.least)}"
         words += "" if one.tolerate is None else f", {self.text(one.tolerate)} may fail"
         return words + ("" if one.outcomes is None else ", each end is told")
 
-    def _arm(self, arm: ast.Branch | ast.OnArm | ast.AfterArm) -> Way:
+    def _arm(self, arm: ast.Branch | ast.OnArm | ast.AfterArm) -> Branch:
         match arm:
             case ast.Branch(_, name, block):
-                return Way(name.text, self.block(block))
+                return Branch(name.text, self.block(block))
             case ast.OnArm(_, source, name_, _, block):
                 label = source.text + ("" if name_ is None else f" as {name_.text}")
                 label += "" if arm.where is None else f" where {self.text(arm.where)}"
-                return Way(f"on {label}", self.block(block))
+                return Branch(f"on {label}", self.block(block))
             case ast.AfterArm(_, value, block):
-                return Way(f"after {'until ' * arm.until}{self.text(value)}", self.block(block))
+                return Branch(f"after {'until ' * arm.until}{self.text(value)}", self.block(block))
             case _:
                 assert_never(arm)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeAlias, assert_never
 
 from raftoral.lang.graph.flow import (
+    Branch,
     Choice,
     End,
     Flow,
@@ -13,7 +14,6 @@ from raftoral.lang.graph.flow import (
     Lanes,
     Node,
     Step,
-    Way,
     flow_of,
     heading,
 )
@@ -78,7 +78,7 @@ class _Writer:
         self.lines: list[str] = []
         self._count = 0
         self._depth = 1
-        self._given: list[_Exit] = []
+        self._give_exits: list[_Exit] = []
         self._try = ""
 
     def _line(self, text: str) -> None:
@@ -100,17 +100,17 @@ class _Writer:
     def flow(self, flow: Flow, exits: list[_Exit]) -> list[_Exit]:
         """Write a flow that follows ``exits``, and return its own exits."""
         for one in flow:
-            exits = self._one(one, exits)
+            exits = self._write_node(one, exits)
         return exits
 
-    def _whole(self, flow: Flow, head: str) -> list[_Exit]:
+    def _branch(self, flow: Flow, head: str) -> list[_Exit]:
         """Write a branch and return its exits, including each `give`."""
-        before, self._given = self._given, []
-        exits = self.flow(flow, [(head, "")]) + self._given
-        self._given = before
+        before, self._give_exits = self._give_exits, []
+        exits = self.flow(flow, [(head, "")]) + self._give_exits
+        self._give_exits = before
         return exits
 
-    def _one(self, node: Node, exits: list[_Exit]) -> list[_Exit]:
+    def _write_node(self, node: Node, exits: list[_Exit]) -> list[_Exit]:
         match node:
             case Step(kind, text, clauses, undo):
                 word = "" if kind == "let" else f"<b>{kind}</b> "
@@ -124,13 +124,17 @@ class _Writer:
                 name = self.node(f'(["{words}"])', _CLASS_OF[kind])
                 self.join(exits, name)
                 if kind == "give":
-                    self._given.append((name, ""))
+                    self._give_exits.append((name, ""))
                 return []
-            case Choice(text, ways, waits):
+            case Choice(text, branches, waits):
                 words = f'["<b>await</b> {_quoted(text)}"]' if waits else f'{{"{_quoted(text)}"}}'
                 name = self.node(words, "wait" if waits else "")
                 self.join(exits, name)
-                return [out for way in ways for out in self.flow(way.flow, [(name, way.label)])]
+                return [
+                    out
+                    for branch in branches
+                    for out in self.flow(branch.flow, [(name, branch.label)])
+                ]
             case Frame(kind, text, flow):
                 return self._frame(kind, text, flow, exits)
             case Lanes(kind, text, lanes):
@@ -140,23 +144,23 @@ class _Writer:
             case _:
                 assert_never(node)
 
-    def _begin(self, title: str) -> str:
+    def _open_subgraph(self, title: str) -> str:
         self._count += 1
         name = f"n{self._count}"
         self._line(f'subgraph {name}["{_quoted(title)}"]')
         self._depth += 1
         return name
 
-    def _finish(self) -> None:
+    def _close_subgraph(self) -> None:
         self._depth -= 1
         self._line("end")
 
     def _frame(self, kind: str, text: str, flow: Flow, exits: list[_Exit]) -> list[_Exit]:
-        self._begin(text)
+        self._open_subgraph(text)
         head = self.node('((" "))')
         if kind == "fan":
             # Iterations end at their `give`; an extra node joins them all.
-            inner = self._whole(flow, head)
+            inner = self._branch(flow, head)
             last = self.node('((" "))')
             self.join(inner, last)
             inner = [(last, "")]
@@ -164,7 +168,7 @@ class _Writer:
             inner = self.flow(flow, [(head, "")])
         if kind == "loop":
             self.join(inner, head, "-.->")
-        self._finish()
+        self._close_subgraph()
         self.join(exits, head)
         if kind == "finally" and not exits:
             self.join([(self._try, "")], head, "-.->")
@@ -172,31 +176,31 @@ class _Writer:
             return [(head, "done")]
         return inner
 
-    def _lanes(self, title: str, lanes: tuple[Way, ...], exits: list[_Exit]) -> list[_Exit]:
-        self._begin(title)
+    def _lanes(self, title: str, lanes: tuple[Branch, ...], exits: list[_Exit]) -> list[_Exit]:
+        self._open_subgraph(title)
         fork = self.node('((" "))')
         inner: list[_Exit] = []
-        for way in lanes:
-            self._begin(way.label)
+        for branch in lanes:
+            self._open_subgraph(branch.label)
             head = self.node('((" "))')
-            inner += self._whole(way.flow, head)
-            self._finish()
+            inner += self._branch(branch.flow, head)
+            self._close_subgraph()
             self.join([(fork, "")], head)
-        together = self.node('((" "))')
-        self.join(inner, together)
-        self._finish()
+        join_node = self.node('((" "))')
+        self.join(inner, join_node)
+        self._close_subgraph()
         self.join(exits, fork)
-        return [(together, "")]
+        return [(join_node, "")]
 
-    def _guard(self, flow: Flow, catches: tuple[Way, ...], exits: list[_Exit]) -> list[_Exit]:
-        frame = self._begin("try")
+    def _guard(self, flow: Flow, catches: tuple[Branch, ...], exits: list[_Exit]) -> list[_Exit]:
+        frame = self._open_subgraph("try")
         head = self.node('((" "))')
         found = self.flow(flow, [(head, "")])
-        self._finish()
+        self._close_subgraph()
         self.join(exits, head)
-        for way in catches:
-            name = self.node(f'["{_quoted(way.label)}"]', "bad")
+        for branch in catches:
+            name = self.node(f'["{_quoted(branch.label)}"]', "bad")
             self.join([(frame, "")], name, "-.->")
-            found += self.flow(way.flow, [(name, "")])
+            found += self.flow(branch.flow, [(name, "")])
         self._try = frame
         return found

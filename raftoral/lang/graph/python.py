@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftoral.deprecated import RENAMED
-from raftoral.lang.graph.flow import Choice, End, Flow, Frame, Guard, Kind, Node, Step, Way
+from raftoral.lang.graph.flow import Branch, Choice, End, Flow, Frame, Guard, Kind, Node, Step
 
 _EFFECTS: Final[dict[str, tuple[Kind, int]]] = {
     "Compute": ("compute", 1),
@@ -40,46 +40,48 @@ def python_flow(source: str, first_line: int) -> tuple[Flow, str]:
 
 def _block(statements: list[ast.stmt]) -> Flow:
     return tuple(
-        replace(node, place=node.place or f"{one.lineno}:0")
-        for one in statements
-        for node in _nodes(one)
+        replace(node, place=node.place or f"{statement.lineno}:0")
+        for statement in statements
+        for node in _nodes(statement)
     )
 
 
-def _nodes(one: ast.stmt) -> Flow:
+def _nodes(statement: ast.stmt) -> Flow:
     text = ast.unparse
-    match one:
+    match statement:
         case ast.If(test, body, otherwise):
-            ways = Way("yes", _block(body)), Way("no", _block(otherwise))
-            return *_steps(test), Choice(text(test), ways)
+            branches = Branch("yes", _block(body)), Branch("no", _block(otherwise))
+            return *_steps(test), Choice(text(test), branches)
         case ast.Match(subject, cases):
-            arms = tuple(Way(text(each.pattern), _block(each.body)) for each in cases)
+            arms = tuple(Branch(text(each.pattern), _block(each.body)) for each in cases)
             return *_steps(subject), Choice(text(subject), arms)
         case ast.While(test, body, otherwise):
-            inside = _block([ast.copy_location(ast.Expr(test), one), *body])
+            inside = _block([ast.copy_location(ast.Expr(test), statement), *body])
             return Frame("loop", f"while {text(test)}", inside), *_block(otherwise)
         case ast.For(target, items, body, otherwise):
             loop = Frame("loop", f"for {text(target)} in {text(items)}", _block(body))
             return *_steps(items), loop, *_block(otherwise)
         case ast.Try(body, handlers, otherwise, final):
             caught = (
-                Way(text(h.type) if h.type else "any error", _block(h.body)) for h in handlers
+                Branch(text(h.type) if h.type else "any error", _block(h.body)) for h in handlers
             )
             last = [Frame("finally", "finally", _block(final))] if final else []
             return Guard(_block(body + otherwise), tuple(caught)), *last
         case ast.With(_, body):
             return _block(body)
         case ast.Return(value):
-            steps = _steps(one)
-            return *steps, End("return", text(value) if value else "", place=f"{one.lineno}:0 end")
+            steps = _steps(statement)
+            return *steps, End(
+                "return", text(value) if value else "", place=f"{statement.lineno}:0 end"
+            )
         case ast.Raise(ast.Call(ast.Name("WorkflowFailed"), [error, *_]) | error):
             return (End("fail", text(error).strip("'") if error else ""),)
         case ast.Break() | ast.Continue():
-            return (End("break" if isinstance(one, ast.Break) else "continue", ""),)
+            return (End("break" if isinstance(statement, ast.Break) else "continue", ""),)
         case ast.FunctionDef() | ast.ClassDef():
-            return (Step("let", one.name),)
+            return (Step("let", statement.name),)
         case _:
-            return _steps(one) or (Step("let", ""),)
+            return _steps(statement) or (Step("let", ""),)
 
 
 def _steps(tree: ast.AST) -> Flow:
@@ -91,8 +93,8 @@ def _step(effect: ast.expr) -> Node:
     match effect:
         case ast.Call(ast.Attribute(ast.Call() as inner)):  # An option, such as `.retry(3)`.
             return _step(inner)
-        case ast.Call(ast.Name(name) | ast.Attribute(_, name), given) if name in _EFFECTS:
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name), arguments) if name in _EFFECTS:
             kind, at = _EFFECTS[name]
-            return Step(kind, ast.unparse(given[at]).strip("'") if at < len(given) else "")
+            return Step(kind, ast.unparse(arguments[at]).strip("'") if at < len(arguments) else "")
         case _:
             return Step("call", ast.unparse(effect))

@@ -217,10 +217,10 @@ def _path(points: Sequence[tuple[float, float]]) -> str:
 
 
 def _towards(corner: tuple[float, float], other: tuple[float, float]) -> tuple[float, float]:
-    way = (other[0] - corner[0], other[1] - corner[1])
-    length = max(abs(way[0]), abs(way[1]), 0.1)
+    delta = (other[0] - corner[0], other[1] - corner[1])
+    length = max(abs(delta[0]), abs(delta[1]), 0.1)
     part = min(7, length / 2) / length
-    return corner[0] + way[0] * part, corner[1] + way[1] * part
+    return corner[0] + delta[0] * part, corner[1] + delta[1] * part
 
 
 def svg(workflow: ast.WorkflowDef, source: Source) -> str:

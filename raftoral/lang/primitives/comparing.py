@@ -57,7 +57,7 @@ def _different(a: Any, b: Any) -> bool:
     return not same(a, b)
 
 
-def _keys_of(items: list[Any]) -> Callable[[Any], Any] | None:
+def _sort_key(items: list[Any]) -> Callable[[Any], Any] | None:
     """Return the sort key for ``items``. Amounts of money must all have the same currency."""
     if items and type(items[0]) is Money:
         for item in items:
@@ -69,22 +69,22 @@ def _keys_of(items: list[Any]) -> Callable[[Any], Any] | None:
 def _smallest(items: list[Any]) -> Any:
     if not items:
         raise WorkflowFailed("Empty", "min of an empty list")
-    return min(items, key=_keys_of(items))
+    return min(items, key=_sort_key(items))
 
 
 def _largest(items: list[Any]) -> Any:
     if not items:
         raise WorkflowFailed("Empty", "max of an empty list")
-    return max(items, key=_keys_of(items))
+    return max(items, key=_sort_key(items))
 
 
 def _sort(items: list[Any], descending: bool) -> list[Any]:
-    return sorted(items, key=_keys_of(items), reverse=descending)
+    return sorted(items, key=_sort_key(items), reverse=descending)
 
 
 def _sort_by(items: list[Any], field: str, descending: bool) -> list[Any]:
     keys = [item[field] for item in items]
-    inner = _keys_of(keys)
+    inner = _sort_key(keys)
     if inner is not None:
         return sorted(items, key=lambda item: inner(item[field]), reverse=descending)
     return sorted(items, key=operator.itemgetter(field), reverse=descending)
@@ -117,12 +117,12 @@ def _digest(value: Any) -> str:
     from raftoral.codec import pack  # Imported lazily: checking a program does not need it.
 
     try:
-        return sha256(pack(_shortest(value, 0))).hexdigest()
-    except (LimitExceeded, InvalidInput) as refused:
-        raise WorkflowFailed("TooLarge", f"the value has no hash: {refused}") from None
+        return sha256(pack(_normalized(value, 0))).hexdigest()
+    except (LimitExceeded, InvalidInput) as error:
+        raise WorkflowFailed("TooLarge", f"the value has no hash: {error}") from None
 
 
-def _shortest(value: Any, depth: int) -> Any:
+def _normalized(value: Any, depth: int) -> Any:
     """Return an equal value whose decimals have no trailing zeros, so that 1.0 and 1.00 hash alike."""
     kind = type(value)
     if kind is Decimal:
@@ -134,8 +134,8 @@ def _shortest(value: Any, depth: int) -> Any:
     if depth >= DEPTH_MAX:
         raise WorkflowFailed("TooLarge", f"a value may be nested {DEPTH_MAX} levels deep")
     if kind is list:
-        return [_shortest(item, depth + 1) for item in value]
-    return {key: _shortest(item, depth + 1) for key, item in value.items()}
+        return [_normalized(item, depth + 1) for item in value]
+    return {key: _normalized(item, depth + 1) for key, item in value.items()}
 
 
 PRIMITIVES: Final[Table] = {

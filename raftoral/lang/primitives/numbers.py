@@ -59,7 +59,7 @@ def _number(value: str) -> Decimal | None:
     return number if len(number.as_tuple().digits) <= EXACT.prec else None
 
 
-def _whole(number: Decimal | int) -> int:
+def _round_to_int(number: Decimal | int) -> int:
     """Round to the nearest int, half to even."""
     if isinstance(number, int):
         return number
@@ -82,5 +82,5 @@ PRIMITIVES: Final[Table] = {
     "abs.decimal": (1, lambda a: exact(EXACT.abs, a)),
     "round.decimal": (2, round_to),
     "number": (1, _number),
-    "whole": (1, _whole),
+    "whole": (1, _round_to_int),
 }

@@ -30,17 +30,17 @@ def text(value: Any) -> str:
     """Format ``value`` for display. The result is the same on every node."""
     if type(value) is str:
         return value
-    return checked_text(_shown(value))
+    return checked_text(_format(value))
 
 
-def _shown(value: Any, depth: int = 0) -> str:
+def _format(value: Any, depth: int = 0) -> str:
     kind = type(value)
     if kind is list or kind is dict:
         if depth >= DEPTH_MAX:
             raise WorkflowFailed("TooLarge", f"a value may be nested {DEPTH_MAX} levels deep")
         if kind is list:
-            return f"[{_joined(_shown(item, depth + 1) for item in value)}]"
-        pairs = (f"{key}: {_shown(value[key], depth + 1)}" for key in sorted(value))
+            return f"[{_joined(_format(item, depth + 1) for item in value)}]"
+        pairs = (f"{key}: {_format(value[key], depth + 1)}" for key in sorted(value))
         return f"{{{_joined(pairs)}}}"
     if kind is bool:
         return "true" if value else "false"
@@ -51,13 +51,13 @@ def _shown(value: Any, depth: int = 0) -> str:
     if kind is timedelta:
         return format_span(value)
     if kind is datetime:
-        return _moment(value)
+        return _timestamp(value)
     if kind is bytes:
         return str(value.hex())
     return str(value)
 
 
-def _moment(value: datetime) -> str:
+def _timestamp(value: datetime) -> str:
     return value.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -66,7 +66,7 @@ def _case_text(value: Any) -> str:
     if type(value) is not list:
         return text(value)
     name, fields = value
-    return checked_text(f"{name}({_joined(f'{key}: {_shown(fields[key], 1)}' for key in fields)})")
+    return checked_text(f"{name}({_joined(f'{key}: {_format(fields[key], 1)}' for key in fields)})")
 
 
 def _joined(parts: Any) -> str:
@@ -98,17 +98,17 @@ def _jsonable(value: Any, count: list[int], depth: int) -> Any:
         return {key: _jsonable(value[key], count, depth + 1) for key in sorted(value)}
     if kind is bytes:
         return base64.b64encode(value).decode()
-    return value if kind in (str, int, bool, type(None)) else _shown(value)
+    return value if kind in (str, int, bool, type(None)) else _format(value)
 
 
 def _concat(*parts: str) -> str:
     return checked_text("".join(parts))
 
 
-def _join(items: list[str], between: str) -> str:
-    if sum(map(len, items)) + len(items) * len(between) > STRING_MAX + len(between):
+def _join(items: list[str], separator: str) -> str:
+    if sum(map(len, items)) + len(items) * len(separator) > STRING_MAX + len(separator):
         raise WorkflowFailed("TooLarge", f"a text may have {STRING_MAX:,} characters")
-    return checked_text(between.join(items))
+    return checked_text(separator.join(items))
 
 
 def _replace(value: str, old: str, new: str) -> str:
@@ -119,10 +119,10 @@ def _replace(value: str, old: str, new: str) -> str:
     return checked_text(value.replace(old, new))
 
 
-def _split(value: str, between: str) -> list[str]:
-    if not between:
+def _split(value: str, separator: str) -> list[str]:
+    if not separator:
         raise WorkflowFailed("OutOfRange", "a text cannot be split at an empty text")
-    return checked_list(value.split(between))
+    return checked_list(value.split(separator))
 
 
 PRIMITIVES: Final[Table] = {

@@ -52,15 +52,15 @@ def _shift_back(a: datetime, b: timedelta) -> datetime:
     return _shift(a, -b)
 
 
-def _date_part(moment: datetime, part: str) -> int:
-    moment = moment.astimezone(UTC)
+def _date_part(timestamp: datetime, part: str) -> int:
+    timestamp = timestamp.astimezone(UTC)
     match part:
         case "year" | "month" | "day" | "hour" | "minute" | "second":
-            return int(getattr(moment, part))
+            return int(getattr(timestamp, part))
         case "weekday":
-            return moment.isoweekday()
+            return timestamp.isoweekday()
         case "yearday":
-            return moment.timetuple().tm_yday
+            return timestamp.timetuple().tm_yday
         case _:
             raise WorkflowFailed("OutOfRange", f"a date has no {part!r:.40}")
 
