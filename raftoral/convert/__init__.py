@@ -18,6 +18,7 @@ from raftoral.convert.hints import (
     type_text,
 )
 from raftoral.convert.json import from_json, json_schema, relaxed, schema_of, to_json
+from raftoral.convert.messages import clarify
 from raftoral.convert.places import Unreadable
 from raftoral.convert.plain import EARLIER_VALUES
 from raftoral.convert.plain_decode import copied, fits, from_plain
@@ -32,6 +33,7 @@ __all__ = [
     "Unreadable",
     "Values",
     "check_declared",
+    "clarify",
     "copied",
     "fits",
     "flow_result",

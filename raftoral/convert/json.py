@@ -62,6 +62,7 @@ def _jsonable(value: object) -> object:
     return value
 
 
+_MALFORMED = re.compile(r"JSON is malformed: (.*) \(byte (\d+)\)")
 _JSON = msgspec.json.Decoder(float_hook=JsonNumber)
 
 
@@ -72,13 +73,29 @@ def from_json(data: bytes | str) -> Value:
             data = textfiles.decode(data)
         return cast("Value", _JSON.decode(data))
     except (msgspec.DecodeError, ValueError) as error:
-        raise InvalidInput(f"this is no JSON: {error}") from None
+        raise InvalidInput(f"not valid JSON: {_syntax_error(str(error), data)}") from None
     except ArithmeticError:
         raise InvalidInput("a number in this JSON is too large") from None
     except RecursionError:
         raise InvalidInput(
             f"this JSON is nested too deeply; a value may have {VALUE_DEPTH_MAX} levels"
         ) from None
+
+
+def _syntax_error(message: str, data: bytes | str) -> str:
+    """Reword an error from msgspec, replacing its byte offset with a line and column."""
+    if not data.strip():
+        return "it is empty"
+    encoded = data.encode(errors="replace") if isinstance(data, str) else data
+    if found := _MALFORMED.fullmatch(message):
+        # For trailing characters, msgspec reports the offset after the first one.
+        problem, offset = found[1], int(found[2]) - (found[1] == "trailing characters")
+    elif "truncated" in message:
+        problem, offset = "unexpected end", len(encoded.rstrip())
+    else:
+        return message
+    lines = encoded[:offset].decode(errors="replace").split("\n")
+    return f"{problem} at line {len(lines)}, column {len(lines[-1]) + 1}"
 
 
 def json_schema(kinds: list[type]) -> tuple[list[dict[str, Any]], dict[str, Any]]:

@@ -83,7 +83,8 @@ class PlainValues(Values):
         plain = stored = self.data(value)
         if type(plain) not in AS_STORED:
             floats = self.allows_floats(kind)
-            stored = unpack(pack({"value": plain}, floats=floats, bytes_max=2**31))["value"]  # type: ignore[call-overload, index]
+            packed = pack({"value": plain}, floats=floats, bytes_max=2**31)
+            stored = unpack(packed)["value"]  # type: ignore[call-overload, index]
         if value is None:
             return plain, None
         if kind is type(None):

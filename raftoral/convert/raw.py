@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import types
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
@@ -68,6 +68,14 @@ def required_keys(kind: Any) -> set[str]:
     """Return the required keys of a `TypedDict`. ``__required_keys__`` is wrong for string annotations."""
     texts = {name: str(each) for name, each in written(kind).items()}
     return {name for name in kind.__required_keys__ if "NotRequired[" not in texts.get(name, "")}
+
+
+def types_at(kinds: Sequence[Any], path: Sequence[str | int]) -> list[Any]:
+    """Return the candidate types for the part at ``path`` in a value of any of ``kinds``."""
+    found = _flatten([*kinds])
+    for key in path:
+        found = _flatten([part for kind in found for part in _part_types(kind, key)])
+    return found
 
 
 def _prepare(value: Any, kinds: list[Any], read: Read) -> Any:

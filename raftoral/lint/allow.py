@@ -67,7 +67,7 @@ def allows_of(source: Source) -> Allows:
             span = Span(start, start + len(token.string.rstrip()))
             allow = _ALLOW.fullmatch(comment["rest"].strip())
             if allow is None:
-                found.malformed.append((span, "is not understood"))
+                found.malformed.append((span, "is malformed"))
             elif not (allow["reason"] or "").strip():
                 found.malformed.append((span, "gives no reason"))
             else:

@@ -55,7 +55,7 @@ class Body(Uses, ast.NodeVisitor):
         for generator in node.generators:
             self.check_order(generator.iter, generator.iter)
             if generator.is_async:
-                self._report_async(generator.iter, "this goes through something by awaiting it")
+                self._report_async(generator.iter, "this comprehension is async")
         self.generic_visit(node)
 
     visit_GeneratorExp = visit_ListComp  # noqa: N815 - `ast` defines these names
@@ -97,9 +97,9 @@ class Body(Uses, ast.NodeVisitor):
         text = self._text(value)
         self._visitor.report(
             "RPY18",
-            f"the order of the set `{text}` is another one in each process",
+            f"the order of the set `{text}` differs between processes",
             node,
-            help=(f"put it in order first: `sorted({text})`",),
+            help=(f"sort it first: `sorted({text})`",),
         )
 
     # -------------------------------------------------------------- formatted floats
@@ -130,10 +130,10 @@ class Body(Uses, ast.NodeVisitor):
             return
         self._visitor.report(
             "RPY20",
-            f"`{self._text(value)}` is written as a float",
+            f"`{self._text(value)}` is formatted as a float",
             node,
-            "its last digits depend on how it was worked out",
-            help=("count in `Decimal` or in whole units, and write those",),
+            "its last digits depend on how it was computed",
+            help=("use `Decimal` or whole units instead",),
         )
 
     # -------------------------------------------------------------- statements
@@ -142,17 +142,17 @@ class Body(Uses, ast.NodeVisitor):
         names = ", ".join(f"`{name}`" for name in node.names)
         self._visitor.report(
             "RPY17",
-            f"{names} is shared with what is outside of this function",
+            f"{names} is shared with code outside this function",
             node,
             "each replay would change it again",
-            help=("keep it in a `Checkpoint`, or return it from the function that works it out",),
+            help=("keep it in a `Checkpoint`, or return it from the function that computes it",),
         )
 
     visit_Nonlocal = visit_Global  # noqa: N815
 
     def visit_Await(self, node: ast.Await | ast.AsyncFor | ast.AsyncWith) -> None:
         """Report ``await``, ``async for`` and ``async with``."""
-        self._report_async(node, "there is no event loop inside of a workflow to await anything")
+        self._report_async(node, "a workflow has no event loop, so it cannot await")
         self.generic_visit(node)
 
     visit_AsyncFor = visit_Await  # noqa: N815
@@ -169,9 +169,9 @@ class Body(Uses, ast.NodeVisitor):
             head = "except:" if node.type is None else f"except {self._text(node.type)}"
             self._visitor.report(
                 "RPY21",
-                f"`{head}` swallows the cancellation of the run, and the end of its replay",
+                f"`{head}` also catches the run's cancellation and `GeneratorExit`",
                 node,
-                help=("name what you expect: `except WorkflowFailed as failure:`",),
+                help=("catch specific errors: `except WorkflowFailed as failure:`",),
             )
         for statement in node.body:
             self.visit(statement)
@@ -194,8 +194,8 @@ class Body(Uses, ast.NodeVisitor):
             if is_mutable:
                 self._visitor.report(
                     "RPY22",
-                    f"the default `{self._text(default)}` is one object for all runs",
+                    f"the default `{self._text(default)}` is shared by all runs",
                     default,
-                    "a run that changes it changes it for the next ones",
-                    help=("use `None` (or a tuple) and make a new one inside",),
+                    "changes to it leak into later runs",
+                    help=("use `None` (or a tuple) and create a new object inside the function",),
                 )

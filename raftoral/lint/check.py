@@ -260,7 +260,7 @@ class Checker:
                         module,
                         Diagnostic(
                             "RPY24",
-                            f"nothing here needs {', '.join(unused)} to be allowed",
+                            f"this comment allows {', '.join(unused)}, but there is nothing to suppress",
                             allow.span,
                             help=("remove the comment",),
                             severity="warning",
@@ -271,7 +271,9 @@ class Checker:
         source = Source.from_bytes(str(path), path.read_bytes())
         line = min(max(error.lineno or 1, 1), len(source.starts))
         start = source.starts[line - 1] + max((error.offset or 1) - 1, 0)
-        diagnostic = Diagnostic("RPY25", f"this is no Python: {error.msg}", Span(start, start + 1))
+        diagnostic = Diagnostic(
+            "RPY25", f"Python syntax error: {error.msg}", Span(start, start + 1)
+        )
         self._found[path] = (source, {("RPY25", start): diagnostic})
 
 

@@ -41,10 +41,10 @@ def _page(
 _LIST: Final = (
     _page(
         "RPY01",
-        "an effect is made and never yielded",
-        """An effect is only a description. `Compute(...)` runs nothing, `status.set(...)` records
-        nothing and a helper's generator has not begun until it is yielded; without `yield from` the
-        step is silently left out.""",
+        "an effect is created but never yielded",
+        """An effect is only a description. Until it is yielded, `Compute(...)` runs nothing, `status.set(...)`
+        records nothing, and a helper's generator does not start. Without `yield from`, the step is silently
+        skipped.""",
         """
         @workflow("order", version=1)
         def order(order: Order) -> Flow[str]:
@@ -64,9 +64,9 @@ _LIST: Final = (
     ),
     _page(
         "RPY02",
-        "something is yielded that is no effect",
-        """The interpreter answers effects and refuses anything else. A list of effects is no
-        effect (`Parallel` is), and neither is the generator of a helper (`yield from` runs it).""",
+        "a yielded value is not an effect",
+        """A workflow may only yield effects. A list of effects is not an effect (use `Parallel`), and neither
+        is a helper's generator (run it with `yield from`).""",
         """
         @workflow("mail", version=1)
         def mail(a: str, b: str) -> Flow[None]:
@@ -80,9 +80,9 @@ _LIST: Final = (
     ),
     _page(
         "RPY03",
-        "a key comes twice in one scope",
-        """A key and the scopes around it name a step in the history; replay finds the recorded
-        answer by that name. Two steps of one name are refused when the second one is reached.""",
+        "a key is used twice in one scope",
+        """A step's key and its enclosing scopes name it in the history, and replay looks up the recorded result
+        by that name. A second step with the same name is refused when the run reaches it.""",
         """
         @workflow("mail", version=1)
         def mail(a: str, b: str) -> Flow[None]:
@@ -98,9 +98,9 @@ _LIST: Final = (
     ),
     _page(
         "RPY04",
-        "a step in a loop has the same key in each turn",
-        """The second turn would use the name of the first one again, and is refused. Open a scope
-        with a name of its own for each turn, or take the items at once with `ForEach`.""",
+        "a step in a loop has the same key in each iteration",
+        """The second iteration would reuse the name of the first, and is refused. Open a differently named
+        scope for each iteration, or process the items concurrently with `ForEach`.""",
         """
         @workflow("mail", version=1)
         def mail(texts: list[str]) -> Flow[None]:
@@ -118,8 +118,8 @@ _LIST: Final = (
     _page(
         "RPY05",
         "an activity is called directly",
-        """An activity acts on the world. Called inside of a workflow it would act on every node and
-        again in each replay, and its result would be in no history.""",
+        """An activity has side effects. Called directly from a workflow, it would run on every node and again
+        on every replay, and its result would not be recorded in the history.""",
         """
         @workflow("order", version=1)
         def order(order: Order) -> Flow[str]:
@@ -138,8 +138,8 @@ _LIST: Final = (
     _page(
         "RPY06",
         "async code in a workflow",
-        """A workflow is a plain generator that is advanced by recorded answers; there is no event
-        loop inside, so nothing can be awaited. Activities may be async.""",
+        """A workflow is a plain generator that is driven by recorded results. It has no event loop, so it
+        cannot await anything. Activities may be async.""",
         """
         @workflow("page", version=1)
         def page(url: str) -> Flow[str]:
@@ -159,9 +159,9 @@ _LIST: Final = (
     ),
     _page(
         "RPY07",
-        "a number where a duration belongs",
-        """Other libraries count in seconds, some in milliseconds, so a duration has a unit here. The
-        effect would refuse the number when a run comes there.""",
+        "a number is used as a duration",
+        """Some libraries count in seconds and others in milliseconds, so Raftoral requires a unit. The effect
+        would reject the number when a run reaches it.""",
         """
         @workflow("mail", version=1)
         def mail(text: str) -> Flow[None]:
@@ -176,9 +176,9 @@ _LIST: Final = (
     _page(
         "RPY10",
         "the clock is read",
-        """A replay happens later and on another machine, so a clock gives another answer there, and
-        a decision that rests on it goes another way. `Now` reads the group's clock once and records
-        it; `Sleep` waits without holding anything.""",
+        """A replay happens later, often on another machine, so the clock returns a different time and the code
+        may take a different path. `Now` reads the group's clock once and records it; `Sleep` waits without
+        blocking anything.""",
         """
         @workflow("offer", version=1)
         def offer(order: Order, until: datetime) -> Flow[bool]:
@@ -195,9 +195,9 @@ _LIST: Final = (
     ),
     _page(
         "RPY11",
-        "chance",
-        """Random numbers and random ids differ in each replay. `Random` and `Uuid` are thrown once
-        and recorded.""",
+        "randomness",
+        """Random numbers and random ids differ on every replay. `Random` and `Uuid` draw a value once and
+        record it.""",
         """
         @workflow("ticket", version=1)
         def ticket(name: str) -> Flow[str]:
@@ -215,9 +215,9 @@ _LIST: Final = (
     ),
     _page(
         "RPY12",
-        "input, output, or the process around",
-        """Files, sockets, the environment and the terminal belong to one machine at one moment.
-        Work with them in an activity, whose result is recorded; write lines with `Log`.""",
+        "I/O, or access to the process environment",
+        """Files, sockets, environment variables and the terminal differ between machines and over time. Use
+        them in an activity, whose result is recorded. To write log lines, use `Log`.""",
         """
         @workflow("page", version=1)
         def page(url: str) -> Flow[str]:
@@ -236,8 +236,9 @@ _LIST: Final = (
     _page(
         "RPY13",
         "threads, tasks and event loops",
-        """What runs beside the workflow finishes in an order that no replay repeats. `Parallel`,
-        `Race` and `ForEach` run steps at once, and the log decides their order for every node.""",
+        """Code that runs concurrently with the workflow finishes in an order that replay cannot reproduce.
+        `Parallel`, `Race` and `ForEach` run steps concurrently, and the log fixes their order for every
+        node.""",
         """
         @workflow("pages", version=1)
         def pages(urls: list[str]) -> Flow[list[str]]:
@@ -256,10 +257,10 @@ _LIST: Final = (
     ),
     _page(
         "RPY14",
-        "a module that nobody has looked into",
-        """The lint reads your project; of other modules it knows which ones always give the same
-        answer (`decimal`, `json`, `re`, ...). Any other may read a clock, and may answer differently
-        in its next release. Call it in an activity, or vouch for it where it is imported.""",
+        "a module that is not known to be deterministic",
+        """The lint reads your project's code, and has a list of other modules that are deterministic
+        (`decimal`, `json`, `re`, ...). Any other module may read a clock, or behave differently in its next
+        release. Call it in an activity, or allow it with a comment on its import.""",
         """
         import geometry
 
@@ -279,10 +280,10 @@ _LIST: Final = (
     ),
     _page(
         "RPY15",
-        "a forbidden name was used at run",
-        """Every workflow runs with a copy of its module's names in which clocks, chance, input and
-        output are replaced by objects that raise this error. It catches what the lint cannot see in
-        the text. It is no sandbox: it stops mistakes, not malice.""",
+        "a forbidden name was used at run time",
+        """Every workflow runs with a copy of its module's globals in which clocks, randomness and I/O are
+        replaced by objects that raise this error. This catches what the lint cannot see in the source. It is
+        not a sandbox: it stops accidents, not malicious code.""",
         """
         @workflow("late", version=1)
         def late(name: str) -> Flow[float]:
@@ -299,11 +300,11 @@ _LIST: Final = (
     ),
     _page(
         "RPY16",
-        "a module variable that is no constant",
-        """A variable that the program changes, or that is made from a clock or the environment, may
-        have another value when the run is replayed. Constants are assigned once, to values that
-        cannot change; a list or a dict counts as one if its name is written in capitals (or declared
-        `Final`) and nothing in the file changes it.""",
+        "a module variable that is not a constant",
+        """A variable that the program modifies, or that comes from a clock or the environment, may have a
+        different value when the run is replayed. A constant is assigned once, to an immutable value. A list or
+        dict counts as a constant if its name is in capitals (or it is declared `Final`) and nothing in the file
+        modifies it.""",
         """
         rates = {"EUR": 1}
 
@@ -327,8 +328,8 @@ _LIST: Final = (
     _page(
         "RPY17",
         "`global` or `nonlocal`",
-        """A run is replayed many times and on several nodes; a variable outside of it would be
-        changed each time. What a run has to remember is its own variables and its checkpoints.""",
+        """A run is replayed many times and on several nodes, so a variable outside it would be modified each
+        time. Keep a run's state in its local variables and its checkpoints.""",
         """
         done = 0
 
@@ -349,8 +350,8 @@ _LIST: Final = (
     _page(
         "RPY18",
         "the order of a set",
-        """Sets of text are ordered by hashes, which Python salts anew in each process. Whatever
-        depends on that order differs between nodes: put it in order first.""",
+        """A set of strings is ordered by hashes, which Python salts differently in each process. Anything that
+        depends on that order differs between nodes, so sort the set first.""",
         """
         @workflow("labels", version=1)
         def labels(order: Order) -> Flow[None]:
@@ -367,7 +368,7 @@ _LIST: Final = (
     _page(
         "RPY19",
         "`id` and `hash`",
-        """An address and a salted hash are other numbers in each process.""",
+        """Object addresses and salted hashes differ between processes.""",
         """
         @workflow("shard", version=1)
         def shard(name: str) -> Flow[int]:
@@ -385,10 +386,10 @@ _LIST: Final = (
     ),
     _page(
         "RPY20",
-        "a float is written as text",
-        """The last digits of a float depend on how the machine worked it out (the mathematics
-        library, fused operations), and formatting turns such a digit into other text. Amounts belong
-        in `Decimal` or in whole units.""",
+        "a float is formatted as a string",
+        """The last digits of a float depend on how the machine computed it (the maths library, fused
+        operations), so formatting it can produce different strings on different nodes. Keep amounts in
+        `Decimal` or in whole units.""",
         """
         @workflow("weigh", version=1)
         def weigh(order: Order) -> Flow[str]:
@@ -405,10 +406,10 @@ _LIST: Final = (
     ),
     _page(
         "RPY21",
-        "everything is caught",
-        """A cancelled run gets `Cancelled` thrown at its step, and a replay that is dropped gets
-        `GeneratorExit`. A handler for everything swallows both, and the run cannot be cancelled any
-        more. One that raises again at its end is fine.""",
+        "a handler catches every exception",
+        """Cancelling a run throws `Cancelled` at its current step, and discarding a replay throws
+        `GeneratorExit`. A catch-all handler swallows both, so the run can no longer be cancelled. A handler
+        that ends with a bare `raise` is fine.""",
         """
         @workflow("pay", version=1)
         def pay(order: Order) -> Flow[str]:
@@ -429,8 +430,8 @@ _LIST: Final = (
     _page(
         "RPY22",
         "a mutable default argument",
-        """The default of a parameter is made once for the whole process. A run that adds to it
-        leaves that behind for the next run, and for its own replay.""",
+        """A parameter's default is created once for the whole process. If a run modifies it, later runs and the
+        run's own replay see the change.""",
         """
         @workflow("notes", version=1)
         def notes(text: str, seen: list[str] = []) -> Flow[list[str]]:
@@ -447,9 +448,9 @@ _LIST: Final = (
     ),
     _page(
         "RPY23",
-        "a comment that allows without a reason",
-        """`# raftoral: allow CODE because REASON` says that you know better; the reason is for whoever
-        reads it next. Without one, or misspelt, the comment allows nothing.""",
+        "an allow comment without a reason",
+        """`# raftoral: allow CODE because REASON` suppresses a diagnostic, and the reason tells the next reader
+        why that is safe. A comment that is misspelt or has no reason allows nothing.""",
         """
         @workflow("offer", version=1)
         def offer(name: str) -> Flow[None]:
@@ -460,13 +461,13 @@ _LIST: Final = (
         @workflow("offer", version=1)
         def offer(name: str) -> Flow[None]:
             yield from Log(name)
-            time.monotonic()  # raftoral: allow RPY10 because the answer is thrown away
+            time.monotonic()  # raftoral: allow RPY10 because the result is discarded
         """,
     ),
     _page(
         "RPY24",
-        "a comment that allows what is not there",
-        """The comment outlived what it allowed, and would hide the next mistake.""",
+        "an unused allow comment",
+        """The code that this comment allowed is gone, and the comment would hide a future error.""",
         """
         @workflow("offer", version=1)
         def offer(name: str) -> Flow[None]:
@@ -481,8 +482,8 @@ _LIST: Final = (
     ),
     _page(
         "RPY25",
-        "no Python",
-        """The file cannot be read as Python, so no workflow in it can be checked.""",
+        "a Python syntax error",
+        """The file is not valid Python, so its workflows cannot be checked.""",
         """
         @workflow("offer", version=1)
         def offer(name: str) -> Flow[None]
@@ -497,9 +498,9 @@ _LIST: Final = (
     _page(
         "RPY26",
         "a sentence as the name of an error",
-        """The first argument of `WorkflowFailed` is a name. Retry policies, filters and counts compare it,
-        and every reader of the run sees it, also without the scope `values`. Data belongs in the message
-        or the details.""",
+        """The first argument of `WorkflowFailed` is a name. Retry policies, filters and counts compare it, and
+        every reader of the run can see it, even without the `values` scope. Put data in the message or the
+        details.""",
         """
         @workflow("pay", version=1)
         def pay(card: str) -> Flow[None]:

@@ -27,8 +27,8 @@ def check_error_names(names: Targets, visitor: Visitor) -> None:
                     "RPY26",
                     "the first argument is the error's name, not its message",
                     name,
-                    "every reader sees this, also without the scope `values`",
-                    help=('give a constant name first: `WorkflowFailed("CardDeclined", message)`',),
+                    "visible to every reader, even without the `values` scope",
+                    help=('pass a constant name first: `WorkflowFailed("CardDeclined", message)`',),
                 )
 
 

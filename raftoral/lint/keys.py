@@ -146,12 +146,12 @@ class Keys:
             if self._visitor is not None and before.get(path) is not step and not changing:
                 self._visitor.report(
                     "RPY04",
-                    f"{step.what} has the same key in each turn of the loop",
+                    f"{step.what} has the same key in each iteration of the loop",
                     step.node,
-                    f"the loop begins in line {loop.lineno}",
+                    f"the loop starts in line {loop.lineno}",
                     help=(
-                        "open a scope for each turn: `with scope(f'item-{n}'):`; "
-                        "or take the items at once with `ForEach`",
+                        "open a scope for each iteration: `with scope(f'item-{n}'):`; "
+                        "or process the items concurrently with `ForEach`",
                     ),
                 )
 
@@ -210,10 +210,10 @@ class Keys:
         if self._visitor is not None and before is not None:
             self._visitor.report(
                 "RPY03",
-                f"{step.what} comes a second time in the same scope",
+                f"{step.what} appears twice in the same scope",
                 step.node,
                 f"first in line {before.node.lineno}",
-                help=('give it another key, or a scope: `with scope("second"):`',),
+                help=('use a different key, or open a scope: `with scope("second"):`',),
             )
 
 

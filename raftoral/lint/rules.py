@@ -20,21 +20,23 @@ class Rule(NamedTuple):
 CLOCK: Final = Rule(
     "RPY10",
     "reads the clock",
-    "read the group's clock, once and recorded: `now = yield from Now()`",
+    "read the time with an effect, which records it: `now = yield from Now()`",
 )
-PAUSE: Final = Rule("RPY10", "waits by the clock", 'wait with `yield from Sleep("10s")`')
+PAUSE: Final = Rule("RPY10", "sleeps in real time", 'wait with `yield from Sleep("10s")`')
 RANDOMNESS: Final = Rule(
     "RPY11",
-    "throws dice",
-    "throw them once and recorded: `n = yield from Random(100)`; seed a generator of your own "
-    "with that if you need more",
+    "is random",
+    "draw the number with an effect, which records it: `n = yield from Random(100)`; "
+    "if you need many, seed your own generator with it",
 )
 UUID: Final = Rule(
-    "RPY11", "makes another id each time", "make it once and recorded: `id = yield from Uuid()`"
+    "RPY11",
+    "returns a different id each time",
+    "create it with an effect, which records it: `id = yield from Uuid()`",
 )
 IO: Final = Rule(
     "RPY12",
-    "reaches outside of the workflow",
+    "performs I/O",
     'do it in an activity: `yield from Compute("key", function, ...)`',
 )
 ENVIRONMENT: Final = Rule(
@@ -45,44 +47,44 @@ ENVIRONMENT: Final = Rule(
 )
 OUTPUT: Final = Rule(
     "RPY12",
-    "writes again in each replay, on every node",
-    "write the line once: `yield from Log(text)`",
+    "writes its output again on every replay and every node",
+    "log it once with an effect: `yield from Log(text)`",
 )
 INPUT: Final = Rule(
     "RPY12",
-    "waits for a person at a terminal",
+    "waits for input from a terminal",
     'wait for a signal: `answer = yield from ReceiveSignal("answer", str)`',
 )
 EXIT: Final = Rule(
     "RPY12",
-    "would end a process, not the run",
-    'return from the workflow, or fail on purpose: `raise WorkflowFailed("Name", "why")`',
+    "would exit the process instead of ending the run",
+    'return from the workflow, or fail it: `raise WorkflowFailed("Name", "why")`',
 )
 THREADS: Final = Rule(
     "RPY13",
-    "runs beside the workflow, in no order that a replay could repeat",
-    "run steps at once with `Parallel`, `Race` or `ForEach`",
+    "runs code concurrently, in an order that replay cannot reproduce",
+    "run steps concurrently with `Parallel`, `Race` or `ForEach`",
 )
 UNKNOWN: Final = Rule(
     "RPY14",
-    "is outside of your project, and nobody has looked whether it always answers the same",
+    "is outside your project and is not known to be deterministic",
     'call it in an activity: `yield from Compute("key", function, ...)`; if it is a pure function, '
-    "say so at its import: `# raftoral: allow RPY14 because ...`",
+    "allow it at its import: `# raftoral: allow RPY14 because ...`",
 )
 ZONES: Final = Rule(
     "RPY14",
     "uses time zone data, which differs between nodes",
-    'work with UTC, and turn it into local time in an activity: `yield from Compute("key", ...)`',
+    'work with UTC, and convert to local time in an activity: `yield from Compute("key", ...)`',
 )
 DYNAMIC: Final = Rule(
     "RPY14",
-    "runs code that nobody can look into",
+    "runs code that cannot be checked statically",
     "call a function by its name, or do it in an activity",
 )
 ADDRESS: Final = Rule(
     "RPY19",
-    "gives another number in each process",
-    "compare by a key of your own; a digest that is the same everywhere is in `hashlib`",
+    "returns a different number in each process",
+    "compare by a key of your own, or use `hashlib` for a stable digest",
 )
 
 _FORBIDDEN: Final[dict[str, Rule]] = {

@@ -21,7 +21,7 @@ _NO_EFFECT: Final = {
     **dict.fromkeys(("lambda", "compare"), "a value"),
     "flow": "a generator of effects",
     "generator": "a generator",
-    "cell": "a cell",
+    "cell": "a checkpoint",
 }
 
 
@@ -46,7 +46,7 @@ class Steps:
                     if value is not None and not self._is_passed_on(name, nodes, parents):
                         self._report_unyielded(value, f"`{name}` is never yielded")
                 case ast.Return(ast.Call() as value) if self._flow:
-                    self._report_unyielded(value, "it is returned, and nobody yields it")
+                    self._report_unyielded(value, "returned without being yielded")
                 case ast.Yield() | ast.YieldFrom() if self._flow:
                     self._check_yield(node)
                 case ast.Call():
@@ -75,7 +75,7 @@ class Steps:
                     f"`{text}` is a number, not a duration",
                     one,
                     "seconds, minutes or hours?",
-                    help=(f'write the unit, such as `"{text}s"`, or give a `timedelta`',),
+                    help=(f'write the unit, such as `"{text}s"`, or pass a `timedelta`',),
                 )
 
     # -------------------------------------------------------------- effects that are never yielded
@@ -87,7 +87,7 @@ class Steps:
         if effect is None:
             message = f"the steps of `{text}` never run: nothing yields them"
         else:
-            message = f"`{text}` is made and never yielded"
+            message = f"`{text}` is created but never yielded"
         self._visitor.report("RPY01", message, value, label, help=(f"write `yield from {text}`",))
 
     def _is_passed_on(self, name: str, nodes: list[ast.AST], parents: dict[int, ast.AST]) -> bool:
@@ -108,7 +108,7 @@ class Steps:
     def _check_yield(self, node: ast.Yield | ast.YieldFrom) -> None:
         value = node.value
         if value is None:
-            help_ = "yield an effect; a workflow without any step has `yield from ()`"
+            help_ = "yield an effect; in a workflow without steps, write `yield from ()`"
             self._report_non_effect(node, "nothing is yielded here", help_)
             return
         match node:
@@ -121,7 +121,7 @@ class Steps:
         if effect is not None:
             if effect == "Saga" and isinstance(node, ast.Yield):
                 self._report_non_effect(
-                    value, "a saga is run by `yield from`", f"write `yield from {text}`"
+                    value, "a saga must be run with `yield from`", f"write `yield from {text}`"
                 )
             return
         target = self._names.target(value)
@@ -142,8 +142,8 @@ class Steps:
             inner = ", ".join(self._text(one) for one in value.elts)
             self._report_non_effect(
                 value,
-                "a list of effects is no effect",
-                f'run them at once: `yield from Parallel("key", {_short(inner)})`',
+                "a list of effects is not an effect",
+                f'run them concurrently: `yield from Parallel("key", {_short(inner)})`',
             )
             return
         what = _NO_EFFECT.get(kind) if isinstance(kind, str) else None
@@ -156,7 +156,7 @@ class Steps:
         else:
             help_ = (
                 'yield effects only; record a value with `yield from Checkpoint("key", value)`, '
-                'have a function run with `yield from Compute("key", function, ...)`'
+                'or call a function with `yield from Compute("key", function, ...)`'
             )
         self._report_non_effect(value, f"`{text}` is {what}, not an effect", help_)
 

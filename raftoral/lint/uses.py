@@ -42,7 +42,7 @@ class Visitor(Protocol):
         ...
 
 
-ACTIVITY_HELP: Final = 'have the owner run it: `yield from Compute("key", {0}, ...)`'
+ACTIVITY_HELP: Final = 'call it as a step: `yield from Compute("key", {0}, ...)`'
 
 
 class Uses(ast.NodeVisitor):
@@ -121,7 +121,7 @@ class Uses(ast.NodeVisitor):
             "RPY16",
             f"the module variable `{variable.name}` {problem.why}{at}",
             node,
-            "may have another value in a replay",
+            "may have a different value on replay",
             help=(problem.help,),
         )
 
@@ -144,9 +144,9 @@ class Uses(ast.NodeVisitor):
             case External(dotted) if dotted in rules.NEEDS_ZONE and _argument_count(node) < 2:
                 self._visitor.report(
                     "RPY10",
-                    f"`{self._text(node.func)}` asks the machine for its time zone",
+                    f"`{self._text(node.func)}` uses the machine's time zone",
                     node,
-                    help=(f"name the zone: `{self._text(node.func)}(..., UTC)`",),
+                    help=(f"pass a time zone: `{self._text(node.func)}(..., UTC)`",),
                 )
             case External(dotted) if dotted in rules.TYPES:
                 self._use(found, node.func, is_called=True)
@@ -190,7 +190,7 @@ class Uses(ast.NodeVisitor):
             "a workflow is a plain generator",
             help=(
                 "await in an activity, and yield here: "
-                '`yield from Compute("key", function, ...)`; several at once: `Parallel`',
+                '`yield from Compute("key", function, ...)`; for concurrent steps, use `Parallel`',
             ),
         )
 
@@ -212,10 +212,10 @@ class Uses(ast.NodeVisitor):
             text = source_text(owner.module, factory)
             self._visitor.report(
                 rule.code,
-                f"`{owner.node.name}` has a field made by `{text}` (line {factory.lineno} of "
+                f"`{owner.node.name}` has a field whose default comes from `{text}` (line {factory.lineno} of "
                 f"{owner.module.path.name}), which {rule.does}",
                 node,
-                help=(f"give that field here; {rule.help}",),
+                help=(f"pass that field explicitly; {rule.help}",),
             )
         elif isinstance(found, Function):
             self._visitor.follow(found, node)

@@ -37,7 +37,7 @@ _INSTEAD: Final = (
 def why_not_constant(variable: Variable, names: Names, depth: int = 0) -> NonConstant | None:
     """Return why ``variable`` may differ between two replays, or None if it is a constant."""
     if variable.changed is not None:
-        return NonConstant("is changed while the program runs", variable.changed, _INSTEAD)
+        return NonConstant("is modified while the program runs", variable.changed, _INSTEAD)
     values = [value for value in variable.values if value is not None]
     if len(variable.values) > 1 and len(values) > 1:
         return NonConstant(f"is assigned in {len(values)} places", values[-1], _INSTEAD)
@@ -48,8 +48,8 @@ def why_not_constant(variable: Variable, names: Names, depth: int = 0) -> NonCon
     if problem is not None:
         return problem
     if not _is_declared_constant(variable) and _is_mutable(value, variable, names):
-        help_ = f"write its name as a constant's if it never changes: `{_caps(variable.name)}`"
-        return NonConstant("holds something that can be changed", value, f"{help_}; or {_INSTEAD}")
+        help_ = f"if it never changes, name it in capitals: `{_caps(variable.name)}`"
+        return NonConstant("holds a mutable value", value, f"{help_}; or {_INSTEAD}")
     return None
 
 
@@ -66,24 +66,22 @@ def _non_constant_source(
         match found:
             case External(dotted) if dotted in _STATEFUL_ITERATORS:
                 return NonConstant(
-                    f"is made by `{text}`, which goes on with each use", node, _INSTEAD
+                    f"comes from `{text}`, which advances with each use", node, _INSTEAD
                 )
             case External(dotted, _, statement):
                 rule = rule_of(dotted)
                 if rule is not None and not module.allows.covers(
                     rule.code, statement.lineno, statement.end_lineno or statement.lineno
                 ):
-                    return NonConstant(f"is made from `{text}`, which {rule.does}", node, rule.help)
+                    return NonConstant(f"comes from `{text}`, which {rule.does}", node, rule.help)
             case Builtin(name):
                 rule = rule_of_builtin(name)
                 if rule is not None:
-                    return NonConstant(f"is made by `{text}`, which {rule.does}", node, rule.help)
+                    return NonConstant(f"comes from `{text}`, which {rule.does}", node, rule.help)
             case Variable() if found is not variable:
                 inner = why_not_constant(found, names, depth + 1)
                 if inner is not None:
-                    return NonConstant(
-                        f"is made from `{text}`, which {inner.why}", node, inner.help
-                    )
+                    return NonConstant(f"comes from `{text}`, which {inner.why}", node, inner.help)
             case _:
                 pass
     return None

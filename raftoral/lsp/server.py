@@ -351,7 +351,7 @@ def _check_rename(text: _OpenDocument, fix: Fix, name: str) -> None:
     before = sum(d.severity == "error" for d in text.current.read.diagnostics.all())
     errors = [d for d in found if d.severity == "error"]
     if len(errors) > before:
-        raise JsonRpcInvalidParams(f"`{name}` cannot be the name: {errors[0].message}")
+        raise JsonRpcInvalidParams(f"cannot rename to `{name}`: {errors[0].message}")
 
 
 def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:

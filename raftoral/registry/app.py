@@ -129,10 +129,10 @@ class Registry:
             return
         errors = "".join(render_all(report.errors, report.source) for report in checked.reports)
         raise DefinitionRefused(
-            f"workflow {workflow.name} version {workflow.version} cannot be repeated by a replay\n\n"
+            f"workflow {workflow.name} version {workflow.version} is not deterministic, so it cannot be replayed\n\n"
             f"{errors.rstrip()}\n\n"
-            "`raftoral explain CODE` has an example of each. If a line is right all the same, write "
-            "why at its end: `# raftoral: allow CODE because ...`"
+            "Run `raftoral explain CODE` for an example. If a line is safe, end it with the reason: "
+            "`# raftoral: allow CODE because ...`"
         )
 
     def add_activity(self, one: Activity[Any, Any]) -> None:

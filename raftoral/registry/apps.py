@@ -118,7 +118,7 @@ def _import_target(target: str, prefix: str) -> ModuleType:
     except Exception as error:
         # The error is in the user's code, so report its location.
         raise UsageError(
-            f"{prefix}{target} fails at {_error_location(error)}: {type(error).__name__}: {error}"
+            f"{prefix}{target} failed to import at {_error_location(error)}: {type(error).__name__}: {error}"
         ) from error
 
 

@@ -32,7 +32,7 @@ def read_bundle(data: bytes) -> Bundle:
         mark, definitions, signature = unpack_record(data)
         found = [Definition.decode(cast("bytes", each)) for each in definitions]
     except (CorruptionError, ValueError, TypeError):
-        raise UsageError("this is no bundle; `raftoral versions export` writes them") from None
+        raise UsageError("not a bundle; create one with `raftoral versions export`") from None
     if mark != MARK or not isinstance(signature, bytes):
-        raise UsageError("this bundle is of a newer release, or damaged")
+        raise UsageError("this bundle is damaged, or from a newer release")
     return Bundle(found, signature)

@@ -273,7 +273,7 @@ def _refusal(reader: Reader, new: Definition) -> str:
         )
     removed = standing(reader, new.name, new.version)
     if removed.state == REMOVED and removed.meaning_hash != new.meaning_hash:
-        return f"{new} was removed and had other code; give it version {newest + 1}"
+        return f"{new} was removed and had different code; give it version {newest + 1}"
     return ""
 
 
@@ -310,8 +310,8 @@ def add_all(
         checked = checked_against[index] if checked_against else None
         if each in missing and checked not in (None, current.meaning_hash if current else ""):
             return [], (
-                f"{current or each.name} was deployed while this was checked; check {each} against it: repeat the "
-                "command"
+                f"{current or each.name} was deployed during this check; repeat the command to check "
+                f"{each} against it"
             )
     for each in new:
         # Update the stored models: the next deploy compares its own with them.
@@ -396,7 +396,7 @@ def amend(txn: Transaction, new: Definition, instead_of: str, *, keep: bool) -> 
     if deployed.meaning_hash == new.meaning_hash:
         return False, ""
     if deployed.meaning_hash != instead_of:
-        return False, f"{new} was amended meanwhile; compare its runs with your code once more"
+        return False, f"{new} was amended during this check; repeat the command"
     if keep and deployed.kind == "rwf":
         txn.put(_key(new.name, new.version, b"r") + instead_of.encode(), deployed.encode())
     amended = replace(new, amends=(*deployed.amends, deployed.meaning_hash))
@@ -426,15 +426,15 @@ def difference(deployed: Definition, new: Definition, newest: int) -> str:
     """Like `conflict`, given the ``deployed`` definition and the workflow's ``newest`` version."""
     if deployed.meaning_hash == new.meaning_hash:
         return ""
-    other = f"another meaning ({deployed.meaning_hash[:12]}, this is {new.meaning_hash[:12]})"
+    detail = f"hash {deployed.meaning_hash[:12]}, this is {new.meaning_hash[:12]}"
     if deployed.kind == new.kind == "python":
         changed = changes(deployed, new)
         if not changed:
             return ""
-        other = f"another {changed}"
+        detail = f"{changed} changed"
     return (
-        f"{new} is deployed with {other}. Make this version {newest + 1}, or restore "
-        "what was deployed; `raftoral amend` puts a correction in its place, and `Node(dev=True)` each edit"
+        f"{new} is deployed with different code ({detail}). Make this version {newest + 1}, or restore "
+        "the deployed code. To replace the deployed code, use `raftoral amend`, or `Node(dev=True)` in development"
     )
 
 
@@ -444,7 +444,7 @@ def _validation_error(new: Definition) -> str:
         for part in new.name.split("."):
             check_key(part)
     except UsageError as error:
-        return f"the name of a workflow is made of steps' names and dots: {error}"
+        return f"a workflow name must be valid step names joined by dots: {error}"
     if not 0 < new.version <= VERSION_MAX:
         return f"a version is 1 to {VERSION_MAX:,}, not {new.version}"
     if new.kind not in KINDS:
@@ -455,7 +455,7 @@ def _validation_error(new: Definition) -> str:
         except CorruptionError as error:
             return str(error)
     if len(new.source.encode()) > SOURCE_BYTES_MAX:
-        return f"the source of a definition takes at most {SOURCE_BYTES_MAX:,} bytes"
+        return f"the source of a definition is limited to {SOURCE_BYTES_MAX:,} bytes"
     return ""
 
 

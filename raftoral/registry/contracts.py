@@ -67,14 +67,14 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
         activity = registry.activities.get(name)
         if activity is None:
             message = f"the application has no activity `{name}`"
-            help_ = f'register it: `@activity("{name}")`, in the Registry that --with names'
+            help_ = f'register it: `@activity("{name}")`, in the Registry given to --with'
             found.append(Breach("RWF0701", name, message, help_))
             continue
         found += _parameter_breaches(name, params, activity.function)
         wrong = _result_mismatch(result, result_type(activity.function), fields)
         if wrong:
-            message = f"`{name}` results in {boundary.show(result)}, and its function in {wrong}"
-            help_ = "change the function's annotation, or what the activity is declared to give"
+            message = f"`{name}` is declared to return `{boundary.show(result)}`, but its function returns {wrong}"
+            help_ = "change the function's return annotation, or the activity's declaration"
             found.append(Breach("RWF0703", name, message, help_))
     return found
 
@@ -139,39 +139,45 @@ def _parameter_breaches(name: str, params: list[Any], function: Any) -> Iterator
     required = [p for p in positional if p.default is p.empty]
     has_varargs = any(p.kind is p.VAR_POSITIONAL for p in parameters)
     keyword_only = [p.name for p in parameters if p.kind is p.KEYWORD_ONLY and p.default is p.empty]
-    help_ = "arguments are handed over by position, all of them"
+    help_ = "a `.rwf` workflow passes every declared argument, by position"
     if keyword_only:
         message = (
-            f"`{name}` needs {keyword_only[0]!r} by name, and workflows give arguments by position"
+            f"the function of `{name}` requires the keyword-only parameter `{keyword_only[0]}`"
         )
         yield Breach("RWF0702", name, message, help_)
         return
     if len(params) < len(required) or (len(params) > len(positional) and not has_varargs):
+        count = "1 parameter" if len(params) == 1 else f"{len(params)} parameters"
         expected = (
             f"{len(required)}"
             if len(required) == len(positional)
             else f"{len(required)} to {len(positional)}"
         )
-        message = (
-            f"`{name}` is declared with {len(params)} parameters, and its function takes {expected}"
-        )
+        message = f"`{name}` is declared with {count}, but its function takes {expected}"
         yield Breach("RWF0702", name, message, help_)
         return
     hints = hints_of(function)
     for (declared, kind, _), parameter in zip(params, positional, strict=False):
         annotation = hints.get(parameter.name, Any)
+        annotated = f"its annotation is `{type_text(annotation)}`"
         if not _accepts(kind, annotation):
-            message = f"`{name}` is handed {declared} as {boundary.show(kind)}, and its function takes {type_text(annotation)}"
+            message = f"`{name}` receives `{declared}` as `{boundary.show(kind)}`, but {annotated}"
             yield Breach("RWF0702", name, message, _type_help(kind))
         elif _expects_object(kind, annotation):
-            message = f"`{name}` is handed {declared} as maps, and its function takes {type_text(annotation)}"
-            hint = "annotate a dict or a TypedDict; only Python workflows hand over objects"
+            is_single = kind[0] == "record" or (kind[0] == "optional" and kind[1][0] == "record")
+            received = (
+                f"`{declared}` as a dict" if is_single else f"the records in `{declared}` as dicts"
+            )
+            message = f"`{name}` receives {received}, but {annotated}"
+            hint = (
+                "annotate the record as a dict or a TypedDict; only Python workflows pass objects"
+            )
             yield Breach("RWF0704", name, message, hint, warning=True)
     names = [param[0] for param in params]
     function_names = [parameter.name for parameter in positional[: len(params)]]
     if sorted(names) == sorted(function_names) and names != function_names:
-        message = f"the parameters of `{name}` have another order in its function"
-        hint = f"declared {', '.join(names)}; the function takes {', '.join(function_names)}"
+        message = f"the parameters of `{name}` are in a different order in its function"
+        hint = f"the declaration has ({', '.join(names)}); the function has ({', '.join(function_names)})"
         yield Breach("RWF0702", name, message, hint)
 
 
@@ -180,12 +186,12 @@ def _type_help(kind: list[Any]) -> str:
     while kind[0] in ("optional", "list", "map"):
         kind = kind[1]
     if kind[0] not in _PLAIN:
-        return "change one of the two"
+        return "change the annotation or the declaration"
     python_type = _PLAIN[kind[0]][0]
     module = {"builtins": "", Money.__module__: "raftoral."}.get(
         python_type.__module__, f"{python_type.__module__}."
     )
-    return f"change one of the two; {kind[0]} arrives as `{module}{python_type.__name__}`"
+    return f"change the annotation or the declaration; `{kind[0]}` is passed as `{module}{python_type.__name__}`"
 
 
 def _accepts(kind: list[Any], annotation: Any) -> bool:
@@ -238,11 +244,11 @@ def _result_mismatch(
         return ""
     inner, allows_none = _strip_none(annotation)
     if annotation is type(None):
-        return "" if kind[0] in ("optional", "json") else "none"
+        return "" if kind[0] in ("optional", "json") else "`None`"
     if kind[0] == "optional":
         return _result_mismatch(kind[1], inner, fields)
     if allows_none and kind[0] != "json":
-        return f"{type_text(annotation)}, which may be None"
+        return f"`{type_text(annotation)}`, which may be None"
     if isinstance(inner, tuple):
         return ""  # A union: only the actual value can be checked.
     match kind:
@@ -255,12 +261,12 @@ def _result_mismatch(
                 and parts[0] is not Ellipsis
                 and _result_mismatch(item, parts[0], fields)
             )
-            return "" if matches and not wrong else type_text(annotation)
+            return "" if matches and not wrong else f"`{type_text(annotation)}`"
         case ["map", item]:
             outer, parts = _origin_and_args(inner)
             matches = outer in (dict, Mapping)
             wrong = matches and len(parts) == 2 and _result_mismatch(item, parts[1], fields)
-            return "" if matches and not wrong else type_text(annotation)
+            return "" if matches and not wrong else f"`{type_text(annotation)}`"
         case ["record", name]:
             return _record_mismatch(fields.get(name, {}), inner)
         case ["json" | "enum", *_]:
@@ -272,18 +278,18 @@ def _result_mismatch(
             if name == "string" and isinstance(inner, type) and is_text(inner):
                 return ""
             is_enum = isinstance(inner, type) and issubclass(inner, Enum)
-            return "" if inner in accepted or is_enum else type_text(annotation)
+            return "" if inner in accepted or is_enum else f"`{type_text(annotation)}`"
         case _:
             return ""
 
 
 def _record_mismatch(fields: dict[str, list[Any]], kind: Any) -> str:
     if not has_fields(kind):
-        return "" if _origin_and_args(kind)[0] in (dict, Mapping) else type_text(kind)
+        return "" if _origin_and_args(kind)[0] in (dict, Mapping) else f"`{type_text(kind)}`"
     names = set(hints_of(kind))
     missing = [n for n, (_, type_, default) in fields.items()
                if n not in names and not default and type_[0] != "optional"]  # fmt: skip
-    return f"{type_text(kind)}, which has no `{missing[0]}`" if missing else ""
+    return f"`{type_text(kind)}`, which has no field `{missing[0]}`" if missing else ""
 
 
 # ------------------------------------------------------------------ annotations

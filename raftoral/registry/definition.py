@@ -175,9 +175,9 @@ def _read_code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pie
     except (OSError, TypeError, SyntaxError):
         pass
     raise UsageError(
-        f"the source of workflow {workflow.name} cannot be read, so its code cannot be told from "
-        "another version's; define it with `def` in a file. If it is, the file has changed since the "
-        "program started: start it again"
+        f"the source of workflow {workflow.name} cannot be read, so its code cannot be compared with "
+        "other versions; define it with `def` in a file. If it already is, the file has changed since the "
+        "program started: restart the program"
     )
 
 

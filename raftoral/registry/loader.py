@@ -9,7 +9,7 @@ from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, Unknow
 from raftoral.lang import compile as language
 from raftoral.registry import calls
 from raftoral.registry.definition import Definition, Interface, changes, python_definition
-from raftoral.registry.python import check_started, python_input, start_python
+from raftoral.registry.python import caller_input, check_started, python_input, start_python
 from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.failures import failure_of
 from raftoral.replay.rules import CURRENT, Rules
@@ -109,9 +109,8 @@ class Loader:
             )
         if changed:
             raise UnknownDefinition(
-                f"{definition} is deployed with another {changed} than this application has. Give the "
-                "changed code a new version, or restore what was deployed; `raftoral amend` puts a "
-                "correction in its place"
+                f"{changed} in this application differs from the deployed code of {definition}. Give the "
+                "changed code a new version, restore the deployed code, or correct the version with `raftoral amend`"
             )
         return workflow
 
@@ -172,7 +171,7 @@ class Loader:
         else:
             queries = self._python_workflow(definition).queries
         if query not in queries:
-            known = f"there are: {', '.join(sorted(queries))}" if queries else "it has none"
+            known = f"its queries are: {', '.join(sorted(queries))}" if queries else "it has none"
             raise UnknownQuery(f"{definition} has no query {query!r:.60}; {known}")
         try:
             result = queries[query]({path: result_as(value) for path, value in cells.items()})
@@ -184,20 +183,28 @@ class Loader:
         try:
             return (rules.values if definition.kind == "python" else EARLIER_VALUES).data(result)
         except Exception as error:  # An application's serializer may raise anything.
-            what = f"the answer of query {query} of {definition} cannot be stored"
+            what = f"the result of query {query} of {definition} cannot be stored"
             raise QueryFailed(what).quoting(str(error)) from None
 
-    def checked_input(self, definition: Definition, given: object, rules: Rules = CURRENT) -> Value:
+    def checked_input(
+        self,
+        definition: Definition,
+        given: object,
+        rules: Rules = CURRENT,
+        *,
+        for_caller: bool = False,
+    ) -> Value:
         """Validate a run's input and return its stored form, a map from parameter name to value.
 
         ``given`` is a map of named values or a list of positional values. Types are checked if this node has
-        them. Raises `InvalidInput` with the path of the invalid value.
+        them. Raises `InvalidInput` with the path of the invalid value. Pass ``for_caller`` for a clearer
+        message, unless a parent run receives the error: what workflow code can read must not change.
         """
         if definition.kind == "rwf":
             return language.decode_input(definition.ir, EARLIER_VALUES.data(given))
         workflow = self.own(definition.name, definition.version)
         if workflow is not None:
-            return python_input(workflow, given, rules)
+            return (caller_input if for_caller else python_input)(workflow, given, rules)
         return rules.values.unchecked(rules.values.input(_by_parameter(definition, given)))
 
     def check_started(self, definition: Definition, started: RunStarted) -> None:

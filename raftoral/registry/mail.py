@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.convert import shape
+from raftoral.convert import clarify, shape
 from raftoral.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -66,8 +66,9 @@ class Mailboxes:
             return values.payload(payload, expected, f"{noun} {name}")
         except InvalidInput as error:
             accepted = " or ".join(shape(kind) for kind in expected)
+            message = clarify(str(error), {f"{noun} {name}": expected})
             raise InvalidInput(
-                f"{error}; workflow {self._workflow.name} takes {accepted}"
+                f"{message}; workflow {self._workflow.name} takes {accepted}"
             ) from None
 
     def boxes(self, noun: str) -> Boxes:

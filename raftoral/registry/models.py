@@ -63,7 +63,7 @@ def _changes(
         if name not in new:
             yield ModelChange(field, "is removed or renamed", safe=False)
         elif (new_text := new[name][0]) != old_text and sort == "member":
-            yield ModelChange(field, "has another value", safe=False)
+            yield ModelChange(field, "has a different value", safe=False)
         elif new_text != old_text and not _is_subtype(_parse_type(old_text), _parse_type(new_text)):
             yield ModelChange(field, f"changes from `{old_text}` to `{new_text}`", safe=False)
         elif new_text != old_text and not _is_subtype(_parse_type(new_text), _parse_type(old_text)):

@@ -9,6 +9,7 @@ from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
 from raftoral.convert.hints import has_fields, parts_of
+from raftoral.convert.messages import clarify
 from raftoral.errors import Cancelled, InvalidInput, UsageError, WorkflowFailed
 from raftoral.registry.guard import guarded
 from raftoral.replay.failures import failure_of
@@ -107,6 +108,18 @@ def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
         name: rules.values.stored(value, to_store(name, kinds.get(name, Any)), f"input.{name}")
         for name, value in bound.arguments.items()
     }
+
+
+def caller_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CURRENT) -> Value:
+    """Like `python_input`, with clearer errors. Only for inputs whose errors no workflow can catch."""
+    try:
+        return python_input(workflow, given, rules)
+    except InvalidInput as error:
+        kinds = rules.hints.of(workflow.function)
+        message = clarify(str(error), {f"input.{name}": [kind] for name, kind in kinds.items()})
+        if message == str(error):
+            raise
+        raise InvalidInput(message) from None
 
 
 def check_started(workflow: Workflow[Any, Any], started: RunStarted) -> None:

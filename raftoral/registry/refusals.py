@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftoral.errors import NotRepeatable
 from raftoral.lint import rules
@@ -17,6 +17,59 @@ if TYPE_CHECKING:
     from raftoral.lint.rules import Rule
 
 _allowed = AllowedLines()
+
+_REASONS: Final[dict[Rule, str]] = {
+    rules.CLOCK: (
+        "reads the clock, so a workflow may not use it; read the group's clock, once and recorded: `now = "
+        "yield from Now()`"
+    ),
+    rules.PAUSE: 'waits by the clock, so a workflow may not use it; wait with `yield from Sleep("10s")`',
+    rules.RANDOMNESS: (
+        "throws dice, so a workflow may not use it; throw them once and recorded: `n = yield from "
+        "Random(100)`; seed a generator of your own with that if you need more"
+    ),
+    rules.UUID: (
+        "makes another id each time, so a workflow may not use it; make it once and recorded: `id = yield "
+        "from Uuid()`"
+    ),
+    rules.IO: (
+        "reaches outside of the workflow, so a workflow may not use it; do it in an activity: `yield from "
+        'Compute("key", function, ...)`'
+    ),
+    rules.ENVIRONMENT: (
+        "depends on the process that runs it, so a workflow may not use it; pass it in the run's input, or "
+        'read it in an activity: `yield from Compute("key", function, ...)`'
+    ),
+    rules.OUTPUT: (
+        "writes again in each replay, on every node, so a workflow may not use it; write the line once: "
+        "`yield from Log(text)`"
+    ),
+    rules.INPUT: (
+        "waits for a person at a terminal, so a workflow may not use it; wait for a signal: `answer = yield "
+        'from ReceiveSignal("answer", str)`'
+    ),
+    rules.EXIT: (
+        "would end a process, not the run, so a workflow may not use it; return from the workflow, or fail on"
+        ' purpose: `raise WorkflowFailed("Name", "why")`'
+    ),
+    rules.THREADS: (
+        "runs beside the workflow, in no order that a replay could repeat, so a workflow may not use it; run "
+        "steps at once with `Parallel`, `Race` or `ForEach`"
+    ),
+    rules.ZONES: (
+        "uses time zone data, which differs between nodes, so a workflow may not use it; work with UTC, and "
+        'turn it into local time in an activity: `yield from Compute("key", ...)`'
+    ),
+    rules.DYNAMIC: (
+        "runs code that nobody can look into, so a workflow may not use it; call a function by its name, or "
+        "do it in an activity"
+    ),
+    rules.ADDRESS: (
+        "gives another number in each process, so a workflow may not use it; compare by a key of your own; a "
+        "digest that is the same everywhere is in `hashlib`"
+    ),
+}
+"""The run-time wording of each rule. Frozen, because workflow code can read it and histories record it."""
 
 
 class RefusedName:
@@ -130,6 +183,4 @@ def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
 
 
 def _refuse(where: str, dotted: str, rule: Rule) -> NoReturn:
-    raise NotRepeatable(
-        f"RPY15: `{dotted}` ({where}) {rule.does}, so a workflow may not use it; {rule.help}"
-    )
+    raise NotRepeatable(f"RPY15: `{dotted}` ({where}) {_REASONS[rule]}")

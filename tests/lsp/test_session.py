@@ -198,7 +198,7 @@ def test_a_name_that_does_not_work_is_refused(editor: Editor) -> None:
             "textDocument/rename",
             {"textDocument": {"uri": URI}, "position": at(ORDER, "payment = "), "newName": name},
         )
-        assert "cannot be the name" in answer["error"]["message"]
+        assert "cannot rename to" in answer["error"]["message"]
 
 
 def test_completion_knows_the_place(editor: Editor) -> None:

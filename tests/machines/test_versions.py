@@ -59,7 +59,7 @@ def test_one_of_two_who_deploy_a_name_at_once_checks_again() -> None:
     assert zero.deploy_all(("w", 3, "mine"), against=["m2"])[0] == "ok"
     refused = zero.deploy_all(("w", 4, "yours"), against=["m2"])
     assert refused[:2] == ["refused", "definition_refused"]
-    assert "w version 3 was deployed while" in str(refused[2])
+    assert "w version 3 was deployed during this check" in str(refused[2])
 
 
 def test_new_runs_take_the_newest_active_version() -> None:

@@ -173,7 +173,7 @@ def test_changed_code_is_not_taken_for_a_migrated_version(tmp_path):
         async with Node(registry, data=tmp_path / "n1", listen=f"127.0.0.1:{free_port()}") as node:
             view = await node.wait("live-plain", 30, or_parked=True)
             assert view.status == "parked"
-            assert "is deployed with another `case`" in view.reason
+            assert "`case` in this application differs from the deployed code" in view.reason
 
     asyncio.run(story())
 

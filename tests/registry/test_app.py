@@ -72,7 +72,7 @@ def test_a_workflow_that_no_replay_could_repeat_is_refused() -> None:
         Registry(workflows=[late])
     text = str(refused.value)
     assert text.startswith(
-        "workflow late version 1 cannot be repeated by a replay\n\nerror[RPY10]: "
+        "workflow late version 1 is not deterministic, so it cannot be replayed\n\nerror[RPY10]: "
     )
     assert "        return time.monotonic()\n" in text
     assert "raftoral: allow CODE because" in text

@@ -38,7 +38,9 @@ def test_an_application_that_fails_is_told_with_its_line(
         with pytest.raises(UsageError) as told:
             load_app(spec)
         place = spec.removesuffix(":registry")
-        assert str(told.value).startswith(f"--app: {place} fails at {path}:{line}: {why}")
+        assert str(told.value).startswith(
+            f"--app: {place} failed to import at {path}:{line}: {why}"
+        )
 
 
 def test_a_workflow_that_is_refused_is_told_as_ever(tmp_path: Path) -> None:

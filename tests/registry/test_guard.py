@@ -8,6 +8,7 @@ import pdb
 import pickle
 import random
 import time
+from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +16,8 @@ import pytest
 
 from raftoral.errors import NotRepeatable
 from raftoral.ids import Millis
+from raftoral.lint import rules
+from raftoral.registry import refusals
 from raftoral.registry.guard import guarded
 from raftoral.registry.python import start_python
 from raftoral.replay.effects import Compute
@@ -150,3 +153,11 @@ def test_a_breakpoint_stops_in_the_workflow_and_shows_everything(
     assert "guarded.py" in text
     assert "yield from Log(text)" in text
     assert "NotRepeatable" not in text
+
+
+def test_the_run_time_wording_is_frozen() -> None:
+    """Histories record these messages. Every rule that the guard can apply has one."""
+    applied = {each for each in vars(rules).values() if isinstance(each, rules.Rule)}
+    assert refusals._REASONS.keys() == applied - {rules.UNKNOWN}
+    digest = sha256("\n".join(sorted(refusals._REASONS.values())).encode()).hexdigest()
+    assert digest[:16] == "02c24690f0f8cd90"

@@ -203,5 +203,5 @@ def test_a_file_that_changed_before_its_workflow_was_registered_is_refused(tmp_p
     path.write_text("from raftoral import Log\n\n\ndef late():\n    yield from Log('x')\n")
     function = load_file(path).late
     path.write_text("")
-    with pytest.raises(UsageError, match="start it again"):
+    with pytest.raises(UsageError, match="restart the program"):
         Registry(workflows=[workflow("late", version=1)(function)])

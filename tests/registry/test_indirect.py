@@ -250,7 +250,7 @@ def test_a_cluster_stores_the_pieces_only_after_its_upgrade(define, monkeypatch)
         node.deploy_all([here])
         node.deploy_all([edited])
         node.amend(here, stored.meaning_hash)
-        with pytest.raises(DefinitionRefused, match=r"another `shop\.Priced\.cost`"):
+        with pytest.raises(DefinitionRefused, match=r"`shop\.Priced\.cost` changed"):
             node.deploy_all([edited])
         with pytest.raises(DefinitionRefused, match="cannot be read"):
             node.deploy_all([replace(here, reach=b"damaged")])

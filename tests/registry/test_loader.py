@@ -88,7 +88,7 @@ def test_what_is_missing_is_named() -> None:
     assert "does not register" in empty.missing(python)
     code = Interface(("number",), ("found",), pieces=(("app.double", b"other"),)).encode()
     other = Definition("doubled", 1, "python", "0" * 64, "", "", code)
-    assert "deployed with another `app.double` than" in with_all.missing(other)
+    assert "`app.double` in this application differs from the deployed" in with_all.missing(other)
     with pytest.raises(UnknownDefinition):
         empty.start(python)
     assert [each.name for each in with_all.python_definitions()] == ["doubled"]

@@ -112,11 +112,15 @@ def test_what_fits_is_stored_plain(place: str, payload: object, stored: object) 
     [
         ("plain signal approve", {"level": "low"}, "missing required field `by`"),
         ("plain signal approve", "ann", r"plain takes Approval\(by: str, level: Level\)"),
-        ("plain signal approve", {"by": "ann", "level": "top"}, "Invalid enum value 'top'"),
+        (
+            "plain signal approve",
+            {"by": "ann", "level": "top"},
+            "level: expected 'low' or 'high', not 'top'",
+        ),
         ("plain signal late", {"by": 1}, r"takes Late\(by: str, level: Level\)"),
         ("plain signal level", "top", r"takes Level\('low', 'high'\)"),
         ("plain signal either", None, "takes int or str"),
-        ("plain signal pause", "soon", "'soon' .*takes timedelta"),
+        ("plain signal pause", "soon", "duration such as '1h30m', not 'soon'; .*takes timedelta"),
         ("plain signal many", [1, "2"], r"takes list\[int \| None\]"),
         ("plain signal aprove", ANN, "takes no signal aprove; did you mean approve"),
         ("plain signal add", 1, "takes no signal add; it takes late, level, "),

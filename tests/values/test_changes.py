@@ -121,7 +121,11 @@ def history(shop, rules, monkeypatch):
     world, command = World(shop.registry), World._start_command
     check = world._loader.checked_input
     with monkeypatch.context() as patch:
-        patch.setattr(world._loader, "checked_input", lambda *given: check(*given, rules))
+        patch.setattr(
+            world._loader,
+            "checked_input",
+            lambda *given, **options: check(*given, rules, **options),
+        )
         patch.setattr(World, "_start_command", lambda *a: replace(command(*a), rules=rules.number))
         world.start("order", INPUT)
         world.signal("run", "go")

@@ -145,7 +145,7 @@ def _step(step: Step) -> Figure:
     indent = len(kicker) * SMALL + 10 if kicker else 0
     text = lines_of(step.text)
     small = [line for one in step.clauses for line in lines_of(one, WORDS_MAX + 6)]
-    undo = f"undone by {step.undo}" if step.undo else ""
+    undo = f"compensated by {step.undo}" if step.undo else ""
     small += [undo] if undo else []
     widths = [indent + len(one) * LETTER for one in text] + [len(one) * SMALL for one in small]
     width = max([*widths, 90]) + 30

@@ -243,7 +243,7 @@ class _Reader:
         found: list[Node] = []
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise UsageError(f"blocks deeper than {DEPTH_MAX} levels are not drawn, and do not run")
+            raise UsageError(f"blocks nested deeper than {DEPTH_MAX} levels cannot be drawn or run")
         for statement in block.statements:
             place = self._place(statement)
             found += (replace(node, place=place) for node in self.statement(statement))
@@ -275,7 +275,7 @@ class _Reader:
             case ast.Give(_, value):
                 return [End("give", self.text(value))]
             case ast.Undo():
-                return [Step("undo", "what was done")]
+                return [Step("undo", "completed steps")]
             case ast.SignalDef() | ast.QueryDef() | ast.UpdateDef():
                 return []  # Declarations are not steps.
             case ast.Require(_, condition, otherwise):
@@ -303,7 +303,7 @@ class _Reader:
                     found = [
                         Branch(self.text(arm.condition), self.block(arm.block)) for arm in arms
                     ]
-                    return [Choice("the first that holds", (*found, Branch("else", rest)))]
+                    return [Choice("first true condition", (*found, Branch("else", rest)))]
                 for arm in reversed(arms):
                     then = self.block(arm.block)
                     if arm is not arms[-1]:
@@ -327,7 +327,7 @@ class _Reader:
                     nodes.append(Frame("finally", "finally", self.block(final)))
                 return nodes
             case ast.Saga(_, block):
-                return [Frame("saga", "saga: undone together if it fails", self.block(block))]
+                return [Frame("saga", "saga: compensated on failure", self.block(block))]
             case ast.Parallel(_, _, _, _, _, name, branches):
                 lanes = tuple(Branch(b.name.text, self.block(b.block)) for b in branches)
                 words = self._with_options("all of them", one)
@@ -356,7 +356,7 @@ class _Reader:
         if one.otherwise is None:
             return Step("await", words, (f"timeout {limit}",))
         late = Branch(f"after {limit}", self.block(one.otherwise))
-        return Choice(words, (Branch("it came", ()), late), waits=True)
+        return Choice(words, (Branch("received", ()), late), waits=True)
 
     def _case(self, case: ast.Case) -> str:
         guard = "" if case.guard is None else f" if {self.text(case.guard)}"
@@ -373,14 +373,14 @@ class _Reader:
         if one.fan is None:
             return Frame("loop", words, self.block(one.block))
         fan = one.fan
-        words += ": " + self._with_options("side by side", fan)
+        words += ": " + self._with_options("in parallel", fan)
         return Frame("fan", words, self.block(one.block))
 
     def _with_options(self, words: str, one: ast.Fan | ast.Parallel) -> str:
         words += "" if one.limit is None else f", {self.text(one.limit)} at a time"
         words += "" if one.least is None else f", at least {self.text(one.least)}"
         words += "" if one.tolerate is None else f", {self.text(one.tolerate)} may fail"
-        return words + ("" if one.outcomes is None else ", each end is told")
+        return words + ("" if one.outcomes is None else ", with outcomes")
 
     def _arm(self, arm: ast.Branch | ast.OnArm | ast.AfterArm) -> Branch:
         match arm:

@@ -114,7 +114,7 @@ class _Writer:
         match node:
             case Step(kind, text, clauses, undo):
                 word = "" if kind == "let" else f"<b>{kind}</b> "
-                rest = [*clauses, *([f"undone by {undo}"] if undo else [])]
+                rest = [*clauses, *([f"compensated by {undo}"] if undo else [])]
                 words = "<br>".join([word + _quoted(text), *map(_quoted, rest)])
                 name = self.node(f'["{words}"]', _CLASS_OF[kind])
                 self.join(exits, name)

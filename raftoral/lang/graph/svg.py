@@ -167,15 +167,26 @@ class Canvas:
     def box(self, x: float, y: float, w: float, h: float, style: str, *, hint: str) -> None:
         """Draw a box with a coloured left edge."""
         kind = style.split()[-1]
-        self._shape(f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" rx="6" class="box {kind}"', hint)  # fmt: skip
+        self._shape(
+            f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" '
+            f'rx="6" class="box {kind}"',
+            hint,
+        )
         if kind != "let":
-            self._shape(f'rect x="{x:.1f}" y="{y:.1f}" width="6" height="{h:.1f}" rx="3" class="edge {kind}"')  # fmt: skip
+            self._shape(
+                f'rect x="{x:.1f}" y="{y:.1f}" width="6" height="{h:.1f}" '
+                f'rx="3" class="edge {kind}"'
+            )
 
     def pill(
         self, x: float, y: float, w: float, h: float, style: str, *, hint: str, radius: float = 25
     ) -> None:
         """Draw a box with round ends."""
-        self._shape(f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" rx="{min(radius, h / 2):.1f}" class="pill {style}"', hint)  # fmt: skip
+        self._shape(
+            f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" '
+            f'rx="{min(radius, h / 2):.1f}" class="pill {style}"',
+            hint,
+        )
 
     def diamond(self, x: float, y: float, w: float, h: float, *, hint: str) -> None:
         """Draw a diamond."""
@@ -185,11 +196,16 @@ class Canvas:
 
     def frame(self, x: float, y: float, w: float, h: float, style: str) -> None:
         """Draw a frame."""
-        self._frames.append(f'<rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" rx="8" class="frame {style}"/>')  # fmt: skip
+        self._frames.append(
+            f'<rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="{h:.1f}" '
+            f'rx="8" class="frame {style}"/>'
+        )
 
     def bar(self, x: float, y: float, w: float, style: str) -> None:
         """Draw the bar where lanes fork or join."""
-        self._shape(f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="6" rx="3" class="bar {style}"')  # fmt: skip
+        self._shape(
+            f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="6" rx="3" class="bar {style}"'
+        )
 
     def dot(self, x: float, y: float) -> None:
         """Draw the dot where branches join."""

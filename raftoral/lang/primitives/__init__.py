@@ -30,10 +30,11 @@ PRIMITIVES: Final[Table] = (
 
 BULK: Final = frozenset(
     {
-        "eq", "ne", "eq.plain", "ne.plain", "lt", "le", "gt", "ge", "starts", "in.list", "in.string", "sum.int", "sum.decimal",
-        "sum.money", "sum.duration", "min", "max", "range", "text", "concat", "concat.list",
-        "sort", "sort.by", "keys", "values", "join", "lower", "upper", "replace", "split",
-        "split.money", "text.case", "trim", "hash", "json", "count", "reverse", "any", "all", "merge", "put", "distinct", "slice",
+        "eq", "ne", "eq.plain", "ne.plain", "lt", "le", "gt", "ge", "starts", "in.list", "in.string",
+        "sum.int", "sum.decimal", "sum.money", "sum.duration", "min", "max", "range", "text", "concat",
+        "concat.list", "sort", "sort.by", "keys", "values", "join", "lower", "upper", "replace", "split",
+        "split.money", "text.case", "trim", "hash", "json", "count", "reverse", "any", "all", "merge",
+        "put", "distinct", "slice",
     }
 )  # fmt: skip
 """Primitives whose cost grows with their input. They consume fuel by the size of their arguments and result."""

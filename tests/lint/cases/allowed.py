@@ -34,11 +34,11 @@ def refused(name: str) -> Flow[None]:
     yield from Log(name)
     time.sleep(0)  # raftoral: allow RPY10 ### RPY10: `time.sleep` ### RPY23: this comment gives no reason
     time.sleep(0)  # raftoral: allow RPY10 because ### RPY10: `time.sleep` ### RPY23: this comment gives no reason
-    time.sleep(0)  # raftoral: alow RPY10 because I may ### RPY10: `time.sleep` ### RPY23: this comment is not understood
-    time.sleep(0)  # raftoral: allow RPY11 because it is the wrong code ### RPY10: `time.sleep` ### RPY24: nothing here needs RPY11
+    time.sleep(0)  # raftoral: alow RPY10 because I may ### RPY10: `time.sleep` ### RPY23: this comment is malformed
+    time.sleep(0)  # raftoral: allow RPY11 because it is the wrong code ### RPY10: `time.sleep` ### RPY24: this comment allows RPY11
     if time.time():  # raftoral: allow RPY10 because the head is meant, not the body
         time.sleep(1)  ### RPY10: `time.sleep`
-    yield from Log(name)  # raftoral: allow RPY10 because it once read a clock ### RPY24: nothing here needs RPY10
+    yield from Log(name)  # raftoral: allow RPY10 because it once read a clock ### RPY24: this comment allows RPY10
     numpy.sum([1])  ### RPY14: `numpy.sum`
 
 

@@ -25,20 +25,20 @@ def helper(name: str) -> Flow[str]:
 @workflow("lost", version=1)
 def lost(name: str) -> Flow[object]:
     status = yield from Checkpoint("status", "new")
-    Compute("x", work, name)  ### RPY01: `Compute("x", work, name)` is made and never yielded
-    Compute("y", work, name).retry(3).timeout("1s")  ### RPY01: `Compute("y", work, name).retry(3).timeout("1s")` is made
-    status.set("old")  ### RPY01: `status.set("old")` is made and never yielded
+    Compute("x", work, name)  ### RPY01: `Compute("x", work, name)` is created but never yielded
+    Compute("y", work, name).retry(3).timeout("1s")  ### RPY01: `Compute("y", work, name).retry(3).timeout("1s")` is created
+    status.set("old")  ### RPY01: `status.set("old")` is created but never yielded
     raftoral.Sleep("1s")  ### RPY01: `raftoral.Sleep("1s")`
     helper(name)  ### RPY01: the steps of `helper(name)` never run
-    kept = Compute("z", work, name)  ### RPY01: `Compute("z", work, name)` is made
+    kept = Compute("z", work, name)  ### RPY01: `Compute("z", work, name)` is created
     if kept:
         pass
     text = helper(name)
     later = text  ### RPY01: the steps of `text` never run
     other = helper(name)  ### RPY01: the steps of `helper(name)` never run
     pending = yield from Callback("c", str)
-    pending.wait()  ### RPY01: `pending.wait()` is made
-    return Sleep("1s")  ### RPY01: `Sleep("1s")` is made
+    pending.wait()  ### RPY01: `pending.wait()` is created
+    return Sleep("1s")  ### RPY01: `Sleep("1s")` is created
 
 
 @workflow("wrong", version=1)
@@ -48,9 +48,9 @@ def wrong(name: str) -> Flow[object]:
     yield f"{name}"  ### RPY02: `f"{name}"` is a value
     yield Compute  ### RPY02: `Compute` is the class
     yield helper(name)  ### RPY02: `helper(name)` is a generator of effects
-    yield Saga(helper(name))  ### RPY02: a saga is run by `yield from` ### RPY03: the step `helped` of `helper`
-    yield [Log("a"), Log("b")]  ### RPY02: a list of effects is no effect
-    yield from [Log("a"), helper("b")]  ### RPY02: a list of effects is no effect
+    yield Saga(helper(name))  ### RPY02: a saga must be run with `yield from` ### RPY03: the step `helped` of `helper`
+    yield [Log("a"), Log("b")]  ### RPY02: a list of effects is not an effect
+    yield from [Log("a"), helper("b")]  ### RPY02: a list of effects is not an effect
     yield len(name)  ### RPY02: `len(name)` is a value
     yield ()  ### RPY02: `()` is a container
     yield from ()
@@ -80,6 +80,6 @@ def direct(name: str) -> Flow[object]:
 
 @workflow("waits", version=1)
 async def waits(name: str):  ### RPY06: `waits` is async
-    await fetch(name)  ### RPY06: there is no event loop ### RPY06: `fetch` is async
-    async for one in name:  ### RPY06: there is no event loop
+    await fetch(name)  ### RPY06: a workflow has no event loop ### RPY06: `fetch` is async
+    async for one in name:  ### RPY06: a workflow has no event loop
         pass

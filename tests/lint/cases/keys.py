@@ -21,7 +21,7 @@ def helper(name: str) -> Flow[str]:
 @workflow("twice", version=1)
 def twice(name: str, flag: bool) -> Flow[None]:
     yield from Compute("a", work, name)
-    yield from Checkpoint("a", name)  ### RPY03: the step `a` comes a second time
+    yield from Checkpoint("a", name)  ### RPY03: the step `a` appears twice
     if flag:
         yield from Compute("b", work, name)
         return
@@ -31,11 +31,11 @@ def twice(name: str, flag: bool) -> Flow[None]:
             yield from Compute("c", work, name)
         case _:
             yield from Compute("c", work, name)
-    yield from Sleep("1s", key="c")  ### RPY03: the step `c` comes a second time
+    yield from Sleep("1s", key="c")  ### RPY03: the step `c` appears twice
     try:
         yield from Compute("d", work, name)
     except ValueError:
-        yield from Compute("d", work, name)  ### RPY03: the step `d` comes a second time
+        yield from Compute("d", work, name)  ### RPY03: the step `d` appears twice
     finally:
         yield from Log("done", key="d")  ### RPY03: the step `d`
     with scope("s"):
@@ -59,7 +59,7 @@ def twice(name: str, flag: bool) -> Flow[None]:
 @workflow("calls", version=1)
 def calls(name: str) -> Flow[None]:
     yield from helper(name)
-    yield from helper(name)  ### RPY03: the step `deep/a` of `helper` comes
+    yield from helper(name)  ### RPY03: the step `deep/a` of `helper` appears twice
     yield from Parallel("both", helper(name), helper(name))
     yield from Parallel("both", helper(name))  ### RPY03: the step `both`
 
@@ -67,7 +67,7 @@ def calls(name: str) -> Flow[None]:
 @workflow("loops", version=1)
 def loops(names: list[str]) -> Flow[None]:
     for name in names:
-        yield from Compute("a", work, name)  ### RPY04: the step `a` has the same key in each turn
+        yield from Compute("a", work, name)  ### RPY04: the step `a` has the same key in each iteration
         yield from Compute(None, work, name)
         yield from Compute(f"a-{name}", work, name)
         yield from ForEach("all", names, helper)  ### RPY04: the step `all`
@@ -89,7 +89,7 @@ def loops(names: list[str]) -> Flow[None]:
 
 @workflow("asks", version=1)
 def asks(names: list[str]) -> Flow[None]:
-    while not (yield from Compute("done", work, "x")):  ### RPY04: the step `done` has the same key in each turn
+    while not (yield from Compute("done", work, "x")):  ### RPY04: the step `done` has the same key in each iteration
         yield from Sleep("1s")
     while (yield from Compute("leaves", work, "x")):
         break

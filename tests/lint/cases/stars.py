@@ -13,4 +13,4 @@ def wait() -> None:
 @workflow("stars", version=1)
 def stars() -> Flow[None]:
     yield from Compute("waits", wait)
-    sleep(1)  ### RPY10: `sleep` waits by the clock
+    sleep(1)  ### RPY10: `sleep` sleeps in real time

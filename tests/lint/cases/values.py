@@ -89,19 +89,19 @@ def one(name: str) -> Flow[str]:
 @workflow("variables", version=1)
 def variables(name: str) -> Flow[object]:
     yield from Log(name)
-    log.info(name)  ### RPY16: the module variable `log` is made from `logging.getLogger`
-    STARTED.isoformat()  ### RPY16: the module variable `STARTED` is made from `datetime.now`
-    HOME.upper()  ### RPY16: the module variable `HOME` is made from `os.environ`
-    next(NUMBERS)  ### RPY16: the module variable `NUMBERS` is made by `itertools.count`
-    DICE.random()  ### RPY16: the module variable `DICE` is made from `random.Random`
-    LATER.isoformat()  ### RPY16: the module variable `LATER` is made from `STARTED`, which is made from
-    names[0]  ### RPY16: the module variable `names` holds something that can be changed
+    log.info(name)  ### RPY16: the module variable `log` comes from `logging.getLogger`
+    STARTED.isoformat()  ### RPY16: the module variable `STARTED` comes from `datetime.now`
+    HOME.upper()  ### RPY16: the module variable `HOME` comes from `os.environ`
+    next(NUMBERS)  ### RPY16: the module variable `NUMBERS` comes from `itertools.count`
+    DICE.random()  ### RPY16: the module variable `DICE` comes from `random.Random`
+    LATER.isoformat()  ### RPY16: the module variable `LATER` comes from `STARTED`, which comes from
+    names[0]  ### RPY16: the module variable `names` holds a mutable value
     NAMES[0]
-    CACHE.get(name)  ### RPY16: the module variable `CACHE` is changed while the program runs (line 73
-    queue.popleft()  ### RPY16: the module variable `queue` is changed while
+    CACHE.get(name)  ### RPY16: the module variable `CACHE` is modified while the program runs (line 73
+    queue.popleft()  ### RPY16: the module variable `queue` is modified while
     settings.name  ### RPY16: the module variable `settings` holds
     DEFAULTS.name
-    return either, total, PAIR, OTHER  ### RPY16: the module variable `either` is assigned in 2 places ### RPY16: the module variable `total` is changed
+    return either, total, PAIR, OTHER  ### RPY16: the module variable `either` is assigned in 2 places ### RPY16: the module variable `total` is modified
 
 
 @workflow("shared", version=1)
@@ -144,11 +144,11 @@ def print_all(*args: str) -> None: ...
 
 @workflow("floats", version=1)
 def floats(ticket: Ticket, ratio: float, amount: object) -> Flow[object]:
-    yield from Log(f"{ratio}")  ### RPY20: `ratio` is written as a float
-    yield from Log(f"{ticket.weight:.2f}")  ### RPY20: `ticket.weight` is written
-    yield from Log(f"{amount:.2f}")  ### RPY20: `amount` is written
-    yield from Log("%.2f" % amount)  ### RPY20: `amount` is written
-    yield from Log(f"{1 / 3}")  ### RPY20: `1 / 3` is written
+    yield from Log(f"{ratio}")  ### RPY20: `ratio` is formatted as a float
+    yield from Log(f"{ticket.weight:.2f}")  ### RPY20: `ticket.weight` is formatted
+    yield from Log(f"{amount:.2f}")  ### RPY20: `amount` is formatted
+    yield from Log("%.2f" % amount)  ### RPY20: `amount` is formatted
+    yield from Log(f"{1 / 3}")  ### RPY20: `1 / 3` is formatted
     yield from Log(f"{ticket.price:.2f} {len('x'):05d} {ticket.number:>10}")
 
 
@@ -156,11 +156,11 @@ def floats(ticket: Ticket, ratio: float, amount: object) -> Flow[object]:
 def handlers(name: str) -> Flow[object]:
     try:
         yield from Log(name)
-    except:  ### RPY21: `except:` swallows the cancellation
+    except:  ### RPY21: `except:` also catches the run's cancellation
         pass
     try:
         yield from Log(name)
-    except (ValueError, BaseException):  ### RPY21: `except (ValueError, BaseException)` swallows
+    except (ValueError, BaseException):  ### RPY21: `except (ValueError, BaseException)` also catches
         return 1
     try:
         yield from Log(name)
@@ -168,19 +168,19 @@ def handlers(name: str) -> Flow[object]:
         return 2
 
 
-def with_default(name: str, seen: list[str] = []) -> str:  ### RPY22: the default `[]` is one object
+def with_default(name: str, seen: list[str] = []) -> str:  ### RPY22: the default `[]` is shared by all runs
     return name
 
 
 @workflow("defaults", version=1)
-def defaults(name: str, more: dict[str, str] = dict()) -> Flow[object]:  ### RPY22: the default `dict()` is one
+def defaults(name: str, more: dict[str, str] = dict()) -> Flow[object]:  ### RPY22: the default `dict()` is shared
     yield from Log(with_default(name))
 
 
 @workflow("objects", version=1)
 def objects(name: str, stamped: Stamped) -> Flow[object]:
     yield from Log(name)
-    fresh = Fresh(name)  ### RPY11: `Fresh` has a field made by `uuid4`
+    fresh = Fresh(name)  ### RPY11: `Fresh` has a field whose default comes from `uuid4`
     mine = Stamped(name)
     mine.later()
     return stamped.age

@@ -14,6 +14,6 @@ def order(name: str, watch: Watch) -> Flow[float]:
     charge(name)  ### RPY05: the activity `charge`
     clocks.stamp()
     restamped()
-    nothing()  ### RPY14: `nothing` is outside of your project
+    nothing()  ### RPY14: `nothing` is outside your project
     watch.read()
     return stamp()

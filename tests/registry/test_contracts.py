@@ -1,0 +1,116 @@
+"""The messages for activities whose functions do not match their `.rwf` declarations."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from raftoral import Registry, activity
+from raftoral.lang.compile import compile_source
+from raftoral.lang.source import Source
+from raftoral.lang.verify import decode
+from raftoral.registry.contracts import breaches, is_mismatch, mismatch
+
+if TYPE_CHECKING:
+    from raftoral.lang.ir import Unit
+
+
+@dataclass
+class Claim:
+    """The class that a function expects in place of a record."""
+
+    id: str
+
+
+def one(claim: Claim) -> int:
+    """Expect an object."""
+    return len(claim.id)
+
+
+def many(claim: list[Claim]) -> int:
+    """Expect a list of objects."""
+    return len(claim)
+
+
+def number(claim: int) -> int:
+    """Expect a number."""
+    return claim
+
+
+def optional(claim: str) -> int | None:
+    """Return a number or None."""
+    return len(claim) or None
+
+
+def keyword(claim: str, *, strict: bool) -> int:
+    """Require a keyword argument."""
+    return len(claim) + strict
+
+
+def declared(kind: str, function: Any) -> tuple[Unit, Registry]:
+    """Return a workflow that passes a ``kind`` to `fraud.score`, and a registry with ``function``."""
+    text = f"""
+        record Claim {{ id: string }}
+        activity fraud.score(claim: {kind}) -> int timeout 5s
+        workflow w version 1 (claim: {kind}) -> int {{
+          compute score = fraud.score(claim)
+          return score
+        }}
+    """
+    unit = decode(compile_source(Source("w.rwf", text)).units[0].ir)
+    return unit, Registry(activities=[activity("fraud.score")(function)])
+
+
+@pytest.mark.parametrize(
+    ("kind", "function", "code", "message"),
+    [
+        (
+            "Claim",
+            one,
+            "RWF0704",
+            "`fraud.score` receives `claim` as a dict, but its annotation is `Claim`",
+        ),
+        (
+            "list<Claim>",
+            many,
+            "RWF0704",
+            "`fraud.score` receives the records in `claim` as dicts, but its annotation is `list[Claim]`",
+        ),
+        (
+            "string",
+            number,
+            "RWF0702",
+            "`fraud.score` receives `claim` as `string`, but its annotation is `int`",
+        ),
+        (
+            "string",
+            keyword,
+            "RWF0702",
+            "the function of `fraud.score` requires the keyword-only parameter `strict`",
+        ),
+        (
+            "string",
+            optional,
+            "RWF0703",
+            "`fraud.score` is declared to return `int`, but its function returns `int | None`, which may be None",
+        ),
+    ],
+)
+def test_a_breach_names_both_sides(kind: str, function: Any, code: str, message: str) -> None:
+    """Errors also keep their bracketed code, by which nodes of every release recognize them."""
+    unit, registry = declared(kind, function)
+    assert [(each.code, each.message) for each in breaches(unit, registry)] == [(code, message)]
+    reason = mismatch(unit, registry)
+    assert reason.endswith(f"[{code}]") == is_mismatch(reason) == (code != "RWF0704")
+
+
+def test_a_mismatch_from_release_0_4_is_recognized() -> None:
+    """Only the code is matched, not the wording."""
+    assert is_mismatch(
+        "`a.b` is handed n as int, and its function takes str: change one of the two [RWF0702]"
+    )
+    assert not is_mismatch(
+        "w version 1 needs the activity a.b, which this application does not register"
+    )
