@@ -1,7 +1,7 @@
-"""Typed Python objects to stored values and back, and JSON for the outside.
+"""Convert between typed Python objects, stored values and JSON.
 
-What an application's classes hold is stored as plain values, and comes back by the type that the code
-declares. Everything public is named here.
+An application's objects are stored as plain values, and read back as the types that its code declares. This
+module exports the package's whole interface.
 """
 
 from raftoral.convert.annotations import signature_of
@@ -18,6 +18,7 @@ from raftoral.convert.hints import (
     type_text,
 )
 from raftoral.convert.json import from_json, json_schema, relaxed, schema_of, to_json
+from raftoral.convert.messages import clarify
 from raftoral.convert.places import Unreadable
 from raftoral.convert.plain import EARLIER_VALUES
 from raftoral.convert.plain_decode import copied, fits, from_plain
@@ -32,6 +33,7 @@ __all__ = [
     "Unreadable",
     "Values",
     "check_declared",
+    "clarify",
     "copied",
     "fits",
     "flow_result",

@@ -1,4 +1,4 @@
-"""Reads annotations one by one, however they are written: as objects, as text, or deferred (Python 3.14)."""
+"""Resolve annotations individually, whether they are objects, strings or deferred (Python 3.14)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
 
     def written(owner: Any) -> dict[str, Any]:
-        """Return the annotations of a function or class itself, without needing their names to exist."""
+        """Return the unresolved annotations of a function or class, excluding inherited ones."""
         return get_annotations(owner, format=Format.FORWARDREF)
 
     def signature_of(function: Callable[..., Any], **options: Any) -> inspect.Signature:
@@ -30,7 +30,7 @@ if sys.version_info >= (3, 14):
 else:
 
     def written(owner: Any) -> dict[str, Any]:
-        """Return the annotations of a function or class itself, without needing their names to exist."""
+        """Return the unresolved annotations of a function or class, excluding inherited ones."""
         return inspect.get_annotations(owner)
 
     def signature_of(function: Callable[..., Any], **options: Any) -> inspect.Signature:
@@ -39,37 +39,37 @@ else:
 
 
 class Resolved(NamedTuple):
-    """The types of a function or class by name; those in ``missing`` are `Any`, for the reason given there."""
+    """The annotations of a function or class, by name. ``missing`` holds the error for each unresolved one."""
 
     hints: dict[str, Any]
     missing: dict[str, str]
 
 
 def resolve(owner: Any) -> Resolved:
-    """Return the annotations of a function, or of a class and its bases, as types."""
+    """Resolve the annotations of a function, or of a class and its bases. Unresolvable ones become `Any`."""
     with suppress(Exception):
         return Resolved(typing.get_type_hints(owner), {})
     found = Resolved({}, {})
     for each in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         try:
             annotations = written(each)
-        except TypeError:  # a callable object
+        except TypeError:  # A callable object.
             continue
         for name, annotation in annotations.items():
             found.missing.pop(name, None)
             try:
-                found.hints[name] = _evaluated(annotation, each)
+                found.hints[name] = _evaluate(annotation, each)
             except Exception as error:
-                found.hints[name], found.missing[name] = _unresolved(annotation), str(error)
+                found.hints[name], found.missing[name] = _fallback_type(annotation), str(error)
     return found
 
 
-def _unresolved(annotation: object) -> Any:
-    """Return what stands for an annotation that cannot be resolved; a class variable is still no field."""
+def _fallback_type(annotation: object) -> Any:
+    """Return the fallback for an unresolvable annotation. A `ClassVar` must not turn into a field."""
     return typing.ClassVar[Any] if "ClassVar" in str(annotation) else Any
 
 
-def _evaluated(annotation: object, owner: Any) -> Any:
+def _evaluate(annotation: object, owner: Any) -> Any:
     module = sys.modules.get(getattr(owner, "__module__", ""))
     names = getattr(owner, "__globals__", None) or (vars(module) if module else {})
     local = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
@@ -83,17 +83,18 @@ def _evaluated(annotation: object, owner: Any) -> Any:
         try:
             return typing.get_type_hints(holder, names, local)["it"]
         except NameError as error:
-            hidden = {} if module is None else _hidden_imports(module)
+            hidden = {} if module is None else _type_checking_imports(module)
             if error.name in local or error.name not in hidden:
                 raise
-            local[error.name] = _imported(*hidden[error.name])
+            local[error.name] = _import(*hidden[error.name])
 
 
 @functools.cache
-def _hidden_imports(module: ModuleType) -> dict[str, tuple[str, str]]:
-    """Return what a module imports from Python and Raftoral under ``TYPE_CHECKING``: module and attribute by name.
+def _type_checking_imports(module: ModuleType) -> dict[str, tuple[str, str]]:
+    """Map each name imported under ``TYPE_CHECKING`` to its (module, attribute).
 
-    Others are left alone: importing them might run anything, or work on one node only.
+    Only imports from the standard library and Raftoral are included. Importing anything else could run arbitrary
+    code, or succeed on some nodes only.
     """
     try:
         tree = ast.parse(inspect.getsource(module))
@@ -119,7 +120,7 @@ def _imports(statement: ast.stmt) -> Iterator[tuple[str, str, str]]:
             yield alias.asname or origin, origin, ""
 
 
-def _imported(origin: str, attribute: str) -> Any:
+def _import(origin: str, attribute: str) -> Any:
     module = importlib.import_module(origin)
     if not attribute:
         return module

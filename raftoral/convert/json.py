@@ -1,4 +1,4 @@
-"""JSON, for people and HTTP, and the schemas of types."""
+"""Convert values to and from JSON, and build JSON schemas for types."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from raftoral.values import Money, Value, format_span, parse_span
 
 
 def to_json(value: object, *, indent: int = 0) -> bytes:
-    """Return JSON text of plain values; exact kinds become texts (``"9.99EUR"``, ``"1h30m"``)."""
+    """Encode a value as JSON. Money, durations and timestamps become strings (``"9.99EUR"``, ``"1h30m"``)."""
     data = msgspec.json.encode(to_plain(_jsonable(value)))
     return msgspec.json.format(data, indent=indent) if indent else data
 
 
 def _untagged(value: Any) -> object:
-    """Return a stored value without its tag; a time keeps its offset, and both it and a span their microseconds."""
+    """Strip a stored value's tag, keeping a datetime's offset and the microseconds of datetimes and durations."""
     if isinstance(value, datetime):
         return value.isoformat().replace("+00:00", "Z")
     if isinstance(value, timedelta):
@@ -62,17 +62,18 @@ def _jsonable(value: object) -> object:
     return value
 
 
+_MALFORMED = re.compile(r"JSON is malformed: (.*) \(byte (\d+)\)")
 _JSON = msgspec.json.Decoder(float_hook=JsonNumber)
 
 
 def from_json(data: bytes | str) -> Value:
-    """Return plain values of JSON text, numbers with a point as `JsonNumber`; bad text is refused."""
+    """Parse JSON into plain values, with non-integers as `JsonNumber`. Raises `InvalidInput` if it is invalid."""
     try:
         if isinstance(data, bytes) and textfiles.encoding_of(data) != "utf-8":
             data = textfiles.decode(data)
         return cast("Value", _JSON.decode(data))
     except (msgspec.DecodeError, ValueError) as error:
-        raise InvalidInput(f"this is no JSON: {error}") from None
+        raise InvalidInput(f"not valid JSON: {_syntax_error(str(error), data)}") from None
     except ArithmeticError:
         raise InvalidInput("a number in this JSON is too large") from None
     except RecursionError:
@@ -81,61 +82,80 @@ def from_json(data: bytes | str) -> Value:
         ) from None
 
 
+def _syntax_error(message: str, data: bytes | str) -> str:
+    """Reword an error from msgspec, replacing its byte offset with a line and column."""
+    if not data.strip():
+        return "it is empty"
+    encoded = data.encode(errors="replace") if isinstance(data, str) else data
+    if found := _MALFORMED.fullmatch(message):
+        # For trailing characters, msgspec reports the offset after the first one.
+        problem, offset = found[1], int(found[2]) - (found[1] == "trailing characters")
+    elif "truncated" in message:
+        problem, offset = "unexpected end", len(encoded.rstrip())
+    else:
+        return message
+    lines = encoded[:offset].decode(errors="replace").split("\n")
+    return f"{problem} at line {len(lines)}, column {len(lines[-1]) + 1}"
+
+
 def json_schema(kinds: list[type]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
-    """Return the JSON schemas of ``kinds`` and their shared components, for an OpenAPI page."""
+    """Return the JSON schemas of ``kinds`` and their shared components, for an OpenAPI document."""
     schemas, components = msgspec.json.schema_components(
         kinds, ref_template="#/components/schemas/{name}"
     )
     return list(schemas), dict(components)
 
 
-def schema_of(kind: Any, refer: str) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the JSON schema of a type, and by name those that it refers to.
+def schema_of(kind: Any, ref_template: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the JSON schema of a type, and the schemas that it references, by name.
 
-    ``refer`` is how it does so, with ``{name}`` in it. A type that has no schema allows anything.
+    ``ref_template`` is the template for references, containing ``{name}``. A type without a schema allows any value.
     """
     found: dict[str, Any] = {}
     if typing.get_origin(kind) in (typing.Union, types.UnionType):
-        each = [schema_of(part, refer) for part in typing.get_args(kind)]
-        for _, more in each:
-            found |= more
+        each = [schema_of(part, ref_template) for part in typing.get_args(kind)]
+        for _, referenced in each:
+            found |= referenced
         return {"anyOf": [schema for schema, _ in each]}, found
 
-    def other(kind: Any) -> dict[str, Any]:
+    def schema_hook(kind: Any) -> dict[str, Any]:
         custom = custom_of(kind)
         if custom is not None:
-            schema, more = schema_of(custom.stored, refer)
+            schema, referenced = schema_of(custom.stored, ref_template)
         elif hasattr(kind, "model_json_schema"):
-            # By the names that are stored: results have them, and inputs may.
-            template = refer.replace("{name}", "{model}")
+            # Use the stored field names, not aliases: results have them, and inputs accept them.
+            template = ref_template.replace("{name}", "{model}")
             schema = kind.model_json_schema(by_alias=False, ref_template=template)
-            more = schema.pop("$defs", {})
+            referenced = schema.pop("$defs", {})
             if "$ref" not in schema:
                 name = re.sub(r"[^\w.-]", "_", kind.__name__, flags=re.ASCII)
-                schema, more = {"$ref": refer.format(name=name)}, {**more, name: schema}
+                schema, referenced = (
+                    {"$ref": ref_template.format(name=name)},
+                    {**referenced, name: schema},
+                )
         else:
             return {"type": "string", **({"examples": ["9.99EUR"]} if kind is Money else {})}
-        found.update(more)
+        found.update(referenced)
         return schema
 
     try:
-        schemas, more = msgspec.json.schema_components(
-            [kind], schema_hook=other, ref_template=refer
+        schemas, referenced = msgspec.json.schema_components(
+            [kind], schema_hook=schema_hook, ref_template=ref_template
         )
-    except Exception:  # the classes are the application's, and so is what they raise
+    except Exception:  # The application's classes may raise anything.
         return {}, {}
-    return dict(schemas[0]), {**found, **more}
+    return dict(schemas[0]), {**found, **referenced}
 
 
 def relaxed(value: Value, kind: Any, at: str = "") -> Any:
-    """Return a JSON value as the Python type ``kind``, reading exact kinds from their texts.
+    """Parse the strings in a JSON value wherever ``kind`` declares `Money`, `timedelta` or `Decimal`.
 
-    What is of no exact kind, or does not fit, comes back as it is: `from_plain` judges it. A text that
-    names none is `InvalidInput`; ``at`` is how it calls the value.
+    Everything else is returned unchanged, even if it does not match: `from_plain` validates it. Raises
+    `InvalidInput` for a string that cannot be parsed; ``at`` is the value's name in the message.
     """
     kind = bare(kind)
     if kind is Money or kind is timedelta or kind is Decimal:
-        return _exact_from_text(value, kind, at)
+        return _parse_exact(value, kind, at)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     if outer in (typing.Union, types.UnionType):
         exact = [part for part in parts if part is not type(None)]
@@ -165,11 +185,11 @@ def relaxed(value: Value, kind: Any, at: str = "") -> Any:
     return value
 
 
-def _exact_from_text(value: Value, kind: Any, at: str) -> Any:
+def _parse_exact(value: Value, kind: Any, at: str) -> Any:
     if isinstance(value, str):
         try:
             if kind is timedelta:
-                # Schemas and other libraries write ISO 8601: PT1H30M.
+                # JSON schemas and other libraries use ISO 8601: PT1H30M.
                 return msgspec.convert(value, kind) if "P" in value[:2] else parse_span(value)
             if kind is Money:
                 return Money(Decimal(value[:-3]), value[-3:])

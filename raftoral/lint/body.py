@@ -1,7 +1,7 @@
-"""Reads one function of a workflow: what it does that no replay could repeat.
+"""Check the statements and values of one workflow function for non-determinism.
 
-Owns the reports about statements and values: the order of sets, floats as text, shared variables,
-handlers and defaults (RPY17, RPY18, RPY20 to RPY22). What it names is judged in `raftoral.lint.uses`.
+Reports set iteration order, formatted floats, shared variables, catch-all handlers and mutable defaults (RPY17,
+RPY18, RPY20 to RPY22). `raftoral.lint.uses` checks the names that the function references.
 """
 
 from __future__ import annotations
@@ -28,174 +28,174 @@ _EXACT: Final = frozenset({"Decimal", "int", "str", "bool"})
 
 
 class Body(Uses, ast.NodeVisitor):
-    """One walk through one function; its inner functions are read where they are used."""
+    """Visits one function. Its inner functions are checked where they are used."""
 
     def __init__(self, names: Names, visitor: Visitor) -> None:
         super().__init__(names, visitor)
-        self._free: list[ast.expr] = []
-        """Sets that are gone through where the order does not show."""
+        self._order_irrelevant: list[ast.expr] = []
+        """Sets that are iterated where the order does not matter."""
 
     def read(self) -> None:
-        """Report everything about the function."""
+        """Check the function and report all diagnostics."""
         node = self._names.function.node
         if isinstance(node, ast.AsyncFunctionDef):
-            self._async(node, f"`{node.name}` is async")
-        self._defaults(node)
+            self._report_async(node, f"`{node.name}` is async")
+        self._check_defaults(node)
         for statement in node.body:
             self.visit(statement)
 
-    # -------------------------------------------------------------- the order of sets
+    # -------------------------------------------------------------- set order
     def visit_For(self, node: ast.For) -> None:
-        """Judge what is gone through."""
-        self.ordered(node.iter, node.iter)
+        """Report iteration over a set."""
+        self.check_order(node.iter, node.iter)
         self.generic_visit(node)
 
     def visit_ListComp(self, node: ast.ListComp | ast.GeneratorExp | ast.DictComp) -> None:
-        """Judge what is gone through."""
+        """Report a comprehension that iterates over a set, or asynchronously."""
         for generator in node.generators:
-            self.ordered(generator.iter, generator.iter)
+            self.check_order(generator.iter, generator.iter)
             if generator.is_async:
-                self._async(generator.iter, "this goes through something by awaiting it")
+                self._report_async(generator.iter, "this comprehension is async")
         self.generic_visit(node)
 
-    visit_GeneratorExp = visit_ListComp  # noqa: N815 - the names are those of `ast`
+    visit_GeneratorExp = visit_ListComp  # noqa: N815 - `ast` defines these names
     visit_DictComp = visit_ListComp  # noqa: N815
 
     def visit_Starred(self, node: ast.Starred) -> None:
-        """Judge what is unpacked."""
-        self.ordered(node.value, node.value)
+        """Report unpacking a set with ``*``."""
+        self.check_order(node.value, node.value)
         self.generic_visit(node)
 
     def visit_Assign(self, node: ast.Assign) -> None:
-        """Judge what is unpacked into several names."""
+        """Report unpacking a set into several names."""
         if any(isinstance(target, ast.Tuple | ast.List) for target in node.targets):
-            self.ordered(node.value, node.value)
+            self.check_order(node.value, node.value)
         self.generic_visit(node)
 
-    def arguments(self, node: ast.Call, found: Target | None) -> None:
-        """Judge whether a set is given where its order shows."""
+    def check_arguments(self, node: ast.Call, found: Target | None) -> None:
+        """Report a set that is passed to a call whose result depends on its order."""
         match found, node.func:
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
-                    self.ordered(argument, argument)
+                    self.check_order(argument, argument)
             case Builtin(name), _ if name in _UNORDERED:
                 for argument in node.args:
                     if isinstance(argument, ast.GeneratorExp):
-                        self._free += [one.iter for one in argument.generators]
+                        self._order_irrelevant += [one.iter for one in argument.generators]
             case None, ast.Attribute(owner, "pop") if not node.args:
-                self.ordered(owner, node)
+                self.check_order(owner, node)
             case _, ast.Attribute(_, "join" | "extend"):
                 for argument in node.args:
-                    self.ordered(argument, argument)
+                    self.check_order(argument, argument)
             case _:
                 pass
 
-    def ordered(self, value: ast.expr, node: ast.AST) -> None:
-        """Report a set that is gone through, one item after the other."""
-        if self._names.kind(value) != "set" or value in self._free:
+    def check_order(self, value: ast.expr, node: ast.AST) -> None:
+        """Report ``value`` if it is a set, since the caller depends on its order."""
+        if self._names.kind(value) != "set" or value in self._order_irrelevant:
             return
         text = self._text(value)
         self._visitor.report(
             "RPY18",
-            f"the order of the set `{text}` is another one in each process",
+            f"the order of the set `{text}` differs between processes",
             node,
-            help=(f"put it in order first: `sorted({text})`",),
+            help=(f"sort it first: `sorted({text})`",),
         )
 
-    # -------------------------------------------------------------- floats as text
+    # -------------------------------------------------------------- formatted floats
     def visit_FormattedValue(self, node: ast.FormattedValue) -> None:
-        """Judge a value inside of an f-string."""
+        """Report a float or a set in an f-string."""
         spec = node.format_spec
         text = ""
         if isinstance(spec, ast.JoinedStr):
             text = "".join(
                 str(part.value) for part in spec.values if isinstance(part, ast.Constant)
             )
-        self.ordered(node.value, node.value)
-        self._float(node.value, node.value, _FLOAT_SPEC.match(text) is not None)
+        self.check_order(node.value, node.value)
+        self._check_float(node.value, node.value, _FLOAT_SPEC.match(text) is not None)
         self.generic_visit(node)
 
     def visit_BinOp(self, node: ast.BinOp) -> None:
-        """Judge ``"%.2f" % value``."""
+        """Report ``"%.2f" % value``."""
         match node:
             case ast.BinOp(ast.Constant(str(text)), ast.Mod(), value):
-                self._float(value, node, _PERCENT_FLOAT.search(text) is not None)
+                self._check_float(value, node, _PERCENT_FLOAT.search(text) is not None)
             case _:
                 pass
         self.generic_visit(node)
 
-    def _float(self, value: ast.expr, node: ast.expr, formatted: bool) -> None:
+    def _check_float(self, value: ast.expr, node: ast.expr, formatted: bool) -> None:
         kind = self._names.kind(value)
         if kind in _EXACT or not (formatted or kind == "float"):
             return
         self._visitor.report(
             "RPY20",
-            f"`{self._text(value)}` is written as a float",
+            f"`{self._text(value)}` is formatted as a float",
             node,
-            "its last digits depend on how it was worked out",
-            help=("count in `Decimal` or in whole units, and write those",),
+            "its last digits depend on how it was computed",
+            help=("use `Decimal` or whole units instead",),
         )
 
     # -------------------------------------------------------------- statements
     def visit_Global(self, node: ast.Global | ast.Nonlocal) -> None:
-        """Refuse to share a variable beyond the run."""
+        """Report ``global`` and ``nonlocal``, which can share a variable beyond the run."""
         names = ", ".join(f"`{name}`" for name in node.names)
         self._visitor.report(
             "RPY17",
-            f"{names} is shared with what is outside of this function",
+            f"{names} is shared with code outside this function",
             node,
             "each replay would change it again",
-            help=("keep it in a `Checkpoint`, or return it from the function that works it out",),
+            help=("keep it in a `Checkpoint`, or return it from the function that computes it",),
         )
 
     visit_Nonlocal = visit_Global  # noqa: N815
 
     def visit_Await(self, node: ast.Await | ast.AsyncFor | ast.AsyncWith) -> None:
-        """Refuse to await."""
-        self._async(node, "there is no event loop inside of a workflow to await anything")
+        """Report ``await``, ``async for`` and ``async with``."""
+        self._report_async(node, "a workflow has no event loop, so it cannot await")
         self.generic_visit(node)
 
     visit_AsyncFor = visit_Await  # noqa: N815
     visit_AsyncWith = visit_Await  # noqa: N815
 
     def visit_ExceptHandler(self, node: ast.ExceptHandler) -> None:
-        """Refuse to catch everything, which would swallow a cancellation."""
-        everything = node.type is None or any(
+        """Report a catch-all handler, which would swallow a cancellation."""
+        catches_all = node.type is None or any(
             isinstance(part, ast.Name) and self._names.target(part) == Builtin("BaseException")
             for part in ast.walk(node.type)
         )
         raises = any(isinstance(part, ast.Raise) and part.exc is None for part in node.body[-1:])
-        if everything and not raises:
+        if catches_all and not raises:
             head = "except:" if node.type is None else f"except {self._text(node.type)}"
             self._visitor.report(
                 "RPY21",
-                f"`{head}` swallows the cancellation of the run, and the end of its replay",
+                f"`{head}` also catches the run's cancellation and `GeneratorExit`",
                 node,
-                help=("name what you expect: `except WorkflowFailed as failure:`",),
+                help=("catch specific errors: `except WorkflowFailed as failure:`",),
             )
         for statement in node.body:
             self.visit(statement)
 
     def visit_Lambda(self, node: ast.Lambda) -> None:
-        """Read a lambda where it stands."""
-        self._defaults(node)
+        """Check a lambda where it is defined."""
+        self._check_defaults(node)
         self.visit(node.body)
 
-    def _defaults(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) -> None:
-        given = [*node.args.defaults, *(one for one in node.args.kw_defaults if one is not None)]
-        for default in given:
-            fresh = isinstance(
+    def _check_defaults(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) -> None:
+        defaults = [*node.args.defaults, *(one for one in node.args.kw_defaults if one is not None)]
+        for default in defaults:
+            is_mutable = isinstance(
                 default, ast.List | ast.Dict | ast.Set | ast.ListComp | ast.DictComp | ast.SetComp
             ) or (
                 isinstance(default, ast.Call)
                 and self._names.target(default.func)
                 in (Builtin("list"), Builtin("dict"), Builtin("set"))
             )
-            if fresh:
+            if is_mutable:
                 self._visitor.report(
                     "RPY22",
-                    f"the default `{self._text(default)}` is one object for all runs",
+                    f"the default `{self._text(default)}` is shared by all runs",
                     default,
-                    "a run that changes it changes it for the next ones",
-                    help=("use `None` (or a tuple) and make a new one inside",),
+                    "changes to it leak into later runs",
+                    help=("use `None` (or a tuple) and create a new object inside the function",),
                 )

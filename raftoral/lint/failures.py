@@ -1,4 +1,4 @@
-"""Finds a sentence that is given as the name of an error (RPY26), in workflows and activities."""
+"""Report a sentence that is passed as the name of an error (RPY26), in workflows and activities."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import ast
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lint.modules import own_nodes
-from raftoral.lint.names import Builtin, Outside
+from raftoral.lint.names import Builtin, External
 
 if TYPE_CHECKING:
     from raftoral.lint.names import Targets
@@ -17,7 +17,7 @@ _SENTENCE_WORDS: Final = 3
 
 
 def check_error_names(names: Targets, visitor: Visitor) -> None:
-    """Report each error that a function makes with a message in the place of its name."""
+    """Report each error that a function constructs with a message where its name belongs."""
     for node in own_nodes(names.function.node):
         if not isinstance(node, ast.Call) or not _is_error(node.func, names):
             continue
@@ -27,8 +27,8 @@ def check_error_names(names: Targets, visitor: Visitor) -> None:
                     "RPY26",
                     "the first argument is the error's name, not its message",
                     name,
-                    "every reader sees this, also without the scope `values`",
-                    help=('give a constant name first: `WorkflowFailed("CardDeclined", message)`',),
+                    "visible to every reader, even without the `values` scope",
+                    help=('pass a constant name first: `WorkflowFailed("CardDeclined", message)`',),
                 )
 
 
@@ -36,12 +36,12 @@ def _is_error(node: ast.expr, names: Targets) -> bool:
     if getattr(node, "attr", None) not in (None, *_ERRORS):
         return False
     found = names.target(node)
-    path = found.dotted.split(".") if isinstance(found, Outside) else [""]
+    path = found.dotted.split(".") if isinstance(found, External) else [""]
     return path[0] == "raftoral" and path[-1] in _ERRORS
 
 
 def _is_message(node: ast.expr, names: Targets) -> bool:
-    """Return whether an expression is a sentence, or words with values between them."""
+    """Return whether an expression is a sentence, a formatted string, or ``str()`` of a caught exception."""
     match node:
         case ast.Constant(str(text)):
             return len(text.split()) >= _SENTENCE_WORDS

@@ -1,6 +1,6 @@
-"""Which signals and updates a Python workflow takes, as far as its code shows.
+"""Find the signals, updates and callbacks that a Python workflow receives.
 
-Owns the search, which reads text only: `raftoral.registry.mail` looks up what the expressions name.
+This module only reads the source; `raftoral.registry.mail` resolves the expressions that it finds.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ import ast
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftoral.lint.kinds import GROUPS, Names, made_by
+from raftoral.lint.kinds import GROUPS, Names, innermost_call
 from raftoral.lint.modules import Function, own_nodes
-from raftoral.lint.uses import made_by_decorator
+from raftoral.lint.uses import decorated_as
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,7 +21,7 @@ _NOUNS: Final = {"ReceiveSignal": "signal", "Update": "update", "Callback": "cal
 
 @dataclass(frozen=True, slots=True)
 class Receiver:
-    """One place that takes a signal, an update or the value of a callback; name and type are expressions of ``function``."""
+    """An effect that receives a signal, update or callback. ``name`` and ``kind`` are expressions in ``function``."""
 
     noun: str
     name: ast.expr | None
@@ -30,46 +30,46 @@ class Receiver:
 
 
 class Mail:
-    """What the functions of a workflow take.
+    """The receivers in all functions of a workflow.
 
-    It is ``complete`` if everything that they yield was made in functions that were read: then no
-    other name is ever taken.
+    ``complete`` is true if every yielded effect is created in a function that was analysed, so that the workflow
+    can receive no other name.
     """
 
     def __init__(self) -> None:
-        self.takings: list[Receiver] = []
+        self.receivers: list[Receiver] = []
         self.complete = True
 
     def read(self, names: Names, *, flow: bool) -> None:
-        """Add what one function takes; ``flow`` if it yields effects."""
+        """Add the receivers in one function. ``flow`` is true if the function yields effects."""
         function = names.function
         if flow:
-            # Another decorator, or a class that inherits this one, may have it yield something else.
-            known = made_by_decorator(function, names) == "workflow"
+            # Another decorator, or an override in a subclass, could yield other effects.
+            known = decorated_as(function, names) == "workflow"
             self.complete &= len(function.node.decorator_list) == known and function.owner is None
         for node in _nodes(function):
-            if isinstance(node, ast.Call) and made_by(node) is node:
-                self._made(node, names)
+            if isinstance(node, ast.Call) and innermost_call(node) is node:
+                self._add_effect(node, names)
             elif isinstance(node, ast.Yield | ast.YieldFrom) and flow:
-                self.complete &= _is_read(node.value, names)
+                self.complete &= _is_analysed(node.value, names)
 
-    def _made(self, node: ast.Call, names: Names) -> None:
+    def _add_effect(self, node: ast.Call, names: Names) -> None:
         effect = names.effect(node)
         named = {one.arg: one.value for one in node.keywords}
         if effect in _NOUNS:
-            given = dict(zip(("name", "kind"), node.args, strict=False)) | named
-            taking = Receiver(
+            arguments = dict(zip(("name", "kind"), node.args, strict=False)) | named
+            receiver = Receiver(
                 _NOUNS[effect],
-                given.get("name", given.get("key")),
-                given.get("kind"),
+                arguments.get("name", arguments.get("key")),
+                arguments.get("kind"),
                 names.function,
             )
-            self.takings.append(taking)
+            self.receivers.append(receiver)
         elif effect == "ForEach":
-            self.complete &= len(node.args) > 2 and _is_read(node.args[2], names)
+            self.complete &= len(node.args) > 2 and _is_analysed(node.args[2], names)
         elif effect in GROUPS or effect == "Saga":
             branches = [*node.args[effect != "Saga" :], *named.values()]
-            self.complete &= all(_is_read(one, names) for one in branches)
+            self.complete &= all(_is_analysed(one, names) for one in branches)
 
 
 def _nodes(function: Function) -> Iterator[ast.AST]:
@@ -79,15 +79,15 @@ def _nodes(function: Function) -> Iterator[ast.AST]:
             yield from ast.walk(node.body)
 
 
-def _is_read(value: ast.expr | None, names: Names) -> bool:
-    """Return whether all that ``value`` may yield is made in functions that the lint reads."""
+def _is_analysed(value: ast.expr | None, names: Names) -> bool:
+    """Return whether everything that ``value`` may yield is created in functions that the lint analyses."""
     match value:
         case None:
             return False
         case ast.Tuple([]):
             return True
         case ast.Lambda(_, body):
-            return _is_read(body, names)
+            return _is_analysed(body, names)
         case _:
             found = names.target(value)
             if isinstance(found, Function):

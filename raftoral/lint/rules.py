@@ -1,7 +1,7 @@
-"""Which names of Python and its libraries a workflow may use, and what to use in their place.
+"""The names that a workflow may or may not use, and what to use instead.
 
-Owns the table that the lint (before a run) and the guard (at run) share: dotted names, never
-objects. What is on no list is an outside module that was not examined.
+The lint and the run-time guard share this table. It holds dotted names, never objects. A name on neither list
+belongs to an external module that has not been vetted.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 
 class Rule(NamedTuple):
-    """Why a name is refused: the code, what the name does, and what to write."""
+    """Why a name is refused: the lint code, what the name does, and what to write instead."""
 
     code: str
     does: str
@@ -20,21 +20,23 @@ class Rule(NamedTuple):
 CLOCK: Final = Rule(
     "RPY10",
     "reads the clock",
-    "read the group's clock, once and recorded: `now = yield from Now()`",
+    "read the time with an effect, which records it: `now = yield from Now()`",
 )
-PAUSE: Final = Rule("RPY10", "waits by the clock", 'wait with `yield from Sleep("10s")`')
-CHANCE: Final = Rule(
+PAUSE: Final = Rule("RPY10", "sleeps in real time", 'wait with `yield from Sleep("10s")`')
+RANDOMNESS: Final = Rule(
     "RPY11",
-    "throws dice",
-    "throw them once and recorded: `n = yield from Random(100)`; seed a generator of your own "
-    "with that if you need more",
+    "is random",
+    "draw the number with an effect, which records it: `n = yield from Random(100)`; "
+    "if you need many, seed your own generator with it",
 )
 UUID: Final = Rule(
-    "RPY11", "makes another id each time", "make it once and recorded: `id = yield from Uuid()`"
+    "RPY11",
+    "returns a different id each time",
+    "create it with an effect, which records it: `id = yield from Uuid()`",
 )
 IO: Final = Rule(
     "RPY12",
-    "reaches outside of the workflow",
+    "performs I/O",
     'do it in an activity: `yield from Compute("key", function, ...)`',
 )
 ENVIRONMENT: Final = Rule(
@@ -45,44 +47,44 @@ ENVIRONMENT: Final = Rule(
 )
 OUTPUT: Final = Rule(
     "RPY12",
-    "writes again in each replay, on every node",
-    "write the line once: `yield from Log(text)`",
+    "writes its output again on every replay and every node",
+    "log it once with an effect: `yield from Log(text)`",
 )
 INPUT: Final = Rule(
     "RPY12",
-    "waits for a person at a terminal",
+    "waits for input from a terminal",
     'wait for a signal: `answer = yield from ReceiveSignal("answer", str)`',
 )
 EXIT: Final = Rule(
     "RPY12",
-    "would end a process, not the run",
-    'return from the workflow, or fail on purpose: `raise WorkflowFailed("Name", "why")`',
+    "would exit the process instead of ending the run",
+    'return from the workflow, or fail it: `raise WorkflowFailed("Name", "why")`',
 )
 THREADS: Final = Rule(
     "RPY13",
-    "runs beside the workflow, in no order that a replay could repeat",
-    "run steps at once with `Parallel`, `Race` or `ForEach`",
+    "runs code concurrently, in an order that replay cannot reproduce",
+    "run steps concurrently with `Parallel`, `Race` or `ForEach`",
 )
 UNKNOWN: Final = Rule(
     "RPY14",
-    "is outside of your project, and nobody has looked whether it always answers the same",
+    "is outside your project and is not known to be deterministic",
     'call it in an activity: `yield from Compute("key", function, ...)`; if it is a pure function, '
-    "say so at its import: `# raftoral: allow RPY14 because ...`",
+    "allow it at its import: `# raftoral: allow RPY14 because ...`",
 )
 ZONES: Final = Rule(
     "RPY14",
     "uses time zone data, which differs between nodes",
-    'work with UTC, and turn it into local time in an activity: `yield from Compute("key", ...)`',
+    'work with UTC, and convert to local time in an activity: `yield from Compute("key", ...)`',
 )
 DYNAMIC: Final = Rule(
     "RPY14",
-    "runs code that nobody can look into",
+    "runs code that cannot be checked statically",
     "call a function by its name, or do it in an activity",
 )
 ADDRESS: Final = Rule(
     "RPY19",
-    "gives another number in each process",
-    "compare by a key of your own; a digest that is the same everywhere is in `hashlib`",
+    "returns a different number in each process",
+    "compare by a key of your own, or use `hashlib` for a stable digest",
 )
 
 _FORBIDDEN: Final[dict[str, Rule]] = {
@@ -98,7 +100,7 @@ _FORBIDDEN: Final[dict[str, Rule]] = {
     ),
     "time.sleep": PAUSE,
     "asyncio.sleep": PAUSE,
-    **dict.fromkeys(("random", "secrets", "os.urandom", "os.getrandom"), CHANCE),
+    **dict.fromkeys(("random", "secrets", "os.urandom", "os.getrandom"), RANDOMNESS),
     **dict.fromkeys(("uuid.uuid1", "uuid.uuid4", "uuid.uuid7", "uuid.uuid6", "uuid.getnode"), UUID),
     **dict.fromkeys(
         (
@@ -142,7 +144,7 @@ _ALLOWED: Final = frozenset(
         *("hmac", "html", "ipaddress", "itertools", "json", "keyword", "math", "numbers"),
         *("operator", "pprint", "re", "reprlib", "statistics", "string", "struct", "textwrap"),
         *("types", "typing", "unicodedata", "urllib.parse", "uuid", "zlib", "__future__"),
-        # Names of files are only text, and what goes wrong elsewhere arrives here as an error.
+        # Pure paths are just strings, and exceptions from activities can be caught by class.
         *("pathlib.PurePath", "pathlib.PurePosixPath", "pathlib.PureWindowsPath"),
         *("os.PathLike", "os.fspath", "os.sep", "os.path.basename", "os.path.dirname"),
         *("os.path.join", "os.path.normpath", "os.path.split", "os.path.splitext"),
@@ -150,7 +152,7 @@ _ALLOWED: Final = frozenset(
         *("subprocess.CalledProcessError", "subprocess.TimeoutExpired", "socket.timeout"),
         *("http.HTTPStatus", "http.HTTPMethod", "sys.maxsize", "sys.intern"),
         *("time.struct_time", "sqlite3.Error", "sqlite3.IntegrityError", "logging.Logger"),
-        # Types of data, made by libraries that do nothing else.
+        # Libraries that only define data types.
         *("attr", "attrs", "msgspec", "pydantic", "typing_extensions", "raftoral"),
     }
 )
@@ -170,20 +172,20 @@ _BUILTINS: Final[dict[str, Rule]] = {
     "__import__": DYNAMIC,
 }
 
-AT_RUN: Final = ("open", "input", "print", "id", "hash")
-"""The builtins that the guard refuses at run, too."""
+GUARDED_BUILTINS: Final = ("open", "input", "print", "id", "hash")
+"""The builtins that the guard also refuses at run time."""
 
 TYPES: Final = frozenset({"pathlib.Path", "zoneinfo.ZoneInfo"})
 """Refused classes that a workflow may name as the type of a value: ``ReceiveSignal("file", Path)``."""
 
 NEEDS_ZONE: Final = frozenset({"datetime.datetime.fromtimestamp"})
-"""Functions that ask the machine for its time zone if no second argument names one."""
+"""Functions that use the machine's time zone unless a second argument specifies one."""
 
 
 def rule_of(dotted: str) -> Rule | None:
-    """Return why a name such as ``time.time`` is refused; None if it may be used.
+    """Return the rule that refuses a name such as ``time.time``, or None if it is allowed.
 
-    The longest entry that is the name or a module around it decides.
+    The longest matching prefix of the name decides.
     """
     name = dotted
     while name:
@@ -197,16 +199,16 @@ def rule_of(dotted: str) -> Rule | None:
 
 
 def rule_of_builtin(name: str) -> Rule | None:
-    """Return why a builtin function is refused; None if it may be used."""
+    """Return the rule that refuses a builtin function, or None if it is allowed."""
     return _BUILTINS.get(name)
 
 
-_HOMES: Final = frozenset(
+_PARENT_MODULES: Final = frozenset(
     name.rsplit(".", count)[0] for name in _FORBIDDEN for count in range(1 + name.count("."))
 )
 
 
 def refuses_in(module: str) -> bool:
-    """Return whether a module is refused, or a name inside of it."""
+    """Return whether a module, or any name in it, is refused."""
     rule = rule_of(module)
-    return module in _HOMES or (rule is not None and rule is not UNKNOWN)
+    return module in _PARENT_MODULES or (rule is not None and rule is not UNKNOWN)

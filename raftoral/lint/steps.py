@@ -1,6 +1,6 @@
-"""Reads the steps of one function: effects that are made and lost, and yields of no effect.
+"""Check how a function uses effects.
 
-Owns RPY01, RPY02 and RPY07.
+Reports effects that are never yielded (RPY01), yields of non-effects (RPY02), and numbers used as durations (RPY07).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import ast
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lint.modules import own_nodes
-from raftoral.lint.names import Outside, called
+from raftoral.lint.names import External, source_text
 
 if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
@@ -21,12 +21,12 @@ _NO_EFFECT: Final = {
     **dict.fromkeys(("lambda", "compare"), "a value"),
     "flow": "a generator of effects",
     "generator": "a generator",
-    "cell": "a cell",
+    "cell": "a checkpoint",
 }
 
 
 class Steps:
-    """The walk through one function, for what it does with effects."""
+    """Checks the effects in one function."""
 
     def __init__(self, names: Names, visitor: Visitor, *, flow: bool) -> None:
         self._names = names
@@ -35,39 +35,39 @@ class Steps:
         self._function = names.function
 
     def read(self) -> None:
-        """Report everything about the steps of the function."""
+        """Check the function and report all diagnostics."""
         nodes = own_nodes(self._function.node)
         parents = {id(child): node for node in nodes for child in ast.iter_child_nodes(node)}
         for node in nodes:
             match node:
                 case ast.Expr(value) if not isinstance(value, ast.Yield | ast.YieldFrom):
-                    self._lost(value, "does nothing until it is yielded")
+                    self._report_unyielded(value, "does nothing until it is yielded")
                 case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value):
-                    if value is not None and not self._is_handed_on(name, nodes, parents):
-                        self._lost(value, f"`{name}` is never yielded")
+                    if value is not None and not self._is_passed_on(name, nodes, parents):
+                        self._report_unyielded(value, f"`{name}` is never yielded")
                 case ast.Return(ast.Call() as value) if self._flow:
-                    self._lost(value, "it is returned, and nobody yields it")
+                    self._report_unyielded(value, "returned without being yielded")
                 case ast.Yield() | ast.YieldFrom() if self._flow:
-                    self._yielded(node)
+                    self._check_yield(node)
                 case ast.Call():
-                    self._durations(node)
+                    self._check_durations(node)
                 case _:
                     pass
 
     def _text(self, node: ast.expr) -> str:
-        return called(self._function.module, node)
+        return source_text(self._function.module, node)
 
     # -------------------------------------------------------------- durations
-    def _durations(self, node: ast.Call) -> None:
-        """Report a number where an effect takes a duration."""
+    def _check_durations(self, node: ast.Call) -> None:
+        """Report a number where an effect expects a duration."""
         match node.func:
             case ast.Attribute(_, "timeout" | "deadline" | "heartbeat"):
-                given = node.args[:1]
+                durations = node.args[:1]
             case ast.Attribute(_, "retry"):
-                given = [one.value for one in node.keywords if one.arg in ("first", "longest")]
+                durations = [one.value for one in node.keywords if one.arg in ("first", "longest")]
             case _:
-                given = node.args[:1] if self._names.effect(node) == "Sleep" else []
-        for one in given:
+                durations = node.args[:1] if self._names.effect(node) == "Sleep" else []
+        for one in durations:
             if self._names.kind(one) in ("int", "float") and self._names.effect(node) is not None:
                 text = _short(self._text(one))
                 self._visitor.report(
@@ -75,11 +75,11 @@ class Steps:
                     f"`{text}` is a number, not a duration",
                     one,
                     "seconds, minutes or hours?",
-                    help=(f'write the unit, such as `"{text}s"`, or give a `timedelta`',),
+                    help=(f'write the unit, such as `"{text}s"`, or pass a `timedelta`',),
                 )
 
-    # -------------------------------------------------------------- made and lost
-    def _lost(self, value: ast.expr, label: str) -> None:
+    # -------------------------------------------------------------- effects that are never yielded
+    def _report_unyielded(self, value: ast.expr, label: str) -> None:
         effect = self._names.effect(value)
         if effect is None and self._names.kind(value) != "flow":
             return
@@ -87,11 +87,11 @@ class Steps:
         if effect is None:
             message = f"the steps of `{text}` never run: nothing yields them"
         else:
-            message = f"`{text}` is made and never yielded"
+            message = f"`{text}` is created but never yielded"
         self._visitor.report("RPY01", message, value, label, help=(f"write `yield from {text}`",))
 
-    def _is_handed_on(self, name: str, nodes: list[ast.AST], parents: dict[int, ast.AST]) -> bool:
-        """Return whether a variable is ever used as something that could be yielded."""
+    def _is_passed_on(self, name: str, nodes: list[ast.AST], parents: dict[int, ast.AST]) -> bool:
+        """Return whether a variable is used anywhere in a way that could lead to it being yielded."""
         for node in nodes:
             if not (isinstance(node, ast.Name) and node.id == name):
                 if isinstance(node, ast.FunctionDef | ast.Lambda) and _mentions(node, name):
@@ -104,46 +104,46 @@ class Steps:
                 return True
         return False
 
-    # -------------------------------------------------------------- yields of something else
-    def _yielded(self, node: ast.Yield | ast.YieldFrom) -> None:
+    # -------------------------------------------------------------- yields of non-effects
+    def _check_yield(self, node: ast.Yield | ast.YieldFrom) -> None:
         value = node.value
         if value is None:
-            help_ = "yield an effect; a workflow without any step has `yield from ()`"
-            self._no_effect(node, "nothing is yielded here", help_)
+            help_ = "yield an effect; in a workflow without steps, write `yield from ()`"
+            self._report_non_effect(node, "nothing is yielded here", help_)
             return
         match node:
             case ast.YieldFrom(ast.Tuple([]) | ast.List([])):
-                return  # yields nothing: it makes a function without effects a generator
+                return  # Only there to make a function without effects a generator.
             case _:
                 pass
         text = _short(self._text(value))
         effect = self._names.effect(value)
         if effect is not None:
             if effect == "Saga" and isinstance(node, ast.Yield):
-                self._no_effect(
-                    value, "a saga is run by `yield from`", f"write `yield from {text}`"
+                self._report_non_effect(
+                    value, "a saga must be run with `yield from`", f"write `yield from {text}`"
                 )
             return
         target = self._names.target(value)
-        if isinstance(target, Outside) and target.dotted.startswith("raftoral."):
-            self._no_effect(
+        if isinstance(target, External) and target.dotted.startswith("raftoral."):
+            self._report_non_effect(
                 value, f"`{text}` is the class, not an effect", f"call it: `{text}(...)`"
             )
             return
         kind = self._names.kind(value)
         if isinstance(node, ast.YieldFrom) and kind in ("flow", "generator", "generatorexp"):
             return
-        self._by_kind(node, value, text, kind)
+        self._check_yielded_kind(node, value, text, kind)
 
-    def _by_kind(
+    def _check_yielded_kind(
         self, node: ast.Yield | ast.YieldFrom, value: ast.expr, text: str, kind: object
     ) -> None:
         if isinstance(value, ast.List | ast.Tuple) and _effects_in(self._names, value):
             inner = ", ".join(self._text(one) for one in value.elts)
-            self._no_effect(
+            self._report_non_effect(
                 value,
-                "a list of effects is no effect",
-                f'run them at once: `yield from Parallel("key", {_short(inner)})`',
+                "a list of effects is not an effect",
+                f'run them concurrently: `yield from Parallel("key", {_short(inner)})`',
             )
             return
         what = _NO_EFFECT.get(kind) if isinstance(kind, str) else None
@@ -156,11 +156,11 @@ class Steps:
         else:
             help_ = (
                 'yield effects only; record a value with `yield from Checkpoint("key", value)`, '
-                'have a function run with `yield from Compute("key", function, ...)`'
+                'or call a function with `yield from Compute("key", function, ...)`'
             )
-        self._no_effect(value, f"`{text}` is {what}, not an effect", help_)
+        self._report_non_effect(value, f"`{text}` is {what}, not an effect", help_)
 
-    def _no_effect(self, node: ast.AST, message: str, help_: str) -> None:
+    def _report_non_effect(self, node: ast.AST, message: str, help_: str) -> None:
         self._visitor.report(
             "RPY02", message, node, "a workflow yields effects only", help=(help_,)
         )

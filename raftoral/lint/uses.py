@@ -1,7 +1,6 @@
-"""Reads what one function uses: names, calls and the arguments of effects.
+"""Check the names, calls and effect arguments in one function (RPY05, RPY06, RPY10 to RPY16, RPY19).
 
-Owns the reports about what is named (RPY05, RPY06, RPY10 to RPY16, RPY19). The functions of the
-project that it calls are handed to the `Visitor`, which reads them later.
+Project functions that it calls are passed to the `Visitor`, which checks them later.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.lint import rules
 from raftoral.lint.modules import Class, Function, Module, Variable
-from raftoral.lint.names import Builtin, Outside, called
-from raftoral.lint.variables import doubt_about, made_as
+from raftoral.lint.names import Builtin, External, source_text
+from raftoral.lint.variables import assigned_as, why_not_constant
 
 if TYPE_CHECKING:
     from raftoral.lint.kinds import Names
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Visitor(Protocol):
-    """Where a body's findings go."""
+    """Receives the diagnostics and the callees of the function being checked."""
 
     def report(
         self,
@@ -30,24 +29,24 @@ class Visitor(Protocol):
         label: str = "",
         *,
         help: tuple[str, ...] = (),
-        imported: Outside | None = None,
+        imported: External | None = None,
     ) -> None:
-        """Report something at a node of the function that is being read.
+        """Report a diagnostic at a node of the function being checked.
 
-        ``imported`` is the outside name that it is about: a comment at its import counts, too.
+        ``imported`` is the external name concerned, if any. An allow comment on its import applies too.
         """
         ...
 
     def follow(self, function: Function, node: ast.AST, *, flow: bool = False) -> None:
-        """Read a function that is called (or handed on) at ``node``, too."""
+        """Queue a function that is called or referenced at ``node`` for checking."""
         ...
 
 
-ACTIVITY: Final = 'have the owner run it: `yield from Compute("key", {0}, ...)`'
+ACTIVITY_HELP: Final = 'call it as a step: `yield from Compute("key", {0}, ...)`'
 
 
 class Uses(ast.NodeVisitor):
-    """The half of `raftoral.lint.body.Body` that judges names and calls."""
+    """The base class of `raftoral.lint.body.Body`, which checks names and calls."""
 
     def __init__(self, names: Names, visitor: Visitor) -> None:
         self._names = names
@@ -55,49 +54,49 @@ class Uses(ast.NodeVisitor):
         self._module = names.function.module
 
     def _text(self, node: ast.expr) -> str:
-        return called(self._module, node)
+        return source_text(self._module, node)
 
-    # -------------------------------------------------------------- what is not looked into here
+    # -------------------------------------------------------------- nodes that are skipped
     def visit_FunctionDef(self, node: ast.FunctionDef) -> None:
-        """Leave an inner function until it is used."""
+        """Skip an inner function; it is checked where it is used."""
 
     def visit_AsyncFunctionDef(self, node: ast.AsyncFunctionDef) -> None:
-        """Leave an inner function until it is used."""
+        """Skip an inner function; it is checked where it is used."""
 
     def visit_ClassDef(self, node: ast.ClassDef) -> None:
-        """Leave an inner class until it is used."""
+        """Skip an inner class; it is checked where it is used."""
 
     def visit_AnnAssign(self, node: ast.AnnAssign) -> None:
-        """Read the value; annotations name types, which is not a use of them."""
+        """Check only the value: naming a type in an annotation does not use it."""
         if node.value is not None:
             self.visit(node.value)
 
     # -------------------------------------------------------------- names
     def visit_Name(self, node: ast.Name) -> None:
-        """Judge a name that is read."""
+        """Check a name that is read."""
         if isinstance(node.ctx, ast.Load):
             self._use(self._names.target(node), node)
 
     def visit_Attribute(self, node: ast.Attribute) -> None:
-        """Judge a dotted name as a whole; of another value, look into the value."""
+        """Check a dotted name as a whole. For an attribute of any other value, check that value."""
         found = self._names.target(node)
         if found is None or isinstance(node.ctx, ast.Store | ast.Del):
             self.visit(node.value)
             return
         self._use(found, node)
-        if not isinstance(self._names.target(node.value), Outside | Module | Class):
+        if not isinstance(self._names.target(node.value), External | Module | Class):
             self.visit(node.value)
 
-    def _use(self, found: Target | None, node: ast.expr, *, called: bool = False) -> None:
+    def _use(self, found: Target | None, node: ast.expr, *, is_called: bool = False) -> None:
         match found:
-            case Outside(dotted) if dotted not in rules.TYPES or called:
+            case External(dotted) if dotted not in rules.TYPES or is_called:
                 rule = rules.rule_of(dotted)
                 if rule is not None:
-                    self._refuse(rule, node, found)
+                    self._report_rule(rule, node, found)
             case Builtin(name):
                 rule = rules.rule_of_builtin(name)
                 if rule is not None:
-                    self._refuse(rule, node)
+                    self._report_rule(rule, node)
             case Variable():
                 self._variable(found, node)
             case Function() if not _is_activity(found, self._names):
@@ -105,30 +104,30 @@ class Uses(ast.NodeVisitor):
             case _:
                 pass
 
-    def _refuse(self, rule: rules.Rule, node: ast.expr, found: Outside | None = None) -> None:
+    def _report_rule(self, rule: rules.Rule, node: ast.expr, found: External | None = None) -> None:
         message = f"`{self._text(node)}` {rule.does}"
         self._visitor.report(rule.code, message, node, help=(rule.help,), imported=found)
 
     def _variable(self, variable: Variable, node: ast.expr) -> None:
-        made = made_as(variable, self._names)
-        if made is not None:
+        role = assigned_as(variable, self._names)
+        if role is not None:
             return
-        doubt = doubt_about(variable, self._names)
-        if doubt is None:
+        problem = why_not_constant(variable, self._names)
+        if problem is None:
             return
-        line = getattr(doubt.node, "lineno", None)
+        line = getattr(problem.node, "lineno", None)
         at = f" (line {line} of {variable.module.path.name})" if line else ""
         self._visitor.report(
             "RPY16",
-            f"the module variable `{variable.name}` {doubt.why}{at}",
+            f"the module variable `{variable.name}` {problem.why}{at}",
             node,
-            "may have another value in a replay",
-            help=(doubt.help,),
+            "may have a different value on replay",
+            help=(problem.help,),
         )
 
     # -------------------------------------------------------------- calls
     def visit_Call(self, node: ast.Call) -> None:
-        """Judge a call, and what it is given."""
+        """Check a call and its arguments."""
         effect = self._names.effect(node)
         if effect is not None:
             self._effect(node, effect)
@@ -139,49 +138,51 @@ class Uses(ast.NodeVisitor):
                 self._function(found, node)
             case Class():
                 self._instance(found, node)
-            case Variable() if (made := made_as(found, self._names)) is not None:
-                if made[0] == "activity":
-                    self._direct(node)
-            case Outside(dotted) if dotted in rules.NEEDS_ZONE and _arguments(node) < 2:
+            case Variable() if (role := assigned_as(found, self._names)) is not None:
+                if role[0] == "activity":
+                    self._report_direct_call(node)
+            case External(dotted) if dotted in rules.NEEDS_ZONE and _argument_count(node) < 2:
                 self._visitor.report(
                     "RPY10",
-                    f"`{self._text(node.func)}` asks the machine for its time zone",
+                    f"`{self._text(node.func)}` uses the machine's time zone",
                     node,
-                    help=(f"name the zone: `{self._text(node.func)}(..., UTC)`",),
+                    help=(f"pass a time zone: `{self._text(node.func)}(..., UTC)`",),
                 )
-            case Outside(dotted) if dotted in rules.TYPES:
-                self._use(found, node.func, called=True)
+            case External(dotted) if dotted in rules.TYPES:
+                self._use(found, node.func, is_called=True)
             case Builtin("isinstance" | "issubclass"):
-                # To name a type is not a use of it.
+                # Naming a type does not use it.
                 for argument in node.args[:1]:
                     self.visit(argument)
                 return
             case _:
                 self.visit(node.func)
-        self.arguments(node, found)
+        self.check_arguments(node, found)
         for part in (*node.args, *(keyword.value for keyword in node.keywords)):
             self.visit(part)
 
     def _function(self, function: Function, node: ast.Call) -> None:
         if _is_activity(function, self._names):
-            self._direct(node)
+            self._report_direct_call(node)
         elif isinstance(function.node, ast.AsyncFunctionDef):
-            self._async(node, f"`{self._text(node.func)}` is async, and nothing awaits it here")
+            self._report_async(
+                node, f"`{self._text(node.func)}` is async, and nothing awaits it here"
+            )
         else:
             self._visitor.follow(function, node)
         if isinstance(node.func, ast.Attribute):
             self.visit(node.func.value)
 
-    def _direct(self, node: ast.Call) -> None:
+    def _report_direct_call(self, node: ast.Call) -> None:
         name = self._text(node.func)
         self._visitor.report(
             "RPY05",
             f"the activity `{name}` is called directly, so it runs again in each replay",
             node,
-            help=(ACTIVITY.format(name),),
+            help=(ACTIVITY_HELP.format(name),),
         )
 
-    def _async(self, node: ast.AST, message: str) -> None:
+    def _report_async(self, node: ast.AST, message: str) -> None:
         self._visitor.report(
             "RPY06",
             message,
@@ -189,38 +190,38 @@ class Uses(ast.NodeVisitor):
             "a workflow is a plain generator",
             help=(
                 "await in an activity, and yield here: "
-                '`yield from Compute("key", function, ...)`; several at once: `Parallel`',
+                '`yield from Compute("key", function, ...)`; for concurrent steps, use `Parallel`',
             ),
         )
 
-    def _instance(self, made: Class, node: ast.Call) -> None:
-        """Read what runs when an object of a project's class is made."""
+    def _instance(self, owner: Class, node: ast.Call) -> None:
+        """Check the code that runs when a project class is instantiated."""
         for name in ("__new__", "__init__", "__post_init__"):
-            method = self._names.method(made, name)
+            method = self._names.method(owner, name)
             if method is not None:
                 self._visitor.follow(method, node)
-        for part in made.node.body:
+        for part in owner.node.body:
             for field in ast.walk(part) if isinstance(part, ast.AnnAssign) else ():
                 if isinstance(field, ast.keyword) and field.arg in ("default_factory", "factory"):
-                    self._default_factory(made, field.value, node)
+                    self._default_factory(owner, field.value, node)
 
-    def _default_factory(self, made: Class, factory: ast.expr, node: ast.Call) -> None:
-        found = self._names.top(made.module, factory)
-        rule = rules.rule_of(found.dotted) if isinstance(found, Outside) else None
+    def _default_factory(self, owner: Class, factory: ast.expr, node: ast.Call) -> None:
+        found = self._names.top(owner.module, factory)
+        rule = rules.rule_of(found.dotted) if isinstance(found, External) else None
         if rule is not None:
-            text = called(made.module, factory)
+            text = source_text(owner.module, factory)
             self._visitor.report(
                 rule.code,
-                f"`{made.node.name}` has a field made by `{text}` (line {factory.lineno} of "
-                f"{made.module.path.name}), which {rule.does}",
+                f"`{owner.node.name}` has a field whose default comes from `{text}` (line {factory.lineno} of "
+                f"{owner.module.path.name}), which {rule.does}",
                 node,
-                help=(f"give that field here; {rule.help}",),
+                help=(f"pass that field explicitly; {rule.help}",),
             )
         elif isinstance(found, Function):
             self._visitor.follow(found, node)
 
     def _effect(self, node: ast.Call, effect: str) -> None:
-        """Read an effect's arguments, but not the functions that its owner or a child runs."""
+        """Check an effect's arguments, except the activity or child workflow that it calls."""
         if isinstance(node.func, ast.Attribute) and isinstance(node.func.value, ast.Call):
             self.visit(node.func.value)
             if node.func.attr == "compensate":
@@ -230,7 +231,7 @@ class Uses(ast.NodeVisitor):
             self._parts(node, skipped=1)
             return
         elif effect == "ForEach" and len(node.args) > 1:
-            self.ordered(node.args[1], node.args[1])
+            self.check_order(node.args[1], node.args[1])
         if isinstance(node.func, ast.Attribute) and effect in ("SetCell", "AwaitCallback"):
             self.visit(node.func.value)
         self._parts(node, skipped=None)
@@ -243,33 +244,33 @@ class Uses(ast.NodeVisitor):
         for keyword in node.keywords:
             self.visit(keyword.value)
 
-    def arguments(self, node: ast.Call, found: Target | None) -> None:
-        """Judge what a call of ``found`` is given."""
+    def check_arguments(self, node: ast.Call, found: Target | None) -> None:
+        """Hook for checking the arguments of a call of ``found``."""
 
-    def ordered(self, value: ast.expr, node: ast.AST) -> None:
-        """Judge a value that is gone through, one item after the other."""
+    def check_order(self, value: ast.expr, node: ast.AST) -> None:
+        """Hook for checking a value whose iteration order matters."""
 
 
-def _arguments(node: ast.Call) -> int:
+def _argument_count(node: ast.Call) -> int:
     return len(node.args) + len(node.keywords)
 
 
 def _is_activity(function: Function, names: Names) -> bool:
-    return made_by_decorator(function, names) == "activity"
+    return decorated_as(function, names) == "activity"
 
 
-def made_by_decorator(function: Function, names: Names) -> str | None:
-    """Return ``activity`` or ``workflow`` if a decorator makes that of the function."""
-    made = maker_of(function, names)
-    return None if made is None else made[0]
+def decorated_as(function: Function, names: Names) -> str | None:
+    """Return ``activity`` or ``workflow`` if the function is decorated as one, otherwise None."""
+    role = role_decorator(function, names)
+    return None if role is None else role[0]
 
 
-def maker_of(function: Function, names: Names) -> tuple[str, ast.expr] | None:
-    """Return what a decorator makes of the function, and the decorator."""
+def role_decorator(function: Function, names: Names) -> tuple[str, ast.expr] | None:
+    """Return (``activity`` or ``workflow``, decorator) if the function is decorated as one."""
     for decorator in function.node.decorator_list:
         func = decorator.func if isinstance(decorator, ast.Call) else decorator
         match func, names.top(function.module, func):
-            case _, Outside(dotted) if dotted.startswith("raftoral."):
+            case _, External(dotted) if dotted.startswith("raftoral."):
                 last = dotted.rpartition(".")[2]
             case ast.Attribute(_, last), _:
                 pass  # `registry.workflow(...)`, with any name for the registry.

@@ -1,4 +1,4 @@
-"""Whether this application can make a call at all. What it cannot is a fault of the deployment, not of the step."""
+"""Check that this application can call an activity. If it cannot, the deployment is at fault, not the step."""
 
 from __future__ import annotations
 
@@ -16,29 +16,33 @@ if TYPE_CHECKING:
 
 
 def obstacle(registry: Registry, call: Invocation) -> str:
-    """Return why an activity cannot be called here, to follow its name; empty if it can."""
+    """Return why an activity cannot be called here, or "" if it can. The phrase follows the activity's name."""
     function, _ = registry.implementation(call)
     if function is None:
         if call.unbound or call.activity in registry.activities:
             return "needs an object. Register its bound method: Registry(activities=[shop.price])"
         return "is not registered. Add it to the node's Registry"
     if type(function) is FunctionType and not call.kwargs:
-        return _cached(function, len(call.args), ())
+        return _cached_binding_error(function, len(call.args), ())
     return unbound(function, len(call.args), dict(call.kwargs))
 
 
 def unbound(function: Callable[..., Any], count: int, names: Iterable[str]) -> str:
-    """Return why a function takes no such arguments, like `obstacle`: ``count`` by position, and ``names``."""
-    check = _cached if isinstance(function, (FunctionType, MethodType)) else _unbound
+    """Return why a function rejects ``count`` positional arguments plus the keywords ``names``, or ""."""
+    check = (
+        _cached_binding_error
+        if isinstance(function, (FunctionType, MethodType))
+        else _binding_error
+    )
     return check(function, count, tuple(names))
 
 
-def _unbound(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
+def _binding_error(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
     try:
-        # Not the wrapped function's signature: a decorator may add arguments.
-        signature = signature_of(_bare(function), follow_wrapped=False)
+        # Ignore the wrapped function's signature: a decorator may add arguments.
+        signature = signature_of(_without_signature(function), follow_wrapped=False)
     except (TypeError, ValueError):
-        return ""  # It has none to look at, so only the call can tell.
+        return ""  # No signature is available, so only the call itself can fail.
     try:
         signature.bind(*[None] * count, **dict.fromkeys(names))
     except TypeError as error:
@@ -49,20 +53,20 @@ def _unbound(function: Callable[..., Any], count: int, names: tuple[str, ...]) -
     return ""
 
 
-_cached = lru_cache(1024)(_unbound)
+_cached_binding_error = lru_cache(1024)(_binding_error)
 
 
-def _bare(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function without the ``__signature__`` that a decorator advertises: its code decides."""
+def _without_signature(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a copy of a function without the ``__signature__`` that a decorator may have set."""
     if isinstance(function, MethodType):
-        return MethodType(_bare(function.__func__), function.__self__)
+        return MethodType(_without_signature(function.__func__), function.__self__)
     if not isinstance(function, FunctionType):
         return function
-    bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
-    bare.__kwdefaults__ = function.__kwdefaults__
-    return bare
+    plain = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
+    plain.__kwdefaults__ = function.__kwdefaults__
+    return plain
 
 
-def refusal(activity: str, path: str, why: str) -> str:
-    """Return the reason of a run that waits for a deployment."""
-    return f"activity {activity} (step `{path}`) {why}; the run resumes when a node restarts with the fix"
+def refusal(activity: str, path: str, reason: str) -> str:
+    """Return the reason to report for a run that cannot continue until a fix is deployed."""
+    return f"activity {activity} (step `{path}`) {reason}; the run resumes when a node restarts with the fix"

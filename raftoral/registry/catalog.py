@@ -1,13 +1,17 @@
-"""Which definitions are deployed: the rules of deploying, over the ordered keys of group 0.
+"""The catalog of deployed definitions in group 0's key-value store, and the rules for changing it.
 
-Versions of a workflow only grow, and the code of one never changes. New runs take the newest version that is
-*active*. A Python version is a *draft* until enough nodes have its code. One that is *retiring* takes no new runs, and its runs go on; so going back to version 1 is to retire
-version 2. One that is *removed* has no code any more, but its number is never given to other code.
+Version numbers only increase, and a deploy never changes a version's code. A version is in one of four states:
 
-A correction (`amend`) adds a *revision* to a version. The earlier revisions of a `.rwf` version are kept, because runs
-stay on them until their owners have compared them with the new code, and histories are shown with them.
+- *draft*: a Python version whose code is not yet on enough nodes.
+- *active*: new runs start on the newest active version.
+- *retiring*: existing runs continue, but no new runs start. To go back to version 1, retire version 2.
+- *removed*: the code is deleted, but the number is never reused for different code.
 
-Pure state: no clock, no I/O. A refusal is a value, since every node must end in the same state.
+`amend` adds a *revision* to a version. Earlier revisions of a `.rwf` version are kept: a run stays on its
+revision until its owner has checked it against the new code, and histories are displayed with them.
+
+This code runs in the replicated ``apply``, so it uses no clock and no I/O. Refusals are returned rather than
+raised, because every node must reach the same state.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
 
 PREFIXES: Final = (b"d/", b"s/", b"r/")
-"""All keys of the registry begin with one of these."""
+"""The prefixes of all catalog keys."""
 
 VERSION_MAX: Final = 2**31 - 1
 NOTE_LENGTH_MAX: Final = 1_000
@@ -51,12 +55,12 @@ REMOVED: Final = "removed"
 
 
 class Standing(NamedTuple):
-    """What a version is now, since when (milliseconds since 1970), and who said so.
+    """A version's state, when it was set (milliseconds since 1970), and by whom.
 
-    ``percent`` of the new runs take it while it is active; the others take the active version before it.
-    ``meaning_hash`` is kept of a removed version, so that nothing else gets its number. ``check`` is what
-    came of replaying runs on it before it was deployed. ``limit`` and ``rollback`` are empty, or the fields of
-    those types of `raftoral.registry.canary`.
+    While the version is active, it receives ``percent`` of the new runs; the rest go to the previous active
+    version. ``meaning_hash`` is set for a removed version, so that different code cannot reuse its number.
+    ``check`` summarizes the replay check before the deploy. ``limit`` and ``rollback`` are empty, or hold the
+    fields of `raftoral.registry.canary.Limit` and `raftoral.registry.canary.Rollback`.
     """
 
     state: State = ACTIVE
@@ -70,25 +74,25 @@ class Standing(NamedTuple):
     rollback: Sequence[int] = ()
 
 
-_decoded: Final = lru_cache(16)(Definition.decode)
-"""Each start reads a definition."""
+_decode_cached: Final = lru_cache(16)(Definition.decode)
+"""Cached, because every start of a run reads a definition."""
 
 
 def _key(name: str, version: int, kind: bytes = b"d") -> bytes:
-    """Return the key of a version's definition, with ``s`` of its standing, with ``r`` of its revisions."""
+    """Return a version's key. ``kind`` is ``d`` for its definition, ``s`` for its state, ``r`` for revisions."""
     return kind + b"/" + name.encode() + b"/" + version.to_bytes(4, "big")
 
 
 def find(reader: Reader, name: str, version: int) -> Definition | None:
-    """Return that version of ``name``, or None."""
+    """Return the given version of a workflow, or None."""
     if not 0 < version < 2**32:
         return None
     data = reader.get(_key(name, version))
-    return None if data is None else _decoded(data)
+    return None if data is None else _decode_cached(data)
 
 
 def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Definition | None:
-    """Return the code for a run that is pinned to this meaning: its own revision if that is kept, else the newest."""
+    """Return the revision with this meaning hash if it is still stored, otherwise the newest revision."""
     newest = find(reader, name, version)
     if newest is None or newest.meaning_hash == meaning_hash:
         return newest
@@ -97,64 +101,65 @@ def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Defi
 
 
 def standing(reader: Reader, name: str, version: int) -> Standing:
-    """Return how a version stands. What was deployed by an older release is active."""
+    """Return a version's state. Without a stored state, as after a deploy by release 0.2, it is active."""
     data = reader.get(_key(name, version, b"s")) if 0 <= version < 2**32 else None
     return Standing(*unpack_record(data)) if data is not None else Standing()
 
 
 def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | None:
-    """Return the version that a new run takes: the newest active one, or None.
+    """Return the version for a new run: the newest active version, or None.
 
-    If that takes a share of the runs, the id decides, so that the same start gets the same version.
+    If that version receives only a share of the runs, a hash of the run id decides, so a repeated start selects
+    the same version.
     """
     found = None
     for version, data in _versions(reader, name):
-        now = standing(reader, name, version)
-        if now.state == ACTIVE:
+        current = standing(reader, name, version)
+        if current.state == ACTIVE:
             found = data
-            if crc32(run_id.encode()) % 100 < now.percent:
+            if crc32(run_id.encode()) % 100 < current.percent:
                 break
-    return None if found is None else _decoded(found)
+    return None if found is None else _decode_cached(found)
 
 
 def shares(reader: Reader, name: str) -> dict[int, int]:
-    """Return what percentage of the new runs `for_new_runs` gives each active version, the newest first."""
-    found, taken = {}, 0
+    """Return the percentage of new runs that `for_new_runs` assigns to each active version, newest first."""
+    found, assigned = {}, 0
     for version, _ in _versions(reader, name):
-        if (now := standing(reader, name, version)).state == ACTIVE:
-            found[version] = max(now.percent - taken, 0)
-            taken += found[version]
+        if (current := standing(reader, name, version)).state == ACTIVE:
+            found[version] = max(current.percent - assigned, 0)
+            assigned += found[version]
     if found:
-        found[min(found)] += 100 - taken
+        found[min(found)] += 100 - assigned
     return found
 
 
 def canary_of(reader: Reader, name: str) -> int | None:
     """Return the newest version that is active or was rolled back, or None."""
     for version, _ in _versions(reader, name):
-        if (now := standing(reader, name, version)).state == ACTIVE or now.rollback:
+        if (current := standing(reader, name, version)).state == ACTIVE or current.rollback:
             return version
     return None
 
 
 def baseline(reader: Reader, name: str, version: int) -> int:
-    """Return the older version to compare one with: that with the largest share, else the newest; or 0."""
-    taken = shares(reader, name)
+    """Return the version to compare with: the older one with the largest share, else the newest older one, or 0."""
+    percents = shares(reader, name)
     older = [each for each, _ in _versions(reader, name) if each < version]
-    return max(older, key=lambda each: (taken.get(each, -1), each), default=0)
+    return max(older, key=lambda each: (percents.get(each, -1), each), default=0)
 
 
 def limited(reader: Reader) -> list[tuple[str, int]]:
-    """Return name and number of the active versions that have a failure limit."""
+    """Return (name, version) of each active version that has a failure limit."""
     return [
         (key[2:-5].decode(), int.from_bytes(key[-4:], "big"))
         for key, data in reader.scan(b"s/")
-        if (now := Standing(*unpack_record(data))).state == ACTIVE and now.limit
+        if (current := Standing(*unpack_record(data))).state == ACTIVE and current.limit
     ]
 
 
 def rolled_back(reader: Reader) -> Iterator[Definition]:
-    """Yield each version that the cluster rolled back, unless a newer one was deployed since."""
+    """Yield each automatically rolled-back version that is still its workflow's newest."""
     for key, data in reader.scan(b"s/"):
         name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
         if Standing(*unpack_record(data)).rollback and version == _newest(reader, name):
@@ -162,16 +167,16 @@ def rolled_back(reader: Reader) -> Iterator[Definition]:
 
 
 def roll_back(
-    txn: Transaction, name: str, version: int, since: int, seen: Outcomes, at: int
+    txn: Transaction, name: str, version: int, since: int, outcomes: Outcomes, at: int
 ) -> bool:
-    """Retire a canary if its share is still the one set at ``since``, and an older version is active."""
-    now = standing(txn, name, version)
-    if (now.state, now.at) != (ACTIVE, since) or not now.limit:
+    """Retire a canary and return True, unless its state changed after ``since`` or no older version is active."""
+    current = standing(txn, name, version)
+    if (current.state, current.at) != (ACTIVE, since) or not current.limit:
         return False
     if not _has_older(txn, name, version):
         return False
-    rollback = [*Rollback(since, *seen)]
-    _put_standing(txn, name, version, Standing(RETIRING, at, limit=now.limit, rollback=rollback))
+    rollback = [*Rollback(since, *outcomes)]
+    _put_state(txn, name, version, Standing(RETIRING, at, limit=current.limit, rollback=rollback))
     return True
 
 
@@ -179,8 +184,8 @@ def _has_older(reader: Reader, name: str, version: int) -> bool:
     return any(each < version for each in shares(reader, name))
 
 
-def _bad_share(new: Standing) -> str:
-    """Return why a version cannot have this share and limit; empty if it can."""
+def _share_error(new: Standing) -> str:
+    """Return why a share or its failure limit is invalid, or "" if both are valid."""
     if not 0 <= new.percent <= 100:
         return f"a share is 0 to 100 percent, not {new.percent}"
     if new.limit and not (len(new.limit) == 2 and Limit(*new.limit).is_valid):
@@ -191,7 +196,7 @@ def _bad_share(new: Standing) -> str:
 
 
 def _versions(reader: Reader, name: str) -> Iterator[tuple[int, bytes]]:
-    """Yield each version of a workflow that has its code, the newest first."""
+    """Yield (version, encoded definition) for a workflow, newest first. Removed versions are skipped."""
     for key, data in reader.scan(b"d/" + name.encode() + b"/", reverse=True):
         yield int.from_bytes(key[-4:], "big"), data
 
@@ -202,27 +207,27 @@ def names(reader: Reader) -> list[str]:
 
 
 def all_definitions(reader: Reader) -> Iterator[Definition]:
-    """Yield every definition, by name and version."""
+    """Yield every definition, ordered by name and version."""
     for _, data in reader.scan(b"d/"):
         yield Definition.decode(data)
 
 
-def add(txn: Transaction, new: Definition, begins: Standing) -> tuple[bool, str]:
-    """Deploy ``new``; return whether it was added, and why it was refused (empty if it was not).
+def add(txn: Transaction, new: Definition, initial: Standing) -> tuple[bool, str]:
+    """Deploy ``new``. Return whether it was added, and the reason if it was refused.
 
-    The same meaning under the same version is no change; another meaning is refused, and so is a
-    version below the newest, since versions only grow.
+    Deploying the same code again has no effect. Different code under a deployed version is refused, and so is a
+    new version below the newest.
     """
     refusal = _refusal(txn, new)
     if refusal or find(txn, new.name, new.version) is not None:
         return False, refusal
     txn.put(_key(new.name, new.version), new.encode())
-    _put_standing(txn, new.name, new.version, begins)
+    _put_state(txn, new.name, new.version, initial)
     return True, ""
 
 
 def drafts(reader: Reader) -> list[Definition]:
-    """Return the versions that wait for nodes with their code, by name and version."""
+    """Return the drafts, ordered by name and version."""
     found: list[Definition] = []
     for key, data in reader.scan(b"s/"):
         if Standing(*unpack_record(data)).state == DRAFT:
@@ -232,30 +237,32 @@ def drafts(reader: Reader) -> list[Definition]:
 
 
 def in_use(reader: Reader) -> list[Definition]:
-    """Return the versions that new runs take, and the drafts."""
+    """Return the versions that receive new runs, and the drafts."""
     found: list[Definition] = []
-    taken = ""
+    fully_served = ""
     for key, data in reader.scan(b"d/", reverse=True):
         name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
-        now = standing(reader, name, version)
-        if now.state == DRAFT or (now.state == ACTIVE and name != taken):
+        current = standing(reader, name, version)
+        if current.state == DRAFT or (current.state == ACTIVE and name != fully_served):
             found.append(Definition.decode(data))
-            taken = name if now.state == ACTIVE and now.percent == 100 else taken
+            fully_served = (
+                name if current.state == ACTIVE and current.percent == 100 else fully_served
+            )
     return found
 
 
 def enact(txn: Transaction, name: str, version: int, at: int) -> None:
-    """Let new runs take a draft; any other version stays as it is."""
-    now = standing(txn, name, version)
-    if now.state == DRAFT:
-        _put_standing(txn, name, version, now._replace(state=ACTIVE, at=at))
+    """Activate a draft. Has no effect on a version in any other state."""
+    current = standing(txn, name, version)
+    if current.state == DRAFT:
+        _put_state(txn, name, version, current._replace(state=ACTIVE, at=at))
 
 
 def _refusal(reader: Reader, new: Definition) -> str:
-    """Return why a definition cannot be deployed; empty if it can, or is."""
-    unfit = _unfit(new)
-    if unfit:
-        return unfit
+    """Return why a definition cannot be deployed, or "" if it can be or already is."""
+    invalid = _validation_error(new)
+    if invalid:
+        return invalid
     if find(reader, new.name, new.version) is not None:
         return conflict(reader, new)
     newest = _newest(reader, new.name)
@@ -266,7 +273,7 @@ def _refusal(reader: Reader, new: Definition) -> str:
         )
     removed = standing(reader, new.name, new.version)
     if removed.state == REMOVED and removed.meaning_hash != new.meaning_hash:
-        return f"{new} was removed and had other code; give it version {newest + 1}"
+        return f"{new} was removed and had different code; give it version {newest + 1}"
     return ""
 
 
@@ -274,64 +281,66 @@ def add_all(
     txn: Transaction,
     new: Sequence[Definition],
     checked_against: Sequence[str],
-    begins: Standing,
+    initial: Standing,
     checks: Sequence[str] = (),
 ) -> tuple[list[Definition], str]:
-    """Deploy all of ``new`` or nothing; return what was added, and why it was refused.
+    """Deploy all of ``new`` atomically. Return the added definitions, and the reason if the deploy was refused.
 
-    ``checked_against`` has for each the meaning of the version that new runs took when it was compared with
-    the runs, empty for none: if another one was deployed meanwhile, this has to be checked again. It is
-    empty if nothing was compared. Python versions begin as drafts, since no node may have their code yet.
-    The share and limit of ``begins`` go to those that have an older active version to take the other runs.
+    ``checked_against`` holds, for each definition, the meaning hash of the version that received new runs at the
+    time of the replay check ("" if there was none). If a different version was deployed since then, the deploy is
+    refused and the check must be repeated. The sequence is empty if no check was run.
+
+    Python versions start as drafts, because the nodes may not have their code yet. The share and limit in
+    ``initial`` apply only to workflows that have an older active version to receive the other runs.
     """
     missing = [each for each in new if find(txn, each.name, each.version) is None]
-    if refusal := _bad_share(begins):
+    if refusal := _share_error(initial):
         return [], refusal
-    shared = [each for each in missing if begins.percent < 100 and shares(txn, each.name)]
-    if missing and begins.percent < 100 and not shared:
+    shared = [each for each in missing if initial.percent < 100 and shares(txn, each.name)]
+    if missing and initial.percent < 100 and not shared:
         return [], (
             f"{missing[0]} cannot take a share of the new runs, since no older version is active to take "
             "the others; deploy it without a share"
         )
-    for at, each in enumerate(new):
+    for index, each in enumerate(new):
         refusal = _refusal(txn, each)
         if refusal:
             return [], refusal
-        now = for_new_runs(txn, each.name)
-        seen = checked_against[at] if checked_against else None
-        if each in missing and seen not in (None, now.meaning_hash if now else ""):
+        current = for_new_runs(txn, each.name)
+        checked = checked_against[index] if checked_against else None
+        if each in missing and checked not in (None, current.meaning_hash if current else ""):
             return [], (
-                f"{now or each.name} was deployed while this was checked; check {each} against it: repeat the "
-                "command"
+                f"{current or each.name} was deployed during this check; repeat the command to check "
+                f"{each} against it"
             )
     for each in new:
-        # The next deploy compares its models with these.
-        if (known := find(txn, each.name, each.version)) and (
-            kept := with_models(known, each)
-        ) != known:
-            txn.put(_key(each.name, each.version), kept.encode())
-    found = dict(zip(new, checks, strict=False))
+        # Update the stored models: the next deploy compares its own with them.
+        if (deployed := find(txn, each.name, each.version)) and (
+            updated := with_models(deployed, each)
+        ) != deployed:
+            txn.put(_key(each.name, each.version), updated.encode())
+    check_of = dict(zip(new, checks, strict=False))
     for each in missing:
-        state = DRAFT if each.kind == "python" else begins.state
-        first = begins if each in shared else begins._replace(percent=100, limit=())
-        add(txn, each, first._replace(state=state, check=found.get(each, "")[:CHECK_LENGTH_MAX]))
+        state = DRAFT if each.kind == "python" else initial.state
+        first = initial if each in shared else initial._replace(percent=100, limit=())
+        add(txn, each, first._replace(state=state, check=check_of.get(each, "")[:CHECK_LENGTH_MAX]))
     return missing, ""
 
 
-def _put_standing(txn: Transaction, name: str, version: int, now: Standing) -> None:
+def _put_state(txn: Transaction, name: str, version: int, new: Standing) -> None:
     key = _key(name, version, b"s")
-    now = now._replace(check=now.check or standing(txn, name, version).check)
-    if now == Standing():
-        txn.delete(key)  # Release 0.2 writes none.
+    new = new._replace(check=new.check or standing(txn, name, version).check)
+    if new == Standing():
+        txn.delete(key)  # Release 0.2 does not write this key.
     else:
-        txn.put(key, pack_record(trimmed(now)))
+        txn.put(key, pack_record(trimmed(new)))
 
 
 def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
-    """Activate, retire or remove a version; return why that is refused (empty if it is done).
+    """Activate, retire or remove a version. Return the reason if that is refused, otherwise "".
 
-    To activate one for all runs retires the newer ones, or they would go on to take them. A version keeps its
-    failure limit until it gets another one, or all runs.
+    Activating a version for all runs retires the newer versions, which would otherwise still receive the runs. A
+    version keeps its failure limit until a new limit is set or its share reaches 100 percent.
     """
     definition = find(txn, name, version)
     old = standing(txn, name, version)
@@ -344,7 +353,7 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
     if new.state == ACTIVE:
         if not 1 <= new.percent <= 100:
             return f"a share is 1 to 100 percent, not {new.percent}"
-        if refusal := _bad_share(new):
+        if refusal := _share_error(new):
             return refusal
         if new.percent < 100:
             new = new._replace(limit=new.limit or old.limit)
@@ -360,7 +369,7 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
             )
         for each in others:
             if each > version:
-                _put_standing(txn, name, each, new._replace(state=RETIRING))
+                _put_state(txn, name, each, new._replace(state=RETIRING))
     elif new.limit:
         return "only an active version has a failure limit"
     elif new.state == REMOVED:
@@ -370,71 +379,72 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
         for meaning in definition.amends:
             txn.delete(_key(name, version, b"r") + meaning.encode())
         new = new._replace(meaning_hash=definition.meaning_hash)
-    _put_standing(txn, name, version, new)
+    _put_state(txn, name, version, new)
     return ""
 
 
 def amend(txn: Transaction, new: Definition, instead_of: str, *, keep: bool) -> tuple[bool, str]:
-    """Put other code under a version that is deployed; return as `add` does.
+    """Replace the code of a deployed version. Returns the same as `add`.
 
-    ``instead_of`` is the meaning that it had when the histories of its runs were compared with
-    ``new``. With ``keep`` the old `.rwf` code stays as a revision; Python code is only in the processes.
+    ``instead_of`` is the version's meaning hash at the time its runs' histories were checked against ``new``.
+    With ``keep``, the old `.rwf` code is stored as a revision. Python code exists only in the processes.
     """
-    unfit = _unfit(new)
-    known = find(txn, new.name, new.version)
-    if unfit or known is None:
-        return False, unfit or f"{new} is not deployed, so there is nothing to amend"
-    if known.meaning_hash == new.meaning_hash:
+    invalid = _validation_error(new)
+    deployed = find(txn, new.name, new.version)
+    if invalid or deployed is None:
+        return False, invalid or f"{new} is not deployed, so there is nothing to amend"
+    if deployed.meaning_hash == new.meaning_hash:
         return False, ""
-    if known.meaning_hash != instead_of:
-        return False, f"{new} was amended meanwhile; compare its runs with your code once more"
-    if keep and known.kind == "rwf":
-        txn.put(_key(new.name, new.version, b"r") + instead_of.encode(), known.encode())
-    amended = replace(new, amends=(*known.amends, known.meaning_hash))
+    if deployed.meaning_hash != instead_of:
+        return False, f"{new} was amended during this check; repeat the command"
+    if keep and deployed.kind == "rwf":
+        txn.put(_key(new.name, new.version, b"r") + instead_of.encode(), deployed.encode())
+    amended = replace(new, amends=(*deployed.amends, deployed.meaning_hash))
     txn.put(_key(new.name, new.version), amended.encode())
     return True, ""
 
 
 def conflict(reader: Reader, new: Definition) -> str:
-    """Return why ``new`` is not what is deployed under its version; empty if it is, or nothing is."""
-    known = find(reader, new.name, new.version)
-    if known is None or known.meaning_hash == new.meaning_hash:
+    """Return how ``new`` conflicts with the code deployed under its version, or "" if it does not."""
+    deployed = find(reader, new.name, new.version)
+    if deployed is None or deployed.meaning_hash == new.meaning_hash:
         return ""
-    return difference(known, new, _newest(reader, new.name))
+    return difference(deployed, new, _newest(reader, new.name))
 
 
 def parameters_of(definition: Definition) -> tuple[str, ...]:
-    """Return the names of a workflow's parameters, in their order."""
+    """Return the names of a workflow's parameters, in order."""
     if definition.kind == "python":
         return Interface.of(definition).parameters
-    from raftoral.lang.compile import interface  # Late: clients seldom need the language.
+    # Imported lazily: clients rarely need the compiler.
+    from raftoral.lang.compile import interface
 
     return tuple(name for name, _ in interface(definition.ir).inputs)
 
 
-def difference(known: Definition, new: Definition, newest: int) -> str:
-    """Return `conflict` for the ``known`` code of a workflow whose last version is ``newest``."""
-    if known.meaning_hash == new.meaning_hash:
+def difference(deployed: Definition, new: Definition, newest: int) -> str:
+    """Like `conflict`, given the ``deployed`` definition and the workflow's ``newest`` version."""
+    if deployed.meaning_hash == new.meaning_hash:
         return ""
-    other = f"another meaning ({known.meaning_hash[:12]}, this is {new.meaning_hash[:12]})"
-    if known.kind == new.kind == "python":
-        changed = changes(known, new)
+    detail = f"hash {deployed.meaning_hash[:12]}, this is {new.meaning_hash[:12]}"
+    if deployed.kind == new.kind == "python":
+        changed = changes(deployed, new)
         if not changed:
             return ""
-        other = f"another {changed}"
+        detail = f"{changed} changed"
     return (
-        f"{new} is deployed with {other}. Make this version {newest + 1}, or restore "
-        "what was deployed; `raftoral amend` puts a correction in its place, and `Node(dev=True)` each edit"
+        f"{new} is deployed with different code ({detail}). Make this version {newest + 1}, or restore "
+        "the deployed code. To replace the deployed code, use `raftoral amend`, or `Node(dev=True)` in development"
     )
 
 
-def _unfit(new: Definition) -> str:
-    """Return why no definition can look like this; empty if it can."""
+def _validation_error(new: Definition) -> str:
+    """Return why a definition is malformed, or "" if it is valid."""
     try:
         for part in new.name.split("."):
             check_key(part)
     except UsageError as error:
-        return f"the name of a workflow is made of steps' names and dots: {error}"
+        return f"a workflow name must be valid step names joined by dots: {error}"
     if not 0 < new.version <= VERSION_MAX:
         return f"a version is 1 to {VERSION_MAX:,}, not {new.version}"
     if new.kind not in KINDS:
@@ -445,10 +455,10 @@ def _unfit(new: Definition) -> str:
         except CorruptionError as error:
             return str(error)
     if len(new.source.encode()) > SOURCE_BYTES_MAX:
-        return f"the source of a definition takes at most {SOURCE_BYTES_MAX:,} bytes"
+        return f"the source of a definition is limited to {SOURCE_BYTES_MAX:,} bytes"
     return ""
 
 
 def _newest(reader: Reader, name: str) -> int:
-    """Return the highest version that has its code, 0 if there is none."""
+    """Return the highest version that was not removed, or 0."""
     return next((version for version, _ in _versions(reader, name)), 0)

@@ -1,11 +1,11 @@
-"""What stands in a workflow's names for a clock, a die or a file: it can be named, and not be used."""
+"""Proxies for clocks, randomness and I/O in a workflow's globals: they can be referenced, but not used."""
 
 from __future__ import annotations
 
 import inspect
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raftoral.errors import NotRepeatable
 from raftoral.lint import rules
@@ -18,11 +18,64 @@ if TYPE_CHECKING:
 
 _allowed = AllowedLines()
 
+_REASONS: Final[dict[Rule, str]] = {
+    rules.CLOCK: (
+        "reads the clock, so a workflow may not use it; read the group's clock, once and recorded: `now = "
+        "yield from Now()`"
+    ),
+    rules.PAUSE: 'waits by the clock, so a workflow may not use it; wait with `yield from Sleep("10s")`',
+    rules.RANDOMNESS: (
+        "throws dice, so a workflow may not use it; throw them once and recorded: `n = yield from "
+        "Random(100)`; seed a generator of your own with that if you need more"
+    ),
+    rules.UUID: (
+        "makes another id each time, so a workflow may not use it; make it once and recorded: `id = yield "
+        "from Uuid()`"
+    ),
+    rules.IO: (
+        "reaches outside of the workflow, so a workflow may not use it; do it in an activity: `yield from "
+        'Compute("key", function, ...)`'
+    ),
+    rules.ENVIRONMENT: (
+        "depends on the process that runs it, so a workflow may not use it; pass it in the run's input, or "
+        'read it in an activity: `yield from Compute("key", function, ...)`'
+    ),
+    rules.OUTPUT: (
+        "writes again in each replay, on every node, so a workflow may not use it; write the line once: "
+        "`yield from Log(text)`"
+    ),
+    rules.INPUT: (
+        "waits for a person at a terminal, so a workflow may not use it; wait for a signal: `answer = yield "
+        'from ReceiveSignal("answer", str)`'
+    ),
+    rules.EXIT: (
+        "would end a process, not the run, so a workflow may not use it; return from the workflow, or fail on"
+        ' purpose: `raise WorkflowFailed("Name", "why")`'
+    ),
+    rules.THREADS: (
+        "runs beside the workflow, in no order that a replay could repeat, so a workflow may not use it; run "
+        "steps at once with `Parallel`, `Race` or `ForEach`"
+    ),
+    rules.ZONES: (
+        "uses time zone data, which differs between nodes, so a workflow may not use it; work with UTC, and "
+        'turn it into local time in an activity: `yield from Compute("key", ...)`'
+    ),
+    rules.DYNAMIC: (
+        "runs code that nobody can look into, so a workflow may not use it; call a function by its name, or "
+        "do it in an activity"
+    ),
+    rules.ADDRESS: (
+        "gives another number in each process, so a workflow may not use it; compare by a key of your own; a "
+        "digest that is the same everywhere is in `hashlib`"
+    ),
+}
+"""The run-time wording of each rule. Frozen, because workflow code can read it and histories record it."""
+
 
 class RefusedName:
-    """A function, a class or a variable whose use is refused.
+    """A proxy for a function, class or variable that workflows may not use.
 
-    It still serves `isinstance`, `except` and annotations, and pickles as what it stands for.
+    It still works in `isinstance`, `except` and annotations, and pickles as the real object.
     """
 
     __slots__ = ("__weakref__", "_dotted", "_real", "_rule")
@@ -37,7 +90,7 @@ class RefusedName:
         return self._real if isinstance(self._real, type) else self
 
     def __call__(self, *args: object, **kwargs: object) -> Any:
-        """Refuse the call, or make it where a comment allows it."""
+        """Refuse the call, unless a comment allows it."""
         _pass_or_refuse(self._dotted, self._rule)
         return self._real(*args, **kwargs)
 
@@ -72,18 +125,18 @@ class RefusedName:
         return other | self._real
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _itself, (self._real,)
+        return _identity, (self._real,)
 
     def __repr__(self) -> str:
         return repr(self._real)
 
 
-def _itself(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
 class RefusedModule(ModuleType):
-    """A module of which some names are refused; the others are the module's own."""
+    """A proxy for a module that refuses some attributes and passes the others through."""
 
     def __init__(self, dotted: str, real: ModuleType) -> None:
         super().__init__(real.__name__, real.__doc__)
@@ -116,11 +169,11 @@ class RefusedModule(ModuleType):
 
 
 def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
-    """Refuse a use, unless it is typed into a debugger or allowed by a comment at its line."""
-    here = inspect.currentframe()
-    assert here is not None
-    assert here.f_back is not None
-    frame = here.f_back.f_back
+    """Raise `NotRepeatable`, unless the use was typed into a debugger or a comment on its line allows it."""
+    current = inspect.currentframe()
+    assert current is not None
+    assert current.f_back is not None
+    frame = current.f_back.f_back
     assert frame is not None
     file, line = frame.f_code.co_filename, frame.f_lineno
     if file.startswith("<") or rule is None:
@@ -130,6 +183,4 @@ def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
 
 
 def _refuse(where: str, dotted: str, rule: Rule) -> NoReturn:
-    raise NotRepeatable(
-        f"RPY15: `{dotted}` ({where}) {rule.does}, so a workflow may not use it; {rule.help}"
-    )
+    raise NotRepeatable(f"RPY15: `{dotted}` ({where}) {_REASONS[rule]}")

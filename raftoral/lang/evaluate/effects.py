@@ -1,4 +1,8 @@
-"""Statements that are one effect: closures that make it, and what takes its answer."""
+"""Compile statements that yield a single effect.
+
+Each statement becomes a closure that builds the effect, and optionally an ``accept`` closure that receives its
+result.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,8 @@ from raftoral.lang.evaluate.frames import (
     FLOW,
     STEP,
     Sound,
-    beside,
     bounded,
+    fork_frame,
 )
 from raftoral.lang.ir import damaged
 from raftoral.replay.effects import (
@@ -53,14 +57,14 @@ T = TypeVar("T")
 
 
 class Waiting(NamedTuple):
-    """A callback that is open, and the type of what completes it."""
+    """An open callback, and the declared type of its result."""
 
     pending: Pending[Any]
     kind: Node
 
 
 def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
-    """Return kind, closure and what takes the answer, of a statement that is one effect."""
+    """Compile a single-effect statement to (kind, closure, accept)."""
     expr = c.expr
     match node:
         case ["checkpoint", slot, name, value]:
@@ -71,36 +75,44 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
             accept = None if slot is None else store(slot)
             return STEP, compute(c, slot, key, activity, args, clauses, undo), accept
         case ["call", slot, key, name, version, pairs]:
-            made = _given(c, pairs)
-            take = _decode_into(c, slot, c.results[name, version], f"workflow {name}")
-            return STEP, lambda f: CallWorkflow(key, name, **made(f)).at(version), take
+            arguments = _named_arguments(c, pairs)
+            accept_result = _decode_into(c, slot, c.results[name, version], f"workflow {name}")
+            return (
+                STEP,
+                lambda f: CallWorkflow(key, name, **arguments(f)).at(version),
+                accept_result,
+            )
         case ["call_within", *call, timeout]:
-            _, step, take = statement(c, ["call", call[0], None, *call[2:]])
-            return STEP, *_call_within(call[1], call[2], step, take, expr(timeout))
+            _, step, accept_result = statement(c, ["call", call[0], None, *call[2:]])
+            return STEP, *_call_within(call[1], call[2], step, accept_result, expr(timeout))
         case ["now", slot, key]:
             return STEP, lambda f: Now(key), None if slot is None else store(slot)
         case ["start", slot, key, name, version, pairs, close]:
-            made = _given(c, pairs)
+            arguments = _named_arguments(c, pairs)
             accept = None if slot is None else store(slot)
             return (
                 STEP,
-                lambda f: StartWorkflow(key, name, **made(f)).at(version).on_close(close),
+                lambda f: StartWorkflow(key, name, **arguments(f)).at(version).on_close(close),
                 accept,
             )
         case ["restart", pairs]:
-            made = _given(c, pairs)
-            return STEP, lambda f: ContinueAsNew(**made(f)), None
+            arguments = _named_arguments(c, pairs)
+            return STEP, lambda f: ContinueAsNew(**arguments(f)), None
         case ["renew", pairs]:
-            made = _given(c, pairs)
-            return STEP, lambda f: ContinueAsNew(**made(f)).on_newest(), None
+            arguments = _named_arguments(c, pairs)
+            return STEP, lambda f: ContinueAsNew(**arguments(f)).on_newest(), None
         case ["callback", slot, name, kind, timeout, heartbeat]:
-            return STEP, callback(name, c.maybe(timeout), c.maybe(heartbeat)), opened(slot, kind)
+            return (
+                STEP,
+                callback(name, c.maybe(timeout), c.maybe(heartbeat)),
+                store_callback(slot, kind),
+            )
         case ["sleep", value]:
             pause = expr(value)
             return STEP, lambda f: Sleep(pause(f)), None
         case ["until", value]:
-            moment = expr(value)
-            return STEP, lambda f: SleepUntil(moment(f)), None
+            timestamp = expr(value)
+            return STEP, lambda f: SleepUntil(timestamp(f)), None
         case ["log", value]:
             line = expr(value)
             return STEP, lambda f: Log(line(f)), None
@@ -115,10 +127,10 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
 
 
 def store(slot: int) -> Callable[[Frame, Any], None]:
-    """Return what puts an answer into a slot."""
+    """Return an ``accept`` closure that stores the result in a slot."""
 
-    def accept(f: Frame, answer: Any) -> None:
-        f[slot] = answer
+    def accept(f: Frame, result: Any) -> None:
+        f[slot] = result
 
     return accept
 
@@ -126,11 +138,11 @@ def store(slot: int) -> Callable[[Frame, Any], None]:
 def _decode_into(
     c: Compiler, slot: int | None, kind: Node, what: str
 ) -> Callable[[Frame, Any], None]:
-    """Return what puts an answer into a slot once it fits its declared type."""
+    """Return an ``accept`` closure that checks the result against its declared type, then stores it."""
 
-    def accept(f: Frame, answer: Any) -> None:
+    def accept(f: Frame, result: Any) -> None:
         try:
-            value = c.decoder.value(answer, kind, "result")
+            value = c.decoder.value(result, kind, "result")
         except Misfit as misfit:
             raise WorkflowFailed("BadResult", f"{what}: {misfit}") from None
         if slot is not None:
@@ -140,15 +152,15 @@ def _decode_into(
 
 
 def positive(span: timedelta, what: str = "a timeout") -> timedelta:
-    """Refuse a limit that is over before it begins."""
+    """Return ``span``, or fail with ``OutOfRange`` unless it is positive."""
     if span <= timedelta(0):
         raise WorkflowFailed("OutOfRange", f"{what} is longer than nothing")
     return span
 
 
-# ------------------------------------------------------------------ cells
+# ------------------------------------------------------------------ checkpoints
 def checkpoint(name: str, value: Pure) -> Pure:
-    """Return what makes the first record of a cell."""
+    """Return the closure that records a checkpoint's initial value."""
 
     def step(f: Frame) -> Checkpoint[Any]:
         first = value(f)
@@ -159,7 +171,7 @@ def checkpoint(name: str, value: Pure) -> Pure:
 
 
 def set_cell(slot: int, value: Pure) -> Pure:
-    """Return what records the next value of a cell."""
+    """Return the closure that records a checkpoint's next value."""
 
     def step(f: Frame) -> Effect[Any]:
         following = value(f)
@@ -180,37 +192,37 @@ def compute(
     clauses: Node,
     undo: Node | None,
 ) -> Pure:
-    """Return what makes a `Compute`."""
-    made = options(c, clauses)
+    """Return the closure that builds a `Compute`."""
+    make_options = options(c, clauses)
     invoked = _invocation(c, activity, args)
     if undo is None:
-        return lambda f: Compute.of(key, invoked(f), made(f))
+        return lambda f: Compute.of(key, invoked(f), make_options(f))
     name, undo_args, undo_clauses = undo
-    back = _invocation(c, name, undo_args)
-    back_options = options(c, undo_clauses)
+    undo_invocation = _invocation(c, name, undo_args)
+    undo_options = options(c, undo_clauses)
     reads_result = slot is not None and _reads(undo, slot)
 
     def step(f: Frame) -> Compute[Any]:
-        # As they are now: whether the step is done may be found out when the program is elsewhere.
-        own = beside(f)
+        # Snapshot the variables: the compensation may be built after the program has moved on.
+        snapshot = fork_frame(f)
 
-        def taken_back(_result: Any) -> Compute[Any]:
-            with Sound(own[0]):
-                return Compute.of(None, back(own), back_options(own))
+        def compensation(_result: Any) -> Compute[Any]:
+            with Sound(snapshot[0]):
+                return Compute.of(None, undo_invocation(snapshot), undo_options(snapshot))
 
         def with_result(result: Any) -> Compute[Any]:
             assert slot is not None
-            own[slot] = result
-            return taken_back(None)
+            snapshot[slot] = result
+            return compensation(None)
 
-        compute = Compute.of(key, invoked(f), made(f))
-        return compute.undone_by(with_result if reads_result else taken_back)
+        compute = Compute.of(key, invoked(f), make_options(f))
+        return compute.undone_by(with_result if reads_result else compensation)
 
     return step
 
 
 def _reads(node: Any, slot: int) -> bool:
-    """Return whether a piece of IR reads a variable."""
+    """Return whether an IR node reads the variable in ``slot``."""
     if not isinstance(node, list):
         return False
     return node == ["local", slot] or any(_reads(part, slot) for part in node)
@@ -229,7 +241,7 @@ def _invocation(c: Compiler, activity: str, args: Node) -> Callable[[Frame], Inv
 
 
 def options(c: Compiler, clauses: Node) -> Callable[[Frame], Options]:
-    """Return what makes the options of a `Compute`."""
+    """Return the closure that builds the options of a `Compute`."""
     policy, timeout, deadline, heartbeat, key, once, *limit = clauses
     parts = [c.maybe(one) for one in (timeout, deadline, heartbeat)]
     make_policy = _policy(c, policy)
@@ -238,15 +250,23 @@ def options(c: Compiler, clauses: Node) -> Callable[[Frame], Options]:
     if policy is None and token is None and not once and not any(parts) and not limit:
         plain = Options()
         return lambda f: plain
-    words = ("a timeout", "a deadline", "a heartbeat")
+    labels = ("a timeout", "a deadline", "a heartbeat")
 
     def make(f: Frame) -> Options:
-        within, by, silence = [
-            None if part is None else positive(part(f), word)
-            for part, word in zip(parts, words, strict=True)
+        within, by, heartbeat_timeout = [
+            None if part is None else positive(part(f), label)
+            for part, label in zip(parts, labels, strict=True)
         ]
-        own = None if token is None else _idempotency_key(f, token(f))
-        return Options(make_policy(f), within, by, silence, once, own, place=make_place(f))
+        idempotency_key = None if token is None else _idempotency_key(f, token(f))
+        return Options(
+            make_policy(f),
+            within,
+            by,
+            heartbeat_timeout,
+            once,
+            idempotency_key,
+            place=make_place(f),
+        )
 
     return make
 
@@ -290,12 +310,18 @@ def _policy(c: Compiler, policy: Node | None) -> Callable[[Frame], RetryPolicy]:
     from_, to = c.expr(first), c.expr(longest)
     names = tuple(only)
     return lambda f: RetryPolicy(
-        attempts, _is(from_(f), timedelta), _is(to(f), timedelta), factor, jitter, names, never
+        attempts,
+        _require_type(from_(f), timedelta),
+        _require_type(to(f), timedelta),
+        factor,
+        jitter,
+        names,
+        never,
     )
 
 
-def _is(value: T, kind: type[T]) -> T:
-    """Refuse what the engine would stumble over only later, outside of the program."""
+def _require_type(value: T, kind: type[T]) -> T:
+    """Check a value's type now, so that it does not cause an error later, outside the program."""
     if type(value) is not kind:
         raise TypeError(f"{value!r:.40} is no {kind.__name__}")
     return value
@@ -303,32 +329,32 @@ def _is(value: T, kind: type[T]) -> T:
 
 # ------------------------------------------------------------------ children
 def _call_within(
-    key: str | None, name: str, call: Pure, take: Callable[[Frame, Any], None], limit: Pure
+    key: str | None, name: str, call: Pure, accept_result: Callable[[Frame, Any], None], limit: Pure
 ) -> tuple[Pure, Callable[[Frame, Any], None]]:
-    """Return a `call` with a timeout, which is a race with a timer, and what takes its answer."""
+    """Return the closures of a `call` with a timeout, which races the child against a timer."""
 
     def accept(f: Frame, won: Won[Any]) -> None:
         if won.index:
             raise WorkflowFailed("Timeout", f"workflow {name} did not end in time")
-        take(f, won.value)
+        accept_result(f, won.value)
 
     return lambda f: Race(key, call=call(f), after=Sleep(positive(limit(f)))), accept
 
 
-def _given(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
+def _named_arguments(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
     parts = [(name, c.expr(value)) for name, value in pairs]
 
     def make(f: Frame) -> dict[str, Any]:
-        given = {name: part(f) for name, part in parts}
-        bounded(given)
-        return given
+        arguments = {name: part(f) for name, part in parts}
+        bounded(arguments)
+        return arguments
 
     return make
 
 
 # ------------------------------------------------------------------ signals, updates, callbacks
 def callback(name: str, timeout: Pure | None, heartbeat: Pure | None) -> Pure:
-    """Return what opens a callback."""
+    """Return the closure that opens a callback."""
 
     def step(f: Frame) -> Callback[Any]:
         effect: Callback[Any] = Callback(name)
@@ -341,52 +367,52 @@ def callback(name: str, timeout: Pure | None, heartbeat: Pure | None) -> Pure:
     return step
 
 
-def opened(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
-    """Return what keeps an open callback."""
+def store_callback(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
+    """Return an ``accept`` closure that stores an open callback."""
 
-    def accept(f: Frame, answer: Pending[Any]) -> None:
-        f[slot] = Waiting(answer, kind)
+    def accept(f: Frame, result: Pending[Any]) -> None:
+        f[slot] = Waiting(result, kind)
 
     return accept
 
 
 def wait(c: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any], None] | None]:
-    """Return what waits for a signal, an update or a callback, and what takes what comes."""
+    """Return the closure that waits for a signal, an update or a callback, and its ``accept`` closure."""
     match source:
         case ["signal", name, slot]:
             kind: Any = Payload(c.unit, "signal", name)
             return lambda f: ReceiveSignal(name, kind), None if slot is None else store(slot)
         case ["signal", name, slot, condition]:
             return _matching(c, name, slot, condition), store(slot)
-        case ["update", name, slot, answer]:
-            return update(c, name, slot, c.maybe(answer)), store(slot)
+        case ["update", name, slot, result]:
+            return update(c, name, slot, c.maybe(result)), store(slot)
         case ["callback", place, slot]:
-            return lambda f: f[place].pending.wait(), _completed(c, place, slot)
+            return lambda f: f[place].pending.wait(), _accept_callback(c, place, slot)
         case _:
             raise AssertionError(f"decode admits no source {source!r:.40}")
 
 
-def _completed(c: Compiler, place: int, slot: int | None) -> Callable[[Frame, Any], None]:
-    def accept(f: Frame, answer: Any) -> None:
+def _accept_callback(c: Compiler, place: int, slot: int | None) -> Callable[[Frame, Any], None]:
+    def accept(f: Frame, result: Any) -> None:
         waiting: Waiting = f[place]
-        _decode_into(c, slot, waiting.kind, "callback")(f, answer)
+        _decode_into(c, slot, waiting.kind, "callback")(f, result)
 
     return accept
 
 
-def update(c: Compiler, name: str, slot: int, answer: Pure | None) -> Pure:
-    """Return what takes a request and answers it; what the answer fails with refuses it."""
+def update(c: Compiler, name: str, slot: int, result: Pure | None) -> Pure:
+    """Return the closure that receives an update. If computing the response fails, the update is rejected."""
     kind: Any = Payload(c.unit, "update", name)
 
     def step(f: Frame) -> Update[Any]:
         def handler(value: Any) -> Any:
-            # Only the owner asks, so nothing of the run itself may change by it.
-            own = beside(f)
-            own[slot] = value
-            if answer is None:
+            # Only the owner calls this, so it must not change the run's state.
+            scratch = fork_frame(f)
+            scratch[slot] = value
+            if result is None:
                 return None
-            with Sound(own[0]):
-                return answer(own)
+            with Sound(scratch[0]):
+                return result(scratch)
 
         return Update(name, kind, handler)
 
@@ -396,7 +422,7 @@ def update(c: Compiler, name: str, slot: int, answer: Pure | None) -> Pure:
 def receive(
     c: Compiler, slot: int | None, name: str, within: Pure, block: Node | None
 ) -> tuple[int, Any, Any]:
-    """Return an `await` with a timeout, with or without an `else`."""
+    """Compile an `await` with a timeout, with or without an `else`."""
     accept = None if slot is None else store(slot)
     kind: Any = Payload(c.unit, "signal", name)
 
@@ -405,25 +431,28 @@ def receive(
 
     if block is None:
         return STEP, step, _or_timeout(name, accept)
-    in_time, otherwise = c.noting.way(0, nothing), c.noting.way(1, c.flow(block))
+    in_time, otherwise = c.instrument.way(0, nothing), c.instrument.way(1, c.flow(block))
     return FLOW, _receive_or(step, accept, in_time, otherwise), None
 
 
 def _matching(
     c: Compiler, name: str, slot: int, condition: Node
 ) -> Callable[..., Generator[Effect[Any], Any, Any]]:
-    """Return what takes signals until one meets the condition; ``at_once`` only those that are there."""
-    kind: Any = Payload(c.unit, "signal", name)
-    holds = c.expr(condition)
+    """Return a generator function that receives signals until one meets the condition.
 
-    def run(f: Frame, *, at_once: bool = False) -> Generator[Effect[Any], Any, Any]:
+    With ``immediately``, it only considers signals that are already in the mailbox.
+    """
+    kind: Any = Payload(c.unit, "signal", name)
+    test = c.expr(condition)
+
+    def run(f: Frame, *, immediately: bool = False) -> Generator[Effect[Any], Any, Any]:
         while True:
-            own = beside(f)
+            scratch = fork_frame(f)
             effect: ReceiveSignal[Any] = ReceiveSignal(name, kind)
-            own[slot] = yield effect.timeout(timedelta(0)) if at_once else effect
-            with Sound(own[0]):
-                if own[slot] is None or holds(own):
-                    return own[slot]
+            scratch[slot] = yield effect.timeout(timedelta(0)) if immediately else effect
+            with Sound(scratch[0]):
+                if scratch[slot] is None or test(scratch):
+                    return scratch[slot]
 
     return run
 
@@ -431,23 +460,23 @@ def _matching(
 def receive_where(
     c: Compiler, slot: int, name: str, condition: Node, timeout: Node | None, block: Node | None
 ) -> Flow:
-    """Return an `await` with a condition. One timer covers all the signals that it passes over."""
+    """Compile an `await` with a condition. A single timer covers all the signals that it skips."""
     matching, within = _matching(c, name, slot, condition), c.maybe(timeout)
     accept, in_time, otherwise = _or_timeout(name, store(slot)), nothing, None
     if block is not None:
-        accept, in_time = store(slot), c.noting.way(0, nothing)
-        otherwise = c.noting.way(1, c.flow(block))
+        accept, in_time = store(slot), c.instrument.way(0, nothing)
+        otherwise = c.instrument.way(1, c.flow(block))
 
     def run(f: Frame) -> Steps:
         span = None if within is None else within(f)
         f[0].left = f[0].limit
         if span is None or span <= timedelta(0):
-            answer = yield from matching(f, at_once=span is not None)
+            result = yield from matching(f, immediately=span is not None)
         else:
             won = yield Race(None, signal=matching(f), after=Sleep(span))
-            answer = None if won.index else won.value
-        accept(f, answer)
-        if answer is None and otherwise is not None:
+            result = None if won.index else won.value
+        accept(f, result)
+        if result is None and otherwise is not None:
             signal: int | None = yield from otherwise(f)
             return signal
         in_time(f)
@@ -459,15 +488,15 @@ def receive_where(
 def _or_timeout(
     name: str, accept: Callable[[Frame, Any], None] | None
 ) -> Callable[[Frame, Any], None]:
-    """Return what takes a signal, and fails if none came in time."""
+    """Return an ``accept`` closure that fails with ``Timeout`` if no signal arrived in time."""
 
-    def take(f: Frame, answer: Any) -> None:
-        if answer is None:
+    def accept_result(f: Frame, result: Any) -> None:
+        if result is None:
             raise WorkflowFailed("Timeout", f"no signal {name} came in time")
         if accept is not None:
-            accept(f, answer)
+            accept(f, result)
 
-    return take
+    return accept_result
 
 
 def _receive_or(
@@ -482,10 +511,10 @@ def _receive_or(
         meter = f[0]
         effect = step(f)
         meter.left = meter.limit
-        answer = yield effect
+        result = yield effect
         if accept is not None:
-            accept(f, answer)
-        if answer is None:
+            accept(f, result)
+        if result is None:
             return (yield from otherwise(f))
         in_time(f)
         return None

@@ -1,4 +1,4 @@
-"""Expressions as closures over a frame."""
+"""Compile expressions to closures over a frame."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class Function:
-    """A pure function; its body is put in once it is compiled."""
+    """A pure function. Its ``body`` is set after compilation."""
 
     __slots__ = ("body", "slots")
 
@@ -38,7 +38,7 @@ class Function:
         self.body: Pure = nothing
 
     def __call__(self, meter: Meter, args: list[Any]) -> Any:
-        """Return what the function gives."""
+        """Call the function and return its result."""
         meter.spend(1)
         frame: Frame = [meter, *args, *[None] * (self.slots - len(args))]
         return meter.result if self.body(frame) == RETURN else None
@@ -51,14 +51,14 @@ def nothing(_: Frame) -> None:
 
 @dataclass(slots=True)
 class Around:
-    """What expressions need of their program: its functions, and how its types are read."""
+    """The parts of a program that expressions need: its functions, and the decoder for its types."""
 
     decoder: Decoder
     functions: list[Function] = field(default_factory=list)
 
 
 def constant_value(node: Node, slots: int) -> Value:
-    """Return the value of an expression without variables but those of its ``slots``."""
+    """Evaluate a constant expression. ``slots`` is the number of variables that it binds itself."""
     around = Around(Decoder({}, {}, strict=False))
     try:
         frame = [Meter(100_000, Shared({})), *[None] * slots]
@@ -86,27 +86,27 @@ def expression(node: Node, around: Around) -> Pure:
         case ["self", name]:
             return lambda f: f[0].shared.own[name]
         case ["token", callback]:
-            of = inner(callback)
-            return lambda f: of(f).pending.token
+            get = inner(callback)
+            return lambda f: get(f).pending.token
         case ["field", ["local", slot], name]:
             return lambda f: f[slot][name]
         case ["field", base, name]:
-            of = inner(base)
-            return lambda f: of(f)[name]
+            get = inner(base)
+            return lambda f: get(f)[name]
         case ["maybe", base, name]:
-            of = inner(base)
-            return lambda f: None if (record := of(f)) is None else record[name]
+            get = inner(base)
+            return lambda f: None if (record := get(f)) is None else record[name]
         case ["error_field", base, name]:
             return error_field(inner(base), name)
         case ["is_none", operand]:
-            of = inner(operand)
-            return lambda f: of(f) is None
+            get = inner(operand)
+            return lambda f: get(f) is None
         case ["is", operand, pattern]:
-            of, test = inner(operand), tester(pattern)
-            return lambda f: test(f, of(f))
+            get, test = inner(operand), tester(pattern)
+            return lambda f: test(f, get(f))
         case ["not", operand]:
-            of = inner(operand)
-            return lambda f: not of(f)
+            get = inner(operand)
+            return lambda f: not get(f)
         case ["and", left, right]:
             a, b = inner(left), inner(right)
             return lambda f: a(f) and b(f)
@@ -124,11 +124,11 @@ def expression(node: Node, around: Around) -> Pure:
             return lambda f: [part(f) for part in parts]
         case ["map", pairs]:
             entries = [(key, inner(value)) for key, value in pairs]
-            return lambda f: {key: of(f) for key, of in entries}
+            return lambda f: {key: get(f) for key, get in entries}
         case ["update", base, pairs]:
-            of = inner(base)
+            get = inner(base)
             entries = [(key, inner(value)) for key, value in pairs]
-            return lambda f: of(f) | {key: one(f) for key, one in entries}
+            return lambda f: get(f) | {key: one(f) for key, one in entries}
         case ["each", index, slot, source, condition, item]:
             when = None if condition is None else inner(condition)
             return each(index, slot, inner(source), when, inner(item))
@@ -147,7 +147,7 @@ def expression(node: Node, around: Around) -> Pure:
 
 
 def primitive(name: str, args: list[Pure]) -> Pure:
-    """Return the closure of an operation; one that takes longer for larger values costs fuel."""
+    """Return the closure of a primitive. Those in `BULK` cost fuel in proportion to the size of their values."""
     function = PRIMITIVES[name][1]
     if name in BULK:
 
@@ -173,14 +173,14 @@ def primitive(name: str, args: list[Pure]) -> Pure:
 
 
 def from_end(items: Pure, index: Pure) -> Pure:
-    """Return the closure of ``xs[-n]``. An index that is negative without the sign stays out of range."""
+    """Return the closure of ``xs[-n]``. Without a literal minus sign, a negative index is out of range."""
     at = PRIMITIVES["at.list"][1]
 
     def run(f: Frame) -> Any:
-        among, place = items(f), index(f)
-        if -len(among) <= place < 0 and f[0].shared.rules.counts_from_end:
-            return among[place]
-        return at(among, place)
+        values, position = items(f), index(f)
+        if -len(values) <= position < 0 and f[0].shared.rules.counts_from_end:
+            return values[position]
+        return at(values, position)
 
     return run
 
@@ -189,9 +189,9 @@ SIZED: Final = frozenset({str, list, dict})
 
 
 def weight(value: Any) -> int:
-    """Return what a value costs: one for each part, and one for each 64 characters of text.
+    """Return the fuel cost of a value: one per element, and one per 64 characters of a string.
 
-    A value that is too large to be stored is refused, since it may be a huge tree of few objects.
+    Fails with ``TooLarge`` for a value too large to store, since a few shared objects can form a huge tree.
     """
     if type(value) is str:
         return len(value) >> 6
@@ -212,7 +212,7 @@ def weight(value: Any) -> int:
 
 
 def items_of(source: Any) -> Iterable[tuple[Any, Any]]:
-    """Return the items of a list with their numbers, or of a map with their keys, in order."""
+    """Return (index, item) pairs for a list, or (key, value) pairs in key order for a map."""
     if type(source) is dict:
         return [(key, source[key]) for key in sorted(source)]
     return enumerate(source)
@@ -224,12 +224,12 @@ def each(index: int | None, slot: int, source: Pure, condition: Pure | None, ite
     def run(f: Frame) -> list[Any]:
         items = source(f)
         f[0].spend(len(items))
-        kept = []
+        result = []
         for one in items:
             f[slot] = one
             if condition is None or condition(f):
-                kept.append(item(f))
-        return kept
+                result.append(item(f))
+        return result
 
     if index is None:
         return run
@@ -237,19 +237,19 @@ def each(index: int | None, slot: int, source: Pure, condition: Pure | None, ite
     def numbered(f: Frame) -> list[Any]:
         items = source(f)
         f[0].spend(len(items))
-        kept = []
+        result = []
         for number, one in items_of(items):
             f[index] = number
             f[slot] = one
             if condition is None or condition(f):
-                kept.append(item(f))
-        return kept
+                result.append(item(f))
+        return result
 
     return numbered
 
 
 def decoded(decoder: Decoder, kind: Node, value: Pure) -> Pure:
-    """Return the closure of a `decode`, which costs fuel by the size of the value."""
+    """Return the closure of a `decode`, which costs fuel in proportion to the size of the value."""
 
     def run(f: Frame) -> Any:
         given = value(f)
@@ -268,8 +268,8 @@ def call(function: Function, args: list[Pure]) -> Pure:
 
 
 def make_error(name: str, message: Pure, pairs: list[tuple[str, Pure]]) -> Pure:
-    """Return the closure that makes an error."""
-    return lambda f: WorkflowFailed(name, message(f), {key: of(f) for key, of in pairs})
+    """Return the closure that builds an error."""
+    return lambda f: WorkflowFailed(name, message(f), {key: get(f) for key, get in pairs})
 
 
 def error_field(base: Pure, name: str) -> Pure:

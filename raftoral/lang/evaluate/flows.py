@@ -1,4 +1,4 @@
-"""Blocks, and statements that hold effects: generator functions over a frame."""
+"""Compile blocks, and control-flow statements that contain effects, to generator functions over a frame."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from raftoral.lang.evaluate.frames import (
     Frame,
     Pure,
     Steps,
-    nobody_catches,
+    is_uncatchable,
 )
-from raftoral.lang.evaluate.pure import too_many
+from raftoral.lang.evaluate.pure import loop_limit_error
 from raftoral.replay.effects import scope
 from raftoral.replay.effects.base import KEY_LENGTH_MAX
 from raftoral.replay.failures import WHERE_MAX
@@ -28,18 +28,18 @@ from raftoral.replay.failures import WHERE_MAX
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-TURN_KEY_MAX: Final = 150
+ITERATION_KEY_MAX: Final = 150
 
 
 class Lines(NamedTuple):
-    """The lines of the statements of a workflow or a function, by their numbers; none if they are unknown."""
+    """The source line of each statement in a workflow or function, by statement number. Empty if unknown."""
 
     path: str = ""
     lines: Sequence[int] = ()
     inside: str = ""
 
     def mark(self, error: WorkflowFailed, number: int) -> None:
-        """Note on an error the first statement that it leaves. That of an activity has its own origin."""
+        """Record on an error the innermost statement that raised it. An activity's error keeps its own origin."""
         if self.lines and self.path and not error.where and not error.attempts:
             error.where = f"{self.path}:{self.lines[number]}{self.inside}"[-WHERE_MAX:]
 
@@ -51,7 +51,7 @@ def as_flow(kind: int, run: Any) -> Flow:
         return flow
 
     def pure(f: Frame) -> Steps:
-        yield from ()  # makes it a generator
+        yield from ()  # Makes this a generator.
         signal: int | None = run(f)
         return signal
 
@@ -59,7 +59,7 @@ def as_flow(kind: int, run: Any) -> Flow:
 
 
 def pure_block(steps: tuple[tuple[int, Pure], ...], lines: Lines, *, count: bool) -> Pure:
-    """Return the closure of a block without effects; in a function no statement is counted."""
+    """Return the closure of a block without effects. ``count`` tracks the position; functions do not."""
     if not count:
 
         def in_function(f: Frame) -> int | None:
@@ -112,9 +112,9 @@ def flow_block(steps: tuple[tuple[int, int, Any, Any], ...], lines: Lines) -> Fl
                 if kind == STEP:
                     effect = step(f)
                     meter.left = meter.limit
-                    answer = yield effect
+                    result = yield effect
                     if accept is not None:
-                        accept(f, answer)
+                        accept(f, result)
                     continue
                 signal: int | None = step(f) if kind == PURE else (yield from step(f))
             except WorkflowFailed as error:
@@ -144,7 +144,7 @@ def if_flow(arms: tuple[tuple[Pure, Flow], ...], otherwise: Flow | None) -> Flow
 def for_flow(
     stem: str, index: int | None, slot: int, source: Pure, by: Pure | None, body: Flow
 ) -> Flow:
-    """Return the generator function of a `for` with effects; each turn has its scope."""
+    """Return the generator function of a `for` with effects. Each iteration has its own scope."""
 
     def run(f: Frame) -> Steps:
         meter = f[0]
@@ -154,7 +154,7 @@ def for_flow(
             if index is not None:
                 f[index] = key
             f[slot] = item
-            name = str(number) if by is None else turn_key(by(f), seen, len(stem) + 2)
+            name = str(number) if by is None else iteration_key(by(f), seen, len(stem) + 2)
             with scope(f"{stem}[{name}]"):
                 signal = yield from body(f)
             if signal == BREAK:
@@ -166,16 +166,16 @@ def for_flow(
     return run
 
 
-def turn_key(value: Any, seen: set[str], around: int = 0) -> str:
-    """Return what `by` says as the key of a turn; each has its own, or the run fails.
+def iteration_key(value: Any, seen: set[str], reserved: int = 0) -> str:
+    """Convert the value of `by` to an iteration's key. Fails with ``BadKey`` if it is invalid or a duplicate.
 
-    ``around`` is how many characters of its part of the path stand around it.
+    ``reserved`` is the number of other characters in the same path segment.
     """
     key = str(value)
-    most = min(TURN_KEY_MAX, KEY_LENGTH_MAX - around)
-    if not key or "/" in key or "]" in key or not key.isprintable() or len(key) > most:
+    maximum = min(ITERATION_KEY_MAX, KEY_LENGTH_MAX - reserved)
+    if not key or "/" in key or "]" in key or not key.isprintable() or len(key) > maximum:
         raise WorkflowFailed(
-            "BadKey", f"a key has 1 to {most} printable characters, no `/` and no `]`"
+            "BadKey", f"a key has 1 to {maximum} printable characters, no `/` and no `]`"
         )
     if key in seen:
         raise WorkflowFailed("BadKey", f"two turns have the key {key!r:.60}")
@@ -184,18 +184,18 @@ def turn_key(value: Any, seen: set[str], around: int = 0) -> str:
 
 
 def while_flow(stem: str, condition: Pure, limit: Pure, body: Flow) -> Flow:
-    """Return the generator function of a `while` with effects; each turn has its scope."""
+    """Return the generator function of a `while` with effects. Each iteration has its own scope."""
 
     def run(f: Frame) -> Steps:
         meter = f[0]
-        turns, most = 0, limit(f)
+        iterations, maximum = 0, limit(f)
         while condition(f):
-            if turns >= most:
-                raise too_many(most)
+            if iterations >= maximum:
+                raise loop_limit_error(maximum)
             meter.spend(1)
-            with scope(f"{stem}[{turns}]"):
+            with scope(f"{stem}[{iterations}]"):
                 signal = yield from body(f)
-            turns += 1
+            iterations += 1
             if signal == BREAK:
                 break
             if signal is not None and signal != CONTINUE:
@@ -219,7 +219,7 @@ def catching(
             original = failure = failed
         except Cancelled as stop:
             original, failure = stop, WorkflowFailed("Cancelled", stop.reason)
-        if nobody_catches(failure):
+        if is_uncatchable(failure):
             raise original
         found = handler_of(failure, names)
         if found is None:
@@ -227,14 +227,14 @@ def catching(
         _, slot, handler = handlers[found[0]]
         if slot is not None:
             f[slot] = errors.caught(failure, found[1]) if f[0].shared.checks_errors else failure
-        # Outside of `except`: what the handler raises has no hidden context.
+        # Run the handler outside `except`, so that its errors have no implicit `__context__`.
         return (yield from handler(f))
 
     return run
 
 
 def finally_(body: Flow, final: Flow) -> Flow:
-    """Return the generator function of a block that is always followed by another."""
+    """Return the generator function of a block with a `finally`."""
 
     def run(f: Frame) -> Steps:
         meter = f[0]
@@ -248,7 +248,7 @@ def finally_(body: Flow, final: Flow) -> Flow:
             yield from final(f)
             meter.result = result
             return signal
-        if nobody_catches(failure):
+        if is_uncatchable(failure):
             raise failure
         yield from final(f)
         raise failure

@@ -1,4 +1,4 @@
-"""Statements without effects, as closures over a frame."""
+"""Compile statements without effects to closures over a frame."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def failure(value: Any) -> BaseException:
-    """Return the error to raise: a new one each time, so that no traceback is carried along."""
+    """Return the exception to raise for a value. It is always new, so it carries no old traceback."""
     if type(value) is str:
         return WorkflowFailed("Failed", value)
     assert isinstance(value, WorkflowFailed)
@@ -116,11 +116,11 @@ def while_(condition: Pure, limit: Pure, body: Pure) -> Pure:
 
     def run(f: Frame) -> int | None:
         meter = f[0]
-        turns, most = 0, limit(f)
+        iterations, maximum = 0, limit(f)
         while condition(f):
-            if turns >= most:
-                raise too_many(most)
-            turns += 1
+            if iterations >= maximum:
+                raise loop_limit_error(maximum)
+            iterations += 1
             meter.spend(1)
             signal: int | None = body(f)
             if signal == BREAK:
@@ -132,13 +132,13 @@ def while_(condition: Pure, limit: Pure, body: Pure) -> Pure:
     return run
 
 
-def too_many(most: int) -> WorkflowFailed:
-    """Return the error of a loop that reaches its bound."""
-    return WorkflowFailed("LoopLimit", f"the loop may turn {most} times and is not done")
+def loop_limit_error(maximum: int) -> WorkflowFailed:
+    """Return the error for a loop that exceeds its iteration limit."""
+    return WorkflowFailed("LoopLimit", f"the loop may turn {maximum} times and is not done")
 
 
 def case(pattern: Node, slot: int, guard: Pure | None) -> Pure:
-    """Return the test of one case; the names that it binds are set before the guard is asked."""
+    """Return the test for one case. The pattern's variables are bound before the guard is evaluated."""
     test = tester(pattern)
     if guard is None:
         return lambda f: test(f, f[slot])

@@ -1,8 +1,8 @@
-"""What a picture of a workflow shows: its statements as steps, choices, loops, lanes and ends.
+"""The diagram model of a workflow: its statements as steps, choices, loops, lanes and ends.
 
-Made from the syntax tree, so that a text that does not check yet can be drawn. Every kind of
-statement is named here, so a new one cannot be forgotten. The words are those of the source, with
-its line ends as blanks.
+The model is built from the syntax tree, so a program with type errors can still be drawn. Every statement type is
+matched explicitly, so a new one cannot be overlooked. Labels are taken from the source, with line breaks replaced
+by spaces.
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ _COMMA = re.compile(r",? ?([)\]])|(?<=[(\[]) ")
 Kind: TypeAlias = Literal[
     "await", "call", "callback", "checkpoint", "compute", "let", "log", "sleep", "start", "undo"
 ]  # fmt: skip
-Leaving: TypeAlias = Literal["return", "fail", "restart", "give", "break", "continue"]
+ExitKind: TypeAlias = Literal["return", "fail", "restart", "give", "break", "continue"]
 
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """``place`` says when a run has come here: it has reached ``line:column``, or with ``!`` raised an error there.
+    """A node with a ``place``: the condition under which a run has reached it.
 
-    Of several such words all must hold, and one that begins with ``-`` must not.
+    The condition is a space-separated list of terms that must all hold. ``line:column`` means that the run
+    reached that statement, and a trailing ``!`` that it raised an error there. A leading ``-`` negates a term.
     """
 
     place: str = field(default="", kw_only=True, compare=False)
@@ -42,7 +43,7 @@ class Placed:
 
 @dataclass(frozen=True, slots=True)
 class Step(Placed):
-    """One statement in a box: what it does, the clauses below it, and what takes it back."""
+    """A statement drawn as a box, with its clauses and its compensation (``undo``)."""
 
     kind: Kind
     text: str
@@ -52,15 +53,15 @@ class Step(Placed):
 
 @dataclass(frozen=True, slots=True)
 class End(Placed):
-    """A statement after which nothing follows."""
+    """A statement that exits its block, such as `return` or `fail`."""
 
-    kind: Leaving
+    kind: ExitKind
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Way(Placed):
-    """One way out of a choice, a lane, or a caught error: its label and what happens there."""
+class Branch(Placed):
+    """A labelled branch: an alternative of a choice, a lane, or an error handler."""
 
     label: str
     flow: Flow
@@ -68,16 +69,16 @@ class Way(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Choice(Placed):
-    """One of several ways; ``waits`` if the run waits here instead of deciding."""
+    """A choice between branches. With ``waits``, the run waits here instead of testing a condition."""
 
     text: str
-    ways: tuple[Way, ...]
+    branches: tuple[Branch, ...]
     waits: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Frame(Placed):
-    """A part with a frame around it: a loop, a saga, what `finally` does, or turns side by side."""
+    """A framed block: a loop, a saga, a `finally`, or a fan-out."""
 
     kind: Literal["loop", "fan", "saga", "finally"]
     text: str
@@ -86,19 +87,19 @@ class Frame(Placed):
 
 @dataclass(frozen=True, slots=True)
 class Lanes(Placed):
-    """Branches that run at the same time: all of them, or until the first has ended."""
+    """Concurrent branches: a `parallel` waits for all of them, a `race` for the first."""
 
     kind: Literal["parallel", "race"]
     text: str
-    lanes: tuple[Way, ...]
+    lanes: tuple[Branch, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Guard(Placed):
-    """A part whose errors are caught."""
+    """A `try` block with its error handlers."""
 
     flow: Flow
-    catches: tuple[Way, ...]
+    catches: tuple[Branch, ...]
 
 
 Node: TypeAlias = "Step | End | Choice | Frame | Lanes | Guard"
@@ -110,12 +111,12 @@ _Nested: TypeAlias = (
 
 
 def leaves(flow: Flow) -> bool:
-    """Return whether nothing behind ``flow`` is ever reached from it."""
+    """Return whether control never reaches the end of ``flow``."""
     return any(map(_leaves, flow))
 
 
 def gives(flow: Flow) -> bool:
-    """Return whether a branch may end by giving a value."""
+    """Return whether a branch may end with `give`."""
     return any(_gives(node) for node in flow)
 
 
@@ -123,13 +124,13 @@ def _gives(node: Node) -> bool:
     match node:
         case End(kind):
             return kind == "give"
-        case Choice(_, ways):
-            return any(gives(way.flow) for way in ways)
+        case Choice(_, branches):
+            return any(gives(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
             return kind != "fan" and gives(flow)
         case Guard(flow, catches):
-            return gives(flow) or any(gives(way.flow) for way in catches)
-        case Step() | Lanes():  # the lanes inside give to themselves
+            return gives(flow) or any(gives(branch.flow) for branch in catches)
+        case Step() | Lanes():  # A `give` in a nested lane only ends that lane.
             return False
         case _:
             assert_never(node)
@@ -141,32 +142,34 @@ def _leaves(node: Node) -> bool:
             return False
         case End():
             return True
-        case Choice(_, ways):
-            return all(leaves(way.flow) for way in ways)
+        case Choice(_, branches):
+            return all(leaves(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
             return kind in ("saga", "finally") and leaves(flow)
         case Lanes():
             return False
         case Guard(flow, catches):
-            return leaves(flow) and all(leaves(way.flow) for way in catches)
+            return leaves(flow) and all(leaves(branch.flow) for branch in catches)
         case _:
             assert_never(node)
 
 
 def flow_of(workflow: ast.WorkflowDef, source: Source) -> Flow:
-    """Return what a picture of ``workflow`` shows; empty for the contract of one elsewhere."""
+    """Return the diagram model of ``workflow``. It is empty for a declaration without a body."""
     return () if workflow.block is None else _Reader(source).block(workflow.block)
 
 
 def brief(flow: Flow) -> Flow:
-    """Return a flow with fewer words: no variables, log lines, clauses or arguments."""
+    """Return a simplified flow, without variables, checkpoints, log lines, clauses and arguments."""
     quiet = ("let", "checkpoint", "log")
     return tuple(_brief(one) for one in flow if not (isinstance(one, Step) and one.kind in quiet))
 
 
 def _brief(node: Node) -> Node:
-    def shorter(ways: tuple[Way, ...]) -> tuple[Way, ...]:
-        return tuple(Way(w.label, brief(w.flow), place=_first(w.flow)) for w in ways)
+    def shorter(branches: tuple[Branch, ...]) -> tuple[Branch, ...]:
+        return tuple(
+            Branch(each.label, brief(each.flow), place=_first(each.flow)) for each in branches
+        )
 
     match node:
         case Step():
@@ -174,7 +177,7 @@ def _brief(node: Node) -> Node:
         case End():
             return replace(node, text=node.text.partition("(")[0][:28])
         case Choice():
-            return replace(node, ways=shorter(node.ways))
+            return replace(node, branches=shorter(node.branches))
         case Frame():
             return replace(node, flow=brief(node.flow))
         case Lanes():
@@ -188,7 +191,7 @@ def _first(flow: Flow) -> str:
 
 
 def heading(workflow: ast.WorkflowDef, source: Source) -> tuple[str, str]:
-    """Return name and version of a workflow, and its inputs and result."""
+    """Return a workflow's title (name and version) and its signature (inputs and result)."""
     reader = _Reader(source)
     inputs = ", ".join(reader.text(param) for param in workflow.params)
     result = "" if workflow.result is None else f" -> {reader.text(workflow.result)}"
@@ -201,7 +204,7 @@ class _Spanned(Protocol):
 
 
 class _Reader:
-    """Turns statements into nodes; ``source`` has their words."""
+    """Converts statements to nodes, with labels from ``source``."""
 
     def __init__(self, source: Source) -> None:
         self._source, self._text = source, source.text
@@ -221,11 +224,11 @@ class _Reader:
         return _COMMA.sub(r"\1", " ".join(plain.split()))
 
     def _balanced(self, start: int, end: int) -> tuple[int, int]:
-        """Take parentheses in that are no part of a node: `(a + b) * c` begins at `a`."""
+        """Widen a span to balance its parentheses: the span of `(a + b) * c` starts at `a`."""
         quiet = QUIET.sub(lambda found: " " * len(found[0]), self._text[start:end])
         depth = lowest = 0
-        for sign in quiet:
-            depth += (sign == "(") - (sign == ")")
+        for character in quiet:
+            depth += (character == "(") - (character == ")")
             lowest = min(lowest, depth)
         for _ in range(-lowest):
             start = self._text.rindex("(", 0, start)
@@ -240,7 +243,7 @@ class _Reader:
         found: list[Node] = []
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise UsageError(f"blocks deeper than {DEPTH_MAX} levels are not drawn, and do not run")
+            raise UsageError(f"blocks nested deeper than {DEPTH_MAX} levels cannot be drawn or run")
         for statement in block.statements:
             place = self._place(statement)
             found += (replace(node, place=place) for node in self.statement(statement))
@@ -272,12 +275,12 @@ class _Reader:
             case ast.Give(_, value):
                 return [End("give", self.text(value))]
             case ast.Undo():
-                return [Step("undo", "what was done")]
+                return [Step("undo", "completed steps")]
             case ast.SignalDef() | ast.QueryDef() | ast.UpdateDef():
-                return []  # what others may ask for is not a step
+                return []  # Declarations are not steps.
             case ast.Require(_, condition, otherwise):
                 error = (End("fail", self.text(otherwise), place=f"{self._place(one)}!"),)
-                return [Choice(self.text(condition), (Way("yes", ()), Way("no", error)))]
+                return [Choice(self.text(condition), (Branch("yes", ()), Branch("no", error)))]
             case ast.Return(_, value):
                 return [End("return", self.text(value))]
             case ast.Fail(_, error_):
@@ -292,22 +295,24 @@ class _Reader:
                 return self._nested(one)
 
     def _nested(self, one: _Nested) -> Sequence[Node]:
-        """Return the nodes of a statement with blocks in it."""
+        """Return the nodes of a statement that contains blocks."""
         match one:
             case ast.If(_, arms, otherwise_):
                 rest: Flow = () if otherwise_ is None else self.block(otherwise_)
                 if len(arms) > 2:
-                    found = [Way(self.text(arm.condition), self.block(arm.block)) for arm in arms]
-                    return [Choice("the first that holds", (*found, Way("else", rest)))]
+                    found = [
+                        Branch(self.text(arm.condition), self.block(arm.block)) for arm in arms
+                    ]
+                    return [Choice("first true condition", (*found, Branch("else", rest)))]
                 for arm in reversed(arms):
                     then = self.block(arm.block)
                     if arm is not arms[-1]:
                         rest = (replace(rest[0], place=f"{self._place(one)} -{_first(then)}"),)
-                    ways = (Way("yes", then), Way("no", rest))
-                    rest = (Choice(self.text(arm.condition), ways),)
+                    yes_no = (Branch("yes", then), Branch("no", rest))
+                    rest = (Choice(self.text(arm.condition), yes_no),)
                 return rest
             case ast.Match(_, subject, cases):
-                found = [Way(self._case(case), self.block(case.block)) for case in cases]
+                found = [Branch(self._case(case), self.block(case.block)) for case in cases]
                 return [Choice(self.text(subject), tuple(found))]
             case ast.While(_, condition, limit, block):
                 most = "" if limit is None else f" max {self.text(limit)}"
@@ -316,16 +321,16 @@ class _Reader:
             case ast.For():
                 return [self._for(one)]
             case ast.Try(_, block, catches, final):
-                caught = tuple(Way(self._caught(c), self.block(c.block)) for c in catches)
+                caught = tuple(Branch(self._caught(c), self.block(c.block)) for c in catches)
                 nodes: list[Node] = [Guard(self.block(block), caught)]
                 if final is not None:
                     nodes.append(Frame("finally", "finally", self.block(final)))
                 return nodes
             case ast.Saga(_, block):
-                return [Frame("saga", "saga: undone together if it fails", self.block(block))]
+                return [Frame("saga", "saga: compensated on failure", self.block(block))]
             case ast.Parallel(_, _, _, _, _, name, branches):
-                lanes = tuple(Way(b.name.text, self.block(b.block)) for b in branches)
-                words = self._all("all of them", one)
+                lanes = tuple(Branch(b.name.text, self.block(b.block)) for b in branches)
+                words = self._with_options("all of them", one)
                 return [Lanes("parallel", words + (f", as {name.text}" if name else ""), lanes)]
             case ast.Race(_, name, arms_):
                 lanes = tuple(self._arm(arm) for arm in arms_)
@@ -335,8 +340,8 @@ class _Reader:
                 assert_never(one)
 
     def _compute(self, one: ast.ComputeStmt) -> Step:
-        behind = [*one.clauses, *([] if one.compensate is None else [one.compensate])]
-        end = behind[0].span.start if behind else one.span.end
+        trailing = [*one.clauses, *([] if one.compensate is None else [one.compensate])]
+        end = trailing[0].span.start if trailing else one.span.end
         call = self._between(one.activity.span.start, end)
         words = call if one.name is None else f"{one.name.text} = {call}"
         undo = "" if one.compensate is None else one.compensate.activity.text
@@ -350,8 +355,8 @@ class _Reader:
         limit = self.text(one.timeout)
         if one.otherwise is None:
             return Step("await", words, (f"timeout {limit}",))
-        late = Way(f"after {limit}", self.block(one.otherwise))
-        return Choice(words, (Way("it came", ()), late), waits=True)
+        late = Branch(f"after {limit}", self.block(one.otherwise))
+        return Choice(words, (Branch("received", ()), late), waits=True)
 
     def _case(self, case: ast.Case) -> str:
         guard = "" if case.guard is None else f" if {self.text(case.guard)}"
@@ -368,24 +373,24 @@ class _Reader:
         if one.fan is None:
             return Frame("loop", words, self.block(one.block))
         fan = one.fan
-        words += ": " + self._all("side by side", fan)
+        words += ": " + self._with_options("in parallel", fan)
         return Frame("fan", words, self.block(one.block))
 
-    def _all(self, words: str, one: ast.Fan | ast.Parallel) -> str:
+    def _with_options(self, words: str, one: ast.Fan | ast.Parallel) -> str:
         words += "" if one.limit is None else f", {self.text(one.limit)} at a time"
         words += "" if one.least is None else f", at least {self.text(one.least)}"
         words += "" if one.tolerate is None else f", {self.text(one.tolerate)} may fail"
-        return words + ("" if one.outcomes is None else ", each end is told")
+        return words + ("" if one.outcomes is None else ", with outcomes")
 
-    def _arm(self, arm: ast.Branch | ast.OnArm | ast.AfterArm) -> Way:
+    def _arm(self, arm: ast.Branch | ast.OnArm | ast.AfterArm) -> Branch:
         match arm:
             case ast.Branch(_, name, block):
-                return Way(name.text, self.block(block))
+                return Branch(name.text, self.block(block))
             case ast.OnArm(_, source, name_, _, block):
                 label = source.text + ("" if name_ is None else f" as {name_.text}")
                 label += "" if arm.where is None else f" where {self.text(arm.where)}"
-                return Way(f"on {label}", self.block(block))
+                return Branch(f"on {label}", self.block(block))
             case ast.AfterArm(_, value, block):
-                return Way(f"after {'until ' * arm.until}{self.text(value)}", self.block(block))
+                return Branch(f"after {'until ' * arm.until}{self.text(value)}", self.block(block))
             case _:
                 assert_never(arm)

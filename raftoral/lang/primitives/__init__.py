@@ -1,8 +1,8 @@
-"""What the evaluator can do with values: every operator and built-in by the name that the IR uses.
+"""The operators and built-in functions of `.rwf`, keyed by their names in the IR.
 
-All pure and exact, all total or failing with a named error, equal on every node: no float, no
-locale, no table that differs between Python versions (`lower` and `upper` change ASCII letters
-only). The names are frozen by `ir.IR_VERSION`.
+Every primitive is pure and exact, and either returns a value or fails with a named error. Results are equal on
+every node: there are no floats, no locales, and no tables that differ between Python versions (`lower` and
+`upper` change ASCII letters only). The names are frozen by `ir.IR_VERSION`.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ PRIMITIVES: Final[Table] = (
 
 BULK: Final = frozenset(
     {
-        "eq", "ne", "eq.plain", "ne.plain", "lt", "le", "gt", "ge", "starts", "in.list", "in.string", "sum.int", "sum.decimal",
-        "sum.money", "sum.duration", "min", "max", "range", "text", "concat", "concat.list",
-        "sort", "sort.by", "keys", "values", "join", "lower", "upper", "replace", "split",
-        "split.money", "text.case", "trim", "hash", "json", "count", "reverse", "any", "all", "merge", "put", "distinct", "slice",
+        "eq", "ne", "eq.plain", "ne.plain", "lt", "le", "gt", "ge", "starts", "in.list", "in.string",
+        "sum.int", "sum.decimal", "sum.money", "sum.duration", "min", "max", "range", "text", "concat",
+        "concat.list", "sort", "sort.by", "keys", "values", "join", "lower", "upper", "replace", "split",
+        "split.money", "text.case", "trim", "hash", "json", "count", "reverse", "any", "all", "merge",
+        "put", "distinct", "slice",
     }
 )  # fmt: skip
-"""What takes longer for larger values; it costs fuel by the size of its arguments and result."""
+"""Primitives whose cost grows with their input. They consume fuel by the size of their arguments and result."""

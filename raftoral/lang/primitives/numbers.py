@@ -1,4 +1,4 @@
-"""Integers of 64 bits and decimals of 34 digits."""
+"""Primitives for 64-bit integers and 34-digit decimals."""
 
 from __future__ import annotations
 
@@ -45,22 +45,22 @@ def _mod_int(a: int, b: int) -> int:
 
 
 def round_to(number: Decimal, places: int) -> Decimal:
-    """Return ``number`` with ``places`` decimals, half to even."""
+    """Round ``number`` to ``places`` decimals, half to even."""
     if not 0 <= places <= EXACT.prec:
         raise WorkflowFailed("OutOfRange", f"rounding to {places} places")
     return exact(EXACT.quantize, number, Decimal((0, (1,), -places)))
 
 
 def _number(value: str) -> Decimal | None:
-    """Return the decimal that a text spells; None if it spells none of 34 digits."""
+    """Parse a decimal. Returns None if the string is not a number of at most 34 digits."""
     if not _NUMBER.match(value):
         return None
     number = Decimal(value)
     return number if len(number.as_tuple().digits) <= EXACT.prec else None
 
 
-def _whole(number: Decimal | int) -> int:
-    """Return the nearest int, half to even."""
+def _round_to_int(number: Decimal | int) -> int:
+    """Round to the nearest int, half to even."""
     if isinstance(number, int):
         return number
     return checked_int(int(number.to_integral_value(ROUND_HALF_EVEN, EXACT)))
@@ -82,5 +82,5 @@ PRIMITIVES: Final[Table] = {
     "abs.decimal": (1, lambda a: exact(EXACT.abs, a)),
     "round.decimal": (2, round_to),
     "number": (1, _number),
-    "whole": (1, _whole),
+    "whole": (1, _round_to_int),
 }
