@@ -1,8 +1,8 @@
-"""Durable workflows inside your own processes: an application that orchestrates itself by Raft.
+"""Durable workflows that run inside your own processes, replicated with Raft.
 
-Write a workflow as a generator of effects (or in a `.rwf` file), register it with its activities,
-and run a `Node` in each of the application's processes. Everything public is here, and loaded when
-it is first used, so that neither a module of workflows nor a command waits for the whole engine.
+Write a workflow as a generator of effects (or in a `.rwf` file), register it with its activities, and run a
+`Node` in each of the application's processes. This module exports the public API. Names are imported on first
+use, so that workflow modules and commands do not pay for loading the whole engine.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ _DEPRECATED: Final = ("Call", "Receive", "Restart", "Start")
 __all__ += ["Call", "Receive", "Restart", "Start"]
 
 
-# Where the names live, from what is imported at once to what brings the whole engine.
+# The modules that define the public names, from the cheapest import to the one that loads the whole engine.
 _HOMES: Final = (
     "raftoral.errors",
     "raftoral.values",
@@ -201,13 +201,13 @@ _HOMES: Final = (
     "raftoral.runtime.settings",
     "raftoral.api.embedded",
 )
-# Neither do nodes need clients, nor clients the engine.
+# Looked up separately, so that nodes do not import the clients and clients do not import the engine.
 _CLIENTS: Final = ("AsyncClient", "Client")
 _ELSEWHERE: Final = {"current_attempt": "current"}
 
 
 def __getattr__(name: str) -> Any:
-    """Load a public name when it is first asked for."""
+    """Import a public name on first access."""
     if name in _DEPRECATED:
         return __getattr__(import_module("raftoral.deprecated").renamed(name))
     if name in __all__:

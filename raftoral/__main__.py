@@ -1,4 +1,4 @@
-"""`python -m raftoral` is the command line."""
+"""Runs the command line: `python -m raftoral`."""
 
 import sys
 

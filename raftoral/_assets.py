@@ -6,10 +6,9 @@ from pathlib import Path
 
 
 def asset(folder: str) -> Path:
-    """Return the folder of that name.
+    """Return the path of an asset folder.
 
-    An installed wheel carries its own copy inside the package; in a checkout the folder lies at
-    the top, beside the package.
+    An installed wheel has a copy inside the package. In a checkout, the folder is next to the package.
     """
     here = Path(__file__).parent
     packaged = here / "_assets" / folder

@@ -1,7 +1,7 @@
-"""Files and sockets that a forked process must not keep.
+"""Closes a node's files and sockets in forked child processes.
 
-A fork has all that its parent had open, whether it uses it or not. So a data folder and the ports of a node
-would stay taken when its process ends, and whoever is connected to it would not notice the end.
+A child inherits all of its parent's descriptors. It would keep the node's data folder locked and its ports bound
+after the node exits, and connected peers would not notice the exit.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from contextlib import suppress
 from raftoral.system import after_fork
 
 _not_for_forks: dict[int, tuple[int, int]] = {}
-"""Which file each number was when it was named. What was closed since then is another one, or none."""
+"""The device and inode of each registered descriptor, to detect one that was closed or reused since."""
 
 
 def close_in_forks(file: int) -> None:
-    """Close ``file`` in every process that is forked from this one while it is open."""
+    """Close the descriptor ``file`` in every process that is forked from this one while it is open."""
     _not_for_forks[file] = _identity(file)
 
 
@@ -32,8 +32,8 @@ def _close() -> None:
     for file, identity in _not_for_forks.items():
         with suppress(OSError):
             if _identity(file) == identity:
-                # Replaced, since the object that owns the number here will close it once more. And not
-                # unlocked: parent and child have one lock.
+                # Redirect instead of closing, because the object that owns the descriptor will close it again. Do
+                # not unlock it: parent and child share the lock.
                 os.dup2(nothing, file, inheritable=False)
     os.close(nothing)
     _not_for_forks.clear()

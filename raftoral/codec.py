@@ -1,8 +1,10 @@
-"""The only msgpack: canonical bytes for all that is stored, hashed or sent.
+"""Canonical MessagePack encoding of everything that is stored, hashed or sent. No other module uses msgpack.
 
-Owns the mapping of values to bytes. The rule it keeps: equal values give equal bytes on every node
-and every Python build (map keys sorted, integers shortest, no float, extension types 1-4 for exact
-kinds, 5 for what a codec has sealed, 6 before a tag of `raftoral.tagged`). Reading is bounded before and while it parses. Source: the msgpack specification.
+Equal values encode to equal bytes on every node and every Python build: map keys are sorted, integers use the
+shortest form, and floats need an explicit opt-in. Extension types 1 to 4 are the exact types, 5 is a value sealed
+by a codec, and 6 marks a tag of `raftoral.tagged`. Decoding is bounded both before and during parsing.
+
+Source: the MessagePack specification.
 """
 
 from __future__ import annotations
@@ -39,25 +41,25 @@ if TYPE_CHECKING:
 VALUE_BYTES_MAX: Final = 256 * 1024
 DEPTH_MAX: Final = 64
 VALUE_DEPTH_MAX: Final = DEPTH_MAX - 1
-"""How deep an application's value may be nested: the event that holds it is one level."""
+"""Maximum nesting of an application's value. The event that holds it takes one level."""
 MESSAGE_DEPTH_MAX: Final = DEPTH_MAX + 16
-"""The limit for requests and responses, which wrap stored values in records of their own."""
+"""Maximum nesting of requests and responses, which wrap stored values in their own records."""
 ITEMS_MAX: Final = 100_000
 MEDIA_TYPE: Final = "application/msgpack"
-"""What HTTP calls a body of such bytes."""
+"""The HTTP content type of this encoding."""
 TAGS_HEADER: Final = "raftoral-tags"
-"""A client sends this header if it reads tags; others get their responses `untagged`."""
+"""Header sent by clients that understand tags. Responses to other clients are `untagged`."""
 NO_TAGS: Final = "extension 6"
-"""What a node's refusal of tags contains, also that of a release which does not know them."""
+"""Substring of the error with which a node rejects tags, including nodes of releases without tags."""
 
-# One buffer for all: `packb` takes a new one of 256 KiB from the system each time. Packing calls no
-# Python and so is never interrupted by another thread.
+# Share one buffer: `packb` allocates a new 256 KiB buffer on every call. This is thread-safe because packing runs
+# no Python code, so no other thread can interrupt it.
 _pack: Final = msgpack.Packer().pack
 
 _DECIMAL, _MONEY, _DURATION, _TIMESTAMP = 1, 2, 3, 4
 _PLAIN: Final = frozenset({type(None), bool, str, bytes})
 
-# A value with a tag is the list of this mark, the tag, the plain value, and its `extra` if it has one.
+# A tagged value is encoded as a list: this mark, the tag, the plain value, and its `extra` if it has one.
 _TAGGED: Final = 6
 _MARK: Final = msgpack.ExtType(_TAGGED, b"\0")
 _MARK_BYTES: Final = _pack(_MARK)
@@ -72,28 +74,28 @@ _SEAL_HEAD: Final = len(_SEAL) + DIGEST_BYTES
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """A value as a codec has encoded it, with the keyed digest of its plain bytes."""
+    """A value encoded by a codec, with the keyed digest of its plaintext."""
 
     digest: bytes
     data: bytes
 
 
 def pack_sealed(digest: bytes, data: bytes) -> bytes:
-    """Return `pack` of a `Sealed`."""
+    """Return the same bytes as ``pack(Sealed(digest, data))``."""
     inside = _SEAL + digest + data
     if _SEAL_HEAD <= len(inside) < 256:
-        return b"\xc7%c%c%b" % (len(inside), _SEALED, inside)  # The format "ext 8" of MessagePack.
+        return b"\xc7%c%c%b" % (len(inside), _SEALED, inside)  # MessagePack's "ext 8" format.
     packed: bytes = _pack(msgpack.ExtType(_SEALED, inside))
     return packed
 
 
 def may_be_sealed(data: bytes) -> bool:
-    """Return False if packed bytes surely hold no `Sealed`, without reading them."""
+    """Return whether packed bytes may contain a `Sealed`, without decoding them. False is definite."""
     return _SEAL in data
 
 
 def bare(data: bytes) -> bytes:
-    """Return bytes that are equal for equal values: no tags, and of each `Sealed` only the digest."""
+    """Normalize packed bytes for comparison: remove tags, and reduce each `Sealed` to its digest."""
     if data.startswith(_UNSORTED) and (flat_map := _unpack_flat(data)) is not None:
         return _pack_sorted(flat_map)
     data = _changed(data, essence)
@@ -106,32 +108,32 @@ def bare(data: bytes) -> bytes:
     try:
         return cast("bytes", msgpack.packb(msgpack.unpackb(data, ext_hook=cut)))
     except (ValueError, msgpack.UnpackException):
-        return data  # They hold no value, so they are equal to themselves only.
+        return data  # Undecodable bytes compare equal only to themselves.
 
 
 def is_tagged(data: bytes) -> bool:
-    """Return False if packed bytes surely hold no tag, without reading them."""
-    return data.find(_MARK_BYTES) >= 0  # `in` first tries, and fails, to read it as an int.
+    """Return whether packed bytes may contain a tag, without decoding them. False is definite."""
+    return data.find(_MARK_BYTES) >= 0  # Faster than `in`, which first tries the operand as an int.
 
 
 def untagged(data: bytes) -> bytes:
-    """Return packed bytes as the releases before format 3 can read them; see `raftoral.tagged.flat`."""
+    """Convert packed bytes to the form that releases before format 3 can read. See `raftoral.tagged.flat`."""
     return _changed(data, partial(flat, packable=True))
 
 
 def _changed(data: bytes, change: Callable[[Any], Any]) -> bytes:
-    """Return packed bytes with ``change`` applied to their value, if they hold tags."""
+    """Apply ``change`` to the value of packed bytes and repack it. Bytes without tags are returned as is."""
     if _MARK_BYTES not in data:
         return data
     try:
         return pack_message(change(unpack_trusted(data)), INT_MAX)
     except (CorruptionError, InvalidInput, RecursionError):
-        return data  # They hold no value, so they are equal to themselves only.
+        return data  # Undecodable bytes compare equal only to themselves.
 
 
 # ------------------------------------------------------------------ values
 class _Unfit(Exception):
-    """What cannot be stored, and where inside the value; never leaves this module."""
+    """A value cannot be stored. ``place`` is the path to the offending part, innermost first. Internal only."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -139,7 +141,7 @@ class _Unfit(Exception):
 
 
 class _TooDeep(_Unfit):
-    """Nesting beyond the limit, which only the outermost call knows."""
+    """A value is nested too deeply. The outermost call appends the limit to the message."""
 
 
 def pack(
@@ -150,11 +152,12 @@ def pack(
     depth_max: int = DEPTH_MAX,
     names: Sequence[str] = (),
 ) -> bytes:
-    """Return the canonical bytes of a value; ``floats`` allows finite floats in it.
+    """Return the canonical encoding of a value. ``floats`` allows finite floats.
 
-    Raises `InvalidInput` for what no history can hold (a float, a set, an int beyond 64 bit, a
-    map whose keys are not text, nesting beyond ``depth_max``, more than 100,000 items in one list), naming
-    the place, and `LimitExceeded` above 256 KiB. ``names`` are how the items of a list are called.
+    Raises `InvalidInput`, naming the offending part, for anything that a history cannot hold: a float, a set, an
+    int beyond 64 bits, a map with non-string keys, nesting beyond ``depth_max``, or more than 100,000 items in
+    one list. Raises `LimitExceeded` above ``bytes_max`` (256 KiB by default). ``names`` labels the items of a
+    top-level list in error messages.
     """
     try:
         data: bytes = _pack(_canonical(value, DEPTH_MAX - depth_max, floats))
@@ -175,26 +178,26 @@ def pack(
 
 
 def pack_value(value: object, *, floats: bool = True) -> bytes:
-    """Return `pack` of a value that an event is to hold."""
+    """`pack` a value that will be stored in an event."""
     return pack(value, floats=floats, depth_max=VALUE_DEPTH_MAX)
 
 
 def pack_message(message: object, bytes_max: int) -> bytes:
-    """Return `pack` of a request or a response, which has room for any stored value."""
+    """`pack` a request or response, with a depth limit that allows for any stored value inside it."""
     return pack(message, floats=True, bytes_max=bytes_max, depth_max=MESSAGE_DEPTH_MAX)
 
 
 def unpack_message(data: bytes) -> Value:
-    """Return `unpack` of what `pack_message` wrote."""
+    """Decode the output of `pack_message`."""
     return unpack(data, MESSAGE_DEPTH_MAX)
 
 
 def unpack(data: bytes, depth_max: int = DEPTH_MAX) -> Value:
-    """Return the value of canonical bytes; `CorruptionError` for any others.
+    """Decode canonical bytes. Raises `CorruptionError` for any other bytes.
 
-    Exactly what `pack` writes is read, with finite floats: no map key twice or out of order, no
-    number, length or kind in another form than the one that `pack` chooses, nothing nested deeper
-    than ``depth_max``. Callers bound ``data`` before.
+    Accepts exactly what `pack` writes, with finite floats. It rejects duplicate or unsorted map keys,
+    non-canonical forms of numbers, lengths and types, and nesting deeper than ``depth_max``. The caller must
+    limit the size of ``data``.
     """
     if depth_max > 0 and (flat_map := _unpack_flat(data)) is not None:
         return flat_map
@@ -205,10 +208,10 @@ def unpack(data: bytes, depth_max: int = DEPTH_MAX) -> Value:
 
 
 def unpack_trusted(data: bytes) -> Value:
-    """Return the value of bytes that `unpack` has taken before; `CorruptionError` for damage.
+    """Decode bytes that `unpack` has already validated. Raises `CorruptionError` if they are undecodable.
 
-    For what is read again and again from where only checked bytes are kept. It finds bytes that
-    hold nothing, and accepts some that `pack` would not write.
+    Use it for repeated reads from storage that holds only validated bytes. It skips the canonical-form check, so
+    it accepts some bytes that `pack` would not write.
     """
     try:
         value: Value = msgpack.unpackb(
@@ -225,7 +228,7 @@ def unpack_trusted(data: bytes) -> Value:
 
 
 def unpack_first(data: bytes, count: int) -> list[Any]:
-    """Return the first items of a packed list that `unpack` has taken before, and read no others."""
+    """Decode only the first ``count`` items of a packed list that `unpack` has already validated."""
     reader = msgpack.Unpacker(strict_map_key=True, max_buffer_size=len(data))
     reader.feed(data)
     reader.read_array_header()
@@ -233,7 +236,7 @@ def unpack_first(data: bytes, count: int) -> list[Any]:
 
 
 def _is_canonical(value: Any, data: bytes, depth_max: int) -> bool:
-    """Return whether ``data``, which was read as ``value``, is what `pack` makes of that."""
+    """Return whether ``data``, which decoded to ``value``, is the canonical encoding of that value."""
     if type(value) is Sealed:
         return data == pack_sealed(value.digest, value.data)
     try:
@@ -241,20 +244,20 @@ def _is_canonical(value: Any, data: bytes, depth_max: int) -> bool:
             len(data) > depth_max and len(data.translate(None, _NO_CONTAINER)) > depth_max
         ):
             value = _canonical(value, DEPTH_MAX - depth_max, floats=True)
-        # Without such bytes there is nothing to sort, and nothing that cannot be stored.
+        # Without such bytes, the value has nothing to sort and nothing that cannot be stored.
         return bool(data == _pack(value))
     except (_Unfit, UnicodeEncodeError):
         return False
 
 
 _MANY_FORMS: Final = re.compile(rb"[\x81-\x8f\xc7-\xcb\xcf\xd4-\xd8\xde\xdf]")
-"""Any byte that can begin a map with a key, an extension, a float or an integer above 63 bit."""
+"""Matches any byte that can start a non-empty map, an extension, a float or an integer above 63 bits."""
 _NO_CONTAINER: Final = bytes({*range(256)} - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
-"""All bytes that cannot begin a list or a map."""
+"""All bytes that cannot start a list or a map."""
 
 
 def _canonical(value: Any, depth: int, floats: bool) -> Any:
-    """Return ``value`` in the form that packs canonically, or refuse it."""
+    """Return ``value`` in a form that packs canonically. Raises `_Unfit` if it cannot be stored."""
     kind = type(value)
     if kind in _PLAIN:
         return value
@@ -277,7 +280,7 @@ def _canonical(value: Any, depth: int, floats: bool) -> Any:
 
 
 def _canonical_tagged(value: Any, depth: int) -> list[Any]:
-    """Return the list that stands for a tagged value. It may hold floats, and a map keeps its order."""
+    """Return the list that encodes a tagged value. It may contain floats, and a map keeps its key order."""
     kind = type(value)
     if kind is TaggedMap and depth < DEPTH_MAX and len(value) <= ITEMS_MAX:
         payload: Any = _canonical_map(value, depth + 1, floats=True, order=iter)
@@ -292,7 +295,7 @@ def _canonical_tagged(value: Any, depth: int) -> list[Any]:
         has_keys = kind is TaggedMap and type(extra) is list
         if not has_keys and (type(extra) not in (list, int) or not _is_flat(extra)):
             raise _Unfit("has a damaged tag")
-        # The keys of a map are on the level of its values; nothing else here is nested.
+        # A map's keys count at the same depth as its values. No other `extra` is nested.
         extra = _canonical(extra, depth if has_keys else 0, floats=True)
     return [_MARK, value.tag, payload, extra]
 
@@ -305,7 +308,7 @@ def _from_list(items: list[Any]) -> Any:
     if not items or items[0] is not _MARK:
         return items
     if len(items) == 3 and type(items[2]) is dict and type(items[1]) is str and not items[1]:
-        return TaggedMap(items[2])  # The most common one: a map whose keys are not sorted.
+        return TaggedMap(items[2])  # The most common case: a map with unsorted keys.
     try:
         _, tag, payload, *extra = items
         if type(tag) is str:
@@ -350,7 +353,7 @@ def _canonical_map(
 
 def _to_ext(value: object) -> msgpack.ExtType:
     if isinstance(value, Decimal):
-        # Its constructor checks what is known here, and takes longer than all the rest.
+        # Bypass the ExtType constructor: its checks are redundant here and dominate the cost.
         return tuple.__new__(msgpack.ExtType, (_DECIMAL, _decimal_text(value).encode()))
     if isinstance(value, Money):
         return msgpack.ExtType(_MONEY, f"{value.currency}{_decimal_text(value.amount)}".encode())
@@ -411,7 +414,7 @@ def _finite(text: str) -> Decimal:
 
 
 def _at(place: list[str | int], names: Sequence[str]) -> str:
-    """Return how a message calls a place inside a value; it was noted from the inside out."""
+    """Format the path to a part of a value for an error message. ``place`` lists it innermost first."""
     text = ""
     for depth, part in enumerate(reversed(place)):
         if depth == 0 and type(part) is int and part < len(names):
@@ -421,21 +424,21 @@ def _at(place: list[str | int], names: Sequence[str]) -> str:
 
 
 # ------------------------------------------------------------------ flat maps
-# A map of atoms is the most common result of an activity, and every member checks each result. Here msgspec
-# checks types and ranges while it reads, so no Python code visits the items.
+# A map of scalars is the most common activity result, and every member validates every result. This fast path
+# lets msgspec check types and ranges while decoding, so no Python code visits the items.
 _ATOMS: Final = frozenset({type(None), bool, int, float, str})
 _Int: TypeAlias = Annotated[int, msgspec.Meta(ge=INT_MIN, le=INT_MAX)]
 _Finite: TypeAlias = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 _read_flat: Final = msgspec.msgpack.Decoder(dict[str, bool | _Int | _Finite | str | None]).decode
 _pack_sorted: Final = msgspec.msgpack.Encoder(order="sorted").encode
 _FLAT_HEADS: Final = frozenset(bytes([first]) for first in (*range(0x81, 0x90), 0xDE))
-"""How a map of 1 to 65,535 items begins."""
+"""The possible first bytes of a map with 1 to 65,535 items."""
 _UNSORTED: Final = _pack([_MARK, "", None])[:-1]
-"""What stands before a map that keeps the order of its keys."""
+"""The prefix of a map that keeps its key order."""
 
 
 def _unpack_flat(data: bytes) -> dict[str, Value] | None:
-    """Return the flat map of canonical bytes; None for any other bytes."""
+    """Decode the canonical bytes of a flat map. Return None for any other bytes."""
     plain = data.removeprefix(_UNSORTED)
     if plain[:1] not in _FLAT_HEADS:
         return None
@@ -451,9 +454,9 @@ def _unpack_flat(data: bytes) -> dict[str, Value] | None:
 
 
 def pack_flat(value: dict[Any, Any]) -> tuple[Value, bytes] | None:
-    """Return the stored form of a flat map, which keeps the order of its keys, and `pack_value` of that.
+    """Return the stored form of a flat map, which keeps its key order, and the `pack_value` of that form.
 
-    None if it is another map, or cannot be stored as it is.
+    Returns None if the map is not flat or cannot be stored as is.
     """
     if not (_ATOMS.issuperset(map(type, value.values())) and {*map(type, value)} == {str}):
         return None
@@ -467,23 +470,23 @@ def pack_flat(value: dict[Any, Any]) -> tuple[Value, bytes] | None:
     return (items, data) if [*items] == sorted(items) else (TaggedMap(items), _UNSORTED + data)
 
 
-# ------------------------------------------------------------------ records of our own
+# ------------------------------------------------------------------ internal records
 Packed: TypeAlias = msgspec.Raw
-"""A field of a record that is left as its bytes, for `pack_record` and `record_reader`."""
+"""A record field that stays encoded, for `pack_record` and `record_reader`."""
 
 pack_record: Final[Callable[[Sequence[Any]], bytes]] = msgspec.msgpack.Encoder().encode
-"""Return the bytes of one of the library's own records: a list of ints, texts and bytes.
+"""Encode one of the library's internal records: a list of ints, strings and bytes.
 
-No check and no sorting: records are written by this library only, hold no maps and are equal where
-their fields are. A named tuple is the list of its fields.
+Nothing is validated or sorted. Only this library writes records, and they contain no maps, so equal fields give
+equal bytes. A named tuple is encoded as the list of its fields.
 """
 
 
 def trimmed(record: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return the fields of a named tuple without those at its end that have their defaults.
+    """Return the fields of a named tuple, omitting trailing fields that equal their defaults.
 
-    What is stored so is read again by calling the type. A field that is added later, last and with a
-    default, changes no bytes until it has another value.
+    Calling the type on the result restores them. A new last field with a default therefore changes no stored
+    bytes until it has another value.
     """
     defaults: dict[str, Any] = record._field_defaults  # type: ignore[attr-defined]
     if not defaults:
@@ -497,27 +500,27 @@ def trimmed(record: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 UNREADABLE: Final = (msgspec.DecodeError, ValueError)
-"""What a function of `record_reader` raises for bytes that hold no record of its type."""
+"""The exceptions that a `record_reader` function raises for bytes that are not a record of its type."""
 
 
 def record_reader(kind: Any) -> Callable[[bytes | memoryview], Any]:
-    """Return a function that reads records of one type: named tuples, or lists or tuples of some.
+    """Return a decoder for records of one type: a named tuple, or a list or tuple of them.
 
-    The types of all fields are checked while it reads, and no length is believed that the bytes do
-    not hold; it raises `UNREADABLE`. Bounds of numbers are for the caller to check.
+    The decoder checks the types of all fields, and rejects declared lengths that exceed the input. It raises
+    `UNREADABLE`. The caller must check the ranges of numbers.
     """
     return msgspec.msgpack.Decoder(kind).decode
 
 
 def bounded(kind: Any, **limits: Any) -> Any:
-    """Return a type for `record_reader` that has limits, named as in `msgspec.Meta`."""
+    """Return a constrained type for `record_reader`. ``limits`` are the arguments of `msgspec.Meta`."""
     return Annotated[kind, msgspec.Meta(**limits)]
 
 
 def unpack_record(data: bytes | memoryview) -> list[Any]:
-    """Return the list that `pack_record` wrote; `CorruptionError` if ``data`` holds none.
+    """Decode the output of `pack_record` as a list. Raises `CorruptionError` if ``data`` is not a record.
 
-    Bounded by the length of ``data`` itself: no array, map or text may claim more than is there.
+    No array, map or string may declare a length beyond that of ``data``.
     """
     try:
         record = msgpack.unpackb(
@@ -531,7 +534,7 @@ def unpack_record(data: bytes | memoryview) -> list[Any]:
 
 
 def unpack_tuple(data: bytes) -> tuple[Any, ...]:
-    """Return `unpack_record` with a tuple for each list."""
+    """Like `unpack_record`, but decode each list as a tuple."""
     try:
         record = msgpack.unpackb(data, use_list=False, max_map_len=0, max_ext_len=0)
     except (ValueError, msgpack.UnpackException) as error:

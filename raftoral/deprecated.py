@@ -1,6 +1,6 @@
-"""Python names and arguments that an earlier release offered. They work, and warn.
+"""Deprecated Python names and arguments. They still work, but issue a warning.
 
-Deprecated commands are in `raftoral.cli.deprecated`, deprecated syntax is in `raftoral.lang.deprecated`.
+Deprecated commands are in `raftoral.cli.deprecated`, and deprecated syntax is in `raftoral.lang.deprecated`.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ def _is_ours(frame: FrameType) -> bool:
 
 
 def renamed(name: str) -> str:
-    """Return the current name for the package's ``__getattr__``.
+    """Warn about a deprecated name and return its replacement. Called by the package's ``__getattr__``.
 
-    ``from raftoral import *`` fetches every name, whether the program uses it or not, and gets no warning.
+    ``from raftoral import *`` fetches every name, used or not, so it triggers no warning.
     """
     caller = sys._getframe(2)  # noqa: SLF001
     is_probe = caller.f_code.co_filename.startswith("<frozen importlib")
@@ -53,7 +53,7 @@ def renamed(name: str) -> str:
 def start_arguments(
     workflow: T | None, args: tuple[Any, ...], keywords: dict[str, Any]
 ) -> tuple[T, tuple[Any, ...]]:
-    """Return the workflow and the arguments of a `World.start` that may have ``name=`` and ``given=``."""
+    """Return the workflow and arguments of a `World.start` call that may use ``name=`` and ``given=``."""
     if workflow is None and "name" in keywords:
         warn("World.start(name=...)", "pass the workflow as the first argument")
         workflow = keywords.pop("name")

@@ -1,11 +1,15 @@
-"""Every error of the library, grouped by what to do about it.
+"""The library's exceptions, grouped by how to handle them.
 
-`UsageError`: correct the call. `Unavailable`: try again. `PeerError`: the connection was closed.
-`CorruptionError`, `StorageFailed` and `ReleaseTooOld`: the node stopped to protect its data. `WorkflowFailed`: the
-workflow or an activity failed. A bug in Raftoral itself is an `AssertionError`, not one of these.
+- `UsageError`: correct the call.
+- `Unavailable`: try again.
+- `PeerError`: the connection was closed.
+- `CorruptionError`, `StorageFailed`, `ReleaseTooOld`: the node stopped to protect its data.
+- `WorkflowFailed`: the workflow or an activity failed.
 
-Each error has a stable ``code`` that crosses the HTTP boundary, and a message that says what to do.
-What a message quotes from a run is kept apart from the explanation, so that it can be hidden from a caller.
+A bug in Raftoral itself raises `AssertionError` instead.
+
+Each error has a stable ``code`` that is sent over HTTP, and a message that says what to do. Run data that a
+message quotes is stored separately from the explanation, so that it can be hidden from a caller.
 """
 
 from __future__ import annotations
@@ -25,11 +29,11 @@ class RaftoralError(Exception):
     code: ClassVar[str] = "error"
     _parts: tuple[str, str] | None = None
     _fallback: ClassVar[str] = ""
-    """Set by classes that often quote a run: their explanation, unless `quoting` has divided the message."""
+    """The explanation to use if `quoting` has not split the message. Set by classes that often quote run data."""
 
     @property
     def explanation(self) -> str:
-        """The message without what it quotes from a run."""
+        """The message without any quoted run data."""
         return self._parts[0] if self._parts else self._fallback or str(self)
 
     @property
@@ -38,14 +42,14 @@ class RaftoralError(Exception):
         return self._parts[1] if self._parts else self._fallback and str(self)
 
     def quoting(self, text: str) -> Self:
-        """Declare that the message has no data of a run, and append ``text``, which may; return this error."""
+        """Mark the current message as free of run data, append ``text``, which may contain some, and return self."""
         self._parts = str(self), text
         if text:
             self.args = (f"{self}: {text}",)
         return self
 
 
-# ------------------------------------------------------------------ the caller's turn
+# ------------------------------------------------------------------ the caller's errors
 class UsageError(RaftoralError):
     """The call is wrong; the message says how to correct it."""
 
@@ -77,15 +81,15 @@ class UnknownDefinition(UsageError):
 
 
 class UnknownRun(UsageError):
-    """No run has this id, or its retention time is over."""
+    """No run has this id, or its retention time has expired."""
 
     code = "unknown_run"
 
 
 class ResultExpired(UsageError):
-    """The run has ended, and the retention time of its history and result is over.
+    """The run has ended, and the retention time of its history and result has expired.
 
-    Its id cannot be used again yet: use another id for new work.
+    Its id cannot be reused yet: use another id for new work.
     """
 
     code = "result_expired"
@@ -98,7 +102,7 @@ class UnknownQuery(UsageError):
 
 
 class RunConflict(UsageError):
-    """Another workflow or input has this run id, or the state of the run does not allow the request."""
+    """The run id is in use with another workflow or input, or the run's state does not allow the request."""
 
     code = "run_conflict"
     _fallback = "the state of the run does not allow this"
@@ -121,13 +125,13 @@ class RunParked(UsageError):
 
 
 class UnknownCallback(UsageError):
-    """This is not the token of a callback, or the retention time of its run is over."""
+    """The token does not belong to a callback, or the retention time of its run has expired."""
 
     code = "unknown_callback"
 
 
 class CallbackOver(UsageError):
-    """The callback has a different result already, or its run no longer waits for it."""
+    """The callback already has a different result, or its run is no longer waiting for it."""
 
     code = "callback_done"
 
@@ -151,7 +155,7 @@ class ScheduleConflict(UsageError):
 
 
 class DefinitionRefused(UsageError):
-    """The workflow cannot be deployed, for example because its version exists with other code."""
+    """The workflow cannot be deployed, for example because its version already exists with different code."""
 
     code = "definition_refused"
 
@@ -198,18 +202,18 @@ class ProposalUnknown(Unavailable):
 
 
 class NoMajority(ProposalUnknown):
-    """Most nodes of a group do not answer, so it can decide nothing now; the message names them.
+    """A majority of a group's nodes are unreachable, so the group cannot commit. The message names them.
 
-    Start them, then try again. A change that was asked for may still take effect.
+    Start them, then try again. A change that was already requested may still take effect.
     """
 
     code = "no_majority"
 
 
 class DiskFull(Unavailable):
-    """Disks are almost full, so no new work is accepted; running work goes on. The message names the nodes.
+    """Disks are almost full, so new work is rejected while running work continues.
 
-    Free some space there, then try again; no node needs a restart.
+    The message names the nodes. Free some disk space on them, then try again; no restart is needed.
     """
 
     code = "disk_full"
@@ -222,24 +226,24 @@ class CodecFailed(Unavailable):
 
 
 class WrongGroup(Unavailable):
-    """This id belongs to another group now, and this node does not know it yet. Try again."""
+    """The id has moved to another group, and this node's routing is out of date. Try again."""
 
     code = "wrong_group"
 
 
 class NodeStopped(Unavailable):
-    """The node was stopped while the call waited."""
+    """The node was stopped while the call was in flight."""
 
     code = "node_stopped"
 
 
 class NodeRemoved(NodeStopped):
-    """The node was removed from its cluster and has stopped; it cannot come back."""
+    """The node was removed from its cluster and has stopped. It cannot rejoin."""
 
     code = "node_removed"
 
 
-# ------------------------------------------------------------------ the peer's or the disk's fault
+# ------------------------------------------------------------------ peer and disk errors
 class PeerError(RaftoralError):
     """Another node sent an invalid message; its connection is closed."""
 
@@ -247,13 +251,13 @@ class PeerError(RaftoralError):
 
 
 class NotTrusted(PeerError):
-    """The TLS handshake failed: a certificate is missing, expired, of another CA or of another."""
+    """The TLS handshake failed: a certificate is missing, expired, from another CA, or for another identity."""
 
     code = "not_trusted"
 
 
 class StorageFailed(RaftoralError):
-    """A write or a sync to disk failed, so the node stops. It has acknowledged nothing that was lost."""
+    """A write or sync to disk failed, so the node stops. No acknowledged data was lost."""
 
     code = "storage_failed"
 
@@ -273,19 +277,23 @@ class CorruptionError(RaftoralError):
     code = "corruption"
 
 
-# ------------------------------------------------------------------ the workflow's own
+# ------------------------------------------------------------------ workflow errors
 class WorkflowFailed(RaftoralError):
-    """A workflow or an activity failed: the name, the message and the ``details`` of its error.
+    """A workflow or an activity failed with the error ``name``, a ``message`` and ``details``.
 
-    Raised in a workflow at the step whose activity failed, after all retries. Workflows and
-    activities raise it to fail on purpose. ``attempts`` is the number of attempts of the activity,
-    0 for other failures. ``where`` is the last line of the activity's own code that raised it, such as
-    ``shop.py:41 in charge``; empty if that is not known. ``traceback`` has the causes and the application's
-    frames as text, ``classes`` the names of the original exception's class and its bases. These three
-    depend on the code that failed, so a workflow should report them and not branch on them.
+    It is raised in a workflow at the step whose activity failed, after all retries. Workflows and activities also
+    raise it to fail on purpose.
 
-    The ``name`` is a constant such as ``CardDeclined``. Every reader of the run sees it, also without
-    the scope ``values``, so data belongs in ``message`` or ``details``.
+    - ``attempts``: the number of attempts of the activity; 0 for other failures.
+    - ``where``: the innermost line of the activity's own code that raised the error, such as ``shop.py:41 in
+      charge``; empty if unknown.
+    - ``traceback``: the causes and the application's frames, as a string.
+    - ``classes``: the names of the original exception's class and its bases.
+
+    The last three depend on the code that failed, so a workflow should report them but not branch on them.
+
+    ``name`` is a constant such as ``CardDeclined``. It is visible to every reader of the run, even without the
+    scope ``values``, so data belongs in ``message`` or ``details``.
     """
 
     code = "workflow_failed"
@@ -317,7 +325,7 @@ class WorkflowFailed(RaftoralError):
 
 
 class UpdateRefused(WorkflowFailed):
-    """The workflow rejected an update; name, message and details are from the error of its handler."""
+    """The workflow rejected an update. The name, message and details are those of its handler's error."""
 
     code = "update_refused"
 
@@ -330,10 +338,10 @@ class QueryFailed(RaftoralError):
 
 
 class Cancelled(BaseException):
-    """The run, or one of its branches, is being cancelled. Raised at the step where it waits.
+    """The run, or one of its branches, is being cancelled. Raised at the step where it is waiting.
 
-    It is not an `Exception`, so `except Exception` around a step does not catch it. A workflow may
-    catch it to clean up, with steps as usual, and must raise it again.
+    It is not an `Exception`, so `except Exception` around a step does not catch it. A workflow may catch it to
+    clean up, using ordinary steps, and must then re-raise it.
     """
 
     def __init__(self, reason: str = "") -> None:
@@ -342,7 +350,7 @@ class Cancelled(BaseException):
 
 
 class NonDeterminismError(RaftoralError):
-    """The code does not repeat what the history has recorded; ``where`` is the line that differs."""
+    """The code diverges from the recorded history. ``where`` is the line that differs."""
 
     code = "non_determinism"
     _fallback = "the code does not repeat the history"
@@ -365,9 +373,9 @@ class NonDeterminismError(RaftoralError):
         self.where = where
 
 
-# ------------------------------------------------------------------ across a boundary
+# ------------------------------------------------------------------ serialization
 def plain_kinds(root: type[RaftoralError] = RaftoralError) -> dict[str, type[RaftoralError]]:
-    """Return the errors below ``root`` that are made of a message alone, by code."""
+    """Return ``root`` and its subclasses whose constructor takes only a message, by code."""
     found = {root.code: root} if root.__init__ is Exception.__init__ else {}
     for child in root.__subclasses__():
         if child.__module__ == __name__:
@@ -380,11 +388,11 @@ _FIELDS: dict[type[RaftoralError], tuple[str, ...]] = {
     NotLeader: ("leader",),
     NonDeterminismError: ("run_id", "position", "recorded", "yielded", "where"),
 }
-"""The attributes that cross a boundary; each is also an argument of the constructor."""
+"""The attributes that are serialized. Each is also a constructor argument."""
 
 
 def to_fields(error: RaftoralError) -> dict[str, Any]:
-    """Return an error as plain fields, for clients and other nodes. Empty ones are left out."""
+    """Serialize an error as plain fields, for clients and other nodes. Empty fields are omitted."""
     found: dict[str, Any] = {"code": error.code, "message": str(error)}
     explanation, quoted = error._parts or ("", "")  # noqa: SLF001
     if isinstance(error, WorkflowFailed):
@@ -396,7 +404,7 @@ def to_fields(error: RaftoralError) -> dict[str, Any]:
 
 
 def from_fields(fields: Mapping[str, Any]) -> RaftoralError:
-    """Return the error that `to_fields` described; a `RaftoralError` if this release does not know its code."""
+    """Rebuild an error from the output of `to_fields`. An unknown code gives a plain `RaftoralError`."""
     kind = _kinds(RaftoralError).get(str(fields.get("code")), RaftoralError)
     message, quoted = str(fields.get("message")), str(fields.get("quoted", ""))
     known = {name: fields[name] for name in _field_names(kind) if name in fields}
@@ -404,7 +412,9 @@ def from_fields(fields: Mapping[str, Any]) -> RaftoralError:
         if "name" not in known:  # Releases up to 0.3 send ``name: message`` as one string.
             known["name"], _, quoted = message.partition(": ")
         return kind(message=quoted, **known)
-    error = kind.__new__(kind, message)  # The constructor would write the message anew.
+    error = kind.__new__(
+        kind, message
+    )  # Skip the constructor, which would format the message again.
     vars(error).update(dict.fromkeys(_field_names(kind), None if kind is NotLeader else "") | known)
     if "explanation" in fields:
         error._parts = str(fields["explanation"]), quoted  # noqa: SLF001
@@ -416,7 +426,7 @@ def _field_names(kind: type[RaftoralError]) -> tuple[str, ...]:
 
 
 def _kinds(root: type[RaftoralError]) -> dict[str, type[RaftoralError]]:
-    """Return the library's errors by code; a subclass without a code of its own is its base."""
+    """Return the library's errors by code. If a subclass inherits its code, the base class is used."""
     found: dict[str, type[RaftoralError]] = {}
     for child in root.__subclasses__():
         if child.__module__.startswith("raftoral."):

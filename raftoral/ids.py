@@ -1,7 +1,7 @@
-"""The names of numbers and texts that must not be mixed up.
+"""Distinct types for the numbers and strings that must not be confused.
 
-Owns nothing but types. An *index* is a place in a Raft log, a *position* a place in one run's
-history, a *term* a reign; mixing them is a type error, not a bug found at night.
+An *index* locates an entry in a Raft log, a *position* locates an event in a run's history, and a *term* is a
+Raft election period. Mixing them up is a type error.
 """
 
 from __future__ import annotations
@@ -9,27 +9,27 @@ from __future__ import annotations
 from typing import Final, NewType
 
 NodeId = NewType("NodeId", int)
-"""One process of the cluster; given out by group 0, never reused. 0 means no node."""
+"""Identifies one process of the cluster. Assigned by group 0 and never reused; 0 means no node."""
 
 GroupId = NewType("GroupId", int)
-"""One Raft log: 0 manages, 1..n execute."""
+"""Identifies one Raft log. Group 0 manages the cluster, and groups 1..n execute runs."""
 
 Term = NewType("Term", int)
 Index = NewType("Index", int)
-"""Place of an entry in a group's log; the first entry has index 1."""
+"""The index of an entry in a group's log, from 1."""
 
 RunId = NewType("RunId", str)
 Position = NewType("Position", int)
-"""Place of an event in one run's history, from 0."""
+"""The position of an event in a run's history, from 0."""
 
 Version = NewType("Version", int)
 Epoch = NewType("Epoch", int)
-"""Fencing number of an owner: the log index of the entry that made it the owner."""
+"""An owner's fencing token: the log index of the entry that made it the owner."""
 
 Millis = NewType("Millis", int)
-"""Milliseconds since 1970 UTC on a group's own clock, or a span of milliseconds."""
+"""A timestamp in milliseconds since 1970 UTC on a group's clock, or a duration in milliseconds."""
 
 NOBODY: Final = NodeId(0)
 MANAGEMENT: Final = GroupId(0)
 SLOTS: Final = 1024
-"""How many slots the run ids are hashed into; each slot belongs to one execution group."""
+"""Number of slots that run ids are hashed into. Each slot belongs to one execution group."""

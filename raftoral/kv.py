@@ -1,7 +1,7 @@
-"""Ordered keys and values: what a state machine is allowed to see of a disk.
+"""The ordered key-value interface through which state machines access storage.
 
-Owns the small interface and two forms of it: `MemoryKeyValue`, a sorted map for tests, in-memory
-nodes and the simulator, and `Overlay`, the transaction in which one `apply` collects its writes.
+It has two implementations here. `MemoryKeyValue` is a sorted map for tests, in-memory nodes and the simulator.
+`Overlay` is the transaction in which one `apply` collects its writes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 _INSERTED_MAX: Final = 16
-"""Up to so many new keys are inserted into a sorted list one by one; for more it is sorted again."""
+"""Up to this many new keys are inserted into a sorted list one by one. For more, the list is re-sorted."""
 
 
 class Reader(Protocol):
@@ -27,11 +27,11 @@ class Reader(Protocol):
     def scan(
         self, prefix: bytes, start: bytes = b"", *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs whose key begins with ``prefix``, ascending, from ``start`` on.
+        """Yield the pairs whose key starts with ``prefix``, in ascending order from ``start``.
 
-        ``start`` is a whole key (not relative to the prefix); empty means from the first one.
-        With ``reverse`` the order is descending, from ``start`` (inclusive) down. What happens to
-        pairs written during the scan is undefined: collect before you write.
+        ``start`` is an inclusive, complete key (not relative to the prefix); if empty, the whole prefix is
+        scanned. With ``reverse``, the scan descends from ``start``. It is undefined whether a scan sees pairs
+        written during it, so collect the results before writing.
         """
         ...
 
@@ -49,7 +49,7 @@ class Transaction(Reader, Protocol):
 
 
 class MemoryKeyValue:
-    """A sorted map in memory with the interface of a disk."""
+    """An in-memory sorted map that implements `Transaction`."""
 
     def __init__(self, pairs: Mapping[bytes, bytes] | None = None) -> None:
         self._values: dict[bytes, bytes] = dict(pairs or {})
@@ -80,21 +80,21 @@ class MemoryKeyValue:
     def between(
         self, low: bytes, high: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs with low <= key < high; None as ``high`` means to the end."""
+        """Yield the pairs with low <= key < high. If ``high`` is None, there is no upper bound."""
         keys = _slice(self._keys, low, high)
         for key in reversed(keys) if reverse else keys:
             yield key, self._values[key]
 
     def items(self) -> dict[bytes, bytes]:
-        """Return a copy of everything, for comparison."""
+        """Return a copy of all pairs, for comparison."""
         return dict(self._values)
 
 
 class Overlay:
-    """Writes not yet handed over, on top of a reader.
+    """A transaction that buffers writes on top of a reader.
 
-    `writes` maps each touched key to its new value, None for a deletion; it is for reading only.
-    The owner of the disk puts them into its batch and then calls `clear`.
+    `writes` maps each written key to its new value, or to None for a deletion. Treat it as read-only. The storage
+    layer copies the writes into its batch and then calls `clear`.
     """
 
     __slots__ = ("_base", "_order", "writes")
@@ -103,7 +103,7 @@ class Overlay:
         self._base = base
         self.writes: dict[bytes, bytes | None] = {}
         self._order: list[bytes] = []
-        """The keys that `writes` had at the last scan, sorted. Most transactions never scan."""
+        """The sorted keys of `writes` as of the last scan. Built lazily, because most transactions never scan."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key`` as this transaction sees it."""
@@ -122,7 +122,7 @@ class Overlay:
     def scan(
         self, prefix: bytes, start: bytes = b"", *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs under ``prefix``, own writes included; see `Reader.scan`."""
+        """Yield the pairs under ``prefix``, including buffered writes; see `Reader.scan`."""
         stored = self._base.scan(prefix, start, reverse=reverse)
         order = self._order
         if new := len(self.writes) - len(order):
@@ -149,7 +149,7 @@ class Overlay:
         *,
         reverse: bool,
     ) -> Iterator[tuple[bytes, bytes]]:
-        """It keeps the ``writes``, because a long scan goes on after a `clear`."""
+        """Merge buffered and stored pairs. Takes ``writes`` as an argument because a scan can outlive `clear`."""
         position = 0
         for key, value in stored:
             while position < len(mine) and (
@@ -168,7 +168,7 @@ class Overlay:
                 yield own, written
 
     def absorb(self, newer: Overlay) -> None:
-        """Take over the writes of ``newer``, which is empty afterwards."""
+        """Move the writes of ``newer`` into this overlay, leaving ``newer`` empty."""
         if self.writes:
             self.writes.update(newer.writes)
         else:
@@ -176,7 +176,7 @@ class Overlay:
         newer.clear()
 
     def pour(self, txn: Transaction) -> None:
-        """Put the writes into ``txn``."""
+        """Copy the writes into ``txn``."""
         if type(txn) is Overlay:
             txn.writes.update(self.writes)
             return
@@ -187,13 +187,13 @@ class Overlay:
                 txn.put(key, value)
 
     def clear(self) -> None:
-        """Forget the writes, after they were handed over."""
+        """Discard the writes, once they have been copied elsewhere."""
         self.writes = {}
         self._order = []
 
 
 def _bounds(prefix: bytes, start: bytes, *, reverse: bool) -> tuple[bytes, bytes | None]:
-    """Return the first key of a scan and the first one behind it; None if there is no end."""
+    """Return the inclusive lower and exclusive upper bound of a scan. The upper bound is None if unbounded."""
     end = prefix_end(prefix)
     if not start:
         return prefix, end
@@ -210,7 +210,7 @@ def _slice(keys: list[bytes], low: bytes, high: bytes | None) -> list[bytes]:
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """Return the first key behind every key that begins with ``prefix``; None if there is none."""
+    """Return the smallest key that sorts after every key with this prefix, or None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     if not stripped:
         return None

@@ -1,9 +1,11 @@
-"""OpenTelemetry: a run is a trace, with its children; steps and attempts are spans. The extra ``otel``.
+"""OpenTelemetry tracing: a run and its children form a trace, and steps and attempts are spans.
 
-All ids follow from the run's id and the step's path. So any node can write a span without a word from another one,
-and an activity's own spans find their parent before that is written. The spans of a run are written when it ends,
-from its committed history, so another member writes them if the owner is killed. These spans bypass the SDK's
-tracer, so its settings are applied here: ``OTEL_SDK_DISABLED``, the sampler and the span limits.
+Needs the extra ``otel``. All ids are derived from the run's id and the step's path. Any node can therefore write
+a span without coordination, and an activity's own spans can refer to their parent before it is written.
+
+A run's spans are written from its committed history when it ends, so another member writes them if the owner is
+killed. These spans bypass the SDK's tracer, so this module applies its settings itself: ``OTEL_SDK_DISABLED``,
+the sampler and the span limits.
 """
 
 from __future__ import annotations
@@ -44,7 +46,10 @@ ATTEMPTS_MAX: Final = 1_000
 
 
 class Tracing(Interceptor):
-    """``Registry(interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``; the processor is yours to shut down."""
+    """An interceptor that exports runs as traces. The caller must shut down the processor.
+
+    Example: ``Registry(interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``
+    """
 
     def __init__(self, processor: SpanProcessor, resource: Resource | None = None) -> None:
         self._processor, self._resource = processor, resource or Resource.create()
@@ -55,7 +60,7 @@ class Tracing(Interceptor):
         self._sampler, self._limits = provider.sampler, SpanLimits()
 
     def _sampled(self, ids: trace.SpanContext) -> trace.SpanContext:
-        """Return ``ids`` with the sampler's decision. That depends on the trace id alone, so all nodes agree."""
+        """Return ``ids`` with the sampler's decision, which depends only on the trace id, so all nodes agree."""
         result = self._sampler.should_sample(Context(), ids.trace_id, _SCOPE.name)
         if result.decision is Decision.RECORD_AND_SAMPLE:
             return ids
@@ -63,7 +68,7 @@ class Tracing(Interceptor):
 
     @contextmanager
     def send(self, message: Sending) -> Iterator[None]:
-        """Link the caller's trace and that of the run, in both directions."""
+        """Link the caller's trace and the run's trace in both directions."""
         context = propagate.extract(message.headers) if message.headers else None
         if self._disabled or not trace.get_current_span(context).get_span_context().is_valid:
             yield
@@ -96,7 +101,10 @@ class Tracing(Interceptor):
 def context_of(
     run: str, generation: int = 0, step: str = "", attempt: int = 0
 ) -> trace.SpanContext:
-    """Return the ids of the span of a run, a step or an attempt. The id of a child begins with that of its root."""
+    """Return the span context of a run, step or attempt.
+
+    A child's run id starts with that of its root, so they share a trace id.
+    """
     trace_id = blake2b(run.partition("/")[0].encode(), digest_size=16).digest()
     span_id = blake2b(f"{run}\0{generation}\0{step}\0{attempt}".encode(), digest_size=8).digest()
     sampled = trace.TraceFlags(trace.TraceFlags.SAMPLED)
@@ -106,7 +114,7 @@ def context_of(
 
 
 class _Spans:
-    """The spans of one history. They have names, times and errors, but no values."""
+    """Builds the spans of one history. They contain names, times and errors, but no values."""
 
     def __init__(self, history: HistoryView, resource: Resource, limits: SpanLimits) -> None:
         self._history, self._resource, self._limits = history, resource, limits
@@ -133,7 +141,7 @@ class _Spans:
             yield from self._attempts(path, began, events)
 
     def _caller(self) -> trace.SpanContext | None:
-        """Return the first generation of this run, or else the step that has started it."""
+        """Return the parent span: this run's first generation, or else the step that started the run."""
         run, parent = self._history.run_id, self._started.parent
         if self._started.generation:
             return context_of(run)
@@ -143,7 +151,7 @@ class _Spans:
         )
 
     def _steps(self) -> dict[str, tuple[str, int, list[tuple[int, Any]]]]:
-        """Return for each step its group of branches, its events, and when it began: behind the last of its branch."""
+        """Return each step's branch group, start time and events. A step starts at its branch's previous event."""
         steps: dict[str, tuple[str, int, list[tuple[int, Any]]]] = {}
         last, groups = {"": self._events[0][0]}, dict[str, int]()
         for at, event in self._events:

@@ -1,6 +1,6 @@
-"""For pytest: a failed test leaves the histories of its last runs, and the report has the commands that open them.
+"""A pytest plugin that saves the last histories of a failed test and reports the commands that open them.
 
-pytest loads this in every project that has Raftoral installed, so it imports nothing of Raftoral by itself.
+pytest loads it in every project that has Raftoral installed, so it must not import any other Raftoral module.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the commands to the report of a test that has failed."""
+    """Add the debugger commands to the report of a failed test."""
     report = yield
     if (failed := sys.modules.get("raftoral.testing.failed")) is not None:
         if report.failed and failed.RECENT:

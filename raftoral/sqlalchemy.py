@@ -36,9 +36,9 @@ R = TypeVar("R")
 class Transactions:
     """The transactional activities of one database: ``sql = Transactions(engine)``.
 
-    ``source`` decides what an activity gets as its first argument: a ``Connection`` from an ``Engine``, a
-    ``Session`` from a ``sessionmaker``, and their async forms from the async ones. Results are stored in the
-    table ``table``. It is added to ``metadata`` if you give one, so that Alembic creates it with your own tables.
+    ``source`` determines an activity's first argument: a ``Connection`` for an ``Engine``, a ``Session`` for a
+    ``sessionmaker``, and the async equivalents for async sources. Results are stored in the table ``table``. If
+    you pass ``metadata``, the table is added to it, so that Alembic creates it along with your own tables.
     """
 
     def __init__(
@@ -67,10 +67,10 @@ class Transactions:
         )
 
     def transactional(self, function: Callable[Concatenate[Any, P], R]) -> Callable[P, R]:
-        """Run a function in a transaction that commits exactly once for its step; put it below `@activity`.
+        """Run a function in a transaction that commits exactly once per step. Put it below `@activity`.
 
-        The function gets the session or connection as its first argument (after ``self``), which workflows
-        leave out. If it raises, or its result cannot be stored, the transaction is rolled back.
+        The function receives the session or connection as its first argument (after ``self``); workflows omit
+        that argument. If it raises, or its result cannot be stored, the transaction is rolled back.
         """
         transactions.check_function(function)
         if inspect.iscoroutinefunction(function) != self._is_async:
@@ -96,10 +96,10 @@ class Transactions:
         return self._run(self._database().create_table)
 
     def purge(self, node: Any, *, older_than: Span = "7d") -> Any:
-        """Delete old results that no run can need again, and return their number; await this if async.
+        """Delete old results that no run can need again, and return their number. Await this if async.
 
         ``node`` is a node or client of the cluster that wrote them. Rows of runs that are live or can be retried
-        stay, whatever their age.
+        are kept regardless of their age.
         """
 
         def ask(method: str, run_id: str) -> Any:
@@ -120,7 +120,7 @@ class Transactions:
         source = self._source
         if isinstance(source, sa.Engine | AsyncEngine):
             return _Database(source, None, self.table)
-        # Read now: `sessionmaker.configure` may bind it long after the import.
+        # Read the binding now: `sessionmaker.configure` may set it long after import.
         engine = source.kw.get("bind")
         if not isinstance(engine, sa.Engine | AsyncEngine) or source.kw.get("binds"):
             raise UsageError(
@@ -130,7 +130,7 @@ class Transactions:
 
 
 class _Database:
-    """`transactions.Database`. With an async engine, its methods run inside of `greenlet_spawn`."""
+    """Implements `transactions.Database`. With an async engine, its methods run inside `greenlet_spawn`."""
 
     _connection: sa.Connection
 
@@ -205,7 +205,7 @@ class _Database:
         try:
             self._table.create(self._engine, checkfirst=True)
         except sa.exc.DBAPIError:
-            if not self._has_table():  # Otherwise another process was faster.
+            if not self._has_table():  # Otherwise another process created it first.
                 raise
 
     def rows(self, before: int, after_key: str, limit: int) -> Sequence[Row]:
@@ -235,7 +235,7 @@ async def _result_of(future: Future[bytes]) -> bytes:
 
 
 def _refuse_commit(connection: sa.Connection) -> None:
-    """A commit by the activity would store the row without its result."""
+    """Reject a commit by the activity itself, which would store the row without its result."""
     connection.connection.rollback()  # SQLAlchemy sends no rollback after a commit that raised.
     raise transactions.ended_early("the activity")
 

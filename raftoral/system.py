@@ -1,7 +1,7 @@
-"""What differs between Linux, macOS and Windows.
+"""Platform differences between Linux, macOS and Windows.
 
-A node needs Linux or macOS, and `require_unix` refuses it elsewhere. Everything else also runs on Windows, so no
-module may use a Unix-only name while it is imported. Capabilities are detected by feature, not by system name.
+A node needs Linux or macOS, which `require_unix` enforces. Everything else also runs on Windows, so no module may
+use a Unix-only name at import time. Capabilities are detected by feature, not by system name.
 
 Source: Python's manual ("Availability" in `os`); Apple's manual pages fsync(2) and setrlimit(2).
 """
@@ -38,7 +38,7 @@ def require_unix(what: str = "a node") -> None:
 
 # ------------------------------------------------------------------ files
 def sync_data(file: int) -> None:
-    """Sync the content of a file, as far as RocksDB does on this system."""
+    """Sync a file's content, with the same guarantee as RocksDB gives on this system."""
     if HAS_FDATASYNC:
         os.fdatasync(file)
     else:
@@ -57,7 +57,7 @@ def sync_file(file: int) -> None:
 
 
 def sync_folder(path: str | Path) -> None:
-    """Make the names in a folder durable. Windows cannot open a folder, so there it does nothing."""
+    """Make a folder's entries durable. Does nothing on Windows, which cannot open a folder."""
     if IS_UNIX:
         folder = os.open(path, os.O_RDONLY)
         try:
@@ -67,7 +67,7 @@ def sync_folder(path: str | Path) -> None:
 
 
 def lock_file(file: int) -> None:
-    """Lock a file until it is closed; `BlockingIOError` if it is locked already. Unix only."""
+    """Lock a file until it is closed. Raises `BlockingIOError` if it is already locked. Unix only."""
     import fcntl
 
     fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -75,7 +75,7 @@ def lock_file(file: int) -> None:
 
 @contextmanager
 def locked_folder(path: Path) -> Iterator[None]:
-    """Wait until no other caller holds a folder, and hold it; `OSError` if it cannot be opened."""
+    """Hold an exclusive lock on a folder, waiting for it if necessary. Raises `OSError` if it cannot be opened."""
     if not IS_UNIX:
         with _exclusive(path / LOCK_FILE):
             yield
@@ -108,10 +108,11 @@ def _exclusive(lock: Path) -> Iterator[None]:
 
 
 def is_exposed(secret: str | Path) -> bool:
-    """Return whether the mode of a secret file lets in users who need no access to it.
+    """Return whether a secret file's permissions grant access to users who do not need it.
 
-    A group of this process may read a file that was provided for it: a read-only one, or one of another owner.
-    Kubernetes mounts a Secret that way if the pod has `fsGroup`. Windows has no modes.
+    A group of this process may have read access if the file was provisioned for it, meaning that the file is
+    read-only or has another owner. Kubernetes mounts a Secret that way if the pod sets `fsGroup`. Always false on
+    Windows, which has no file modes.
     """
     status = Path(secret).stat()
     if not IS_UNIX or not status.st_mode & 0o077:
@@ -142,7 +143,7 @@ def interrupt() -> None:
 
     if IS_UNIX:
         os.kill(os.getpid(), signal.SIGINT)
-    else:  # There `os.kill` terminates the process.
+    else:  # On Windows, `os.kill` would terminate the process.
         signal.raise_signal(signal.SIGINT)
 
 
@@ -157,7 +158,7 @@ def open_files_max() -> int | None:
 
 
 def allow_open_files(wanted: int) -> None:
-    """Raise the limit of open files to ``wanted``, or as near to it as the system allows."""
+    """Raise the limit on open files to ``wanted``, or as close to it as the system allows."""
     soft = open_files_max()
     if soft is None:
         return

@@ -1,11 +1,12 @@
-"""Stored values that carry a tag: what a Python value was, beyond its plain data.
+"""Tagged values: stored values that also record their original Python type.
 
-A tuple is stored as a list, a UUID as text, a model as a map. The tag tells them apart from the list, text or
-map that a caller could have sent, so a value comes back as what it was and an object is never validated twice.
-Each class here is a subclass of the plain type, so code that only shows or forwards values needs no change.
+A tuple is stored as a list, a UUID as a string, and a model as a map. The tag distinguishes them from a plain
+list, string or map that a caller could have sent, so a value is restored to its original type and an object is
+never validated twice. Each class here subclasses the plain type, so code that only displays or forwards values
+can ignore tags.
 
-A tag is empty (a map whose keys are not sorted), or one character and a name. A name only selects among the
-classes that the code declares; nothing is imported by it. Tags nest from the outside in: ``#Size|$tuple``.
+A tag is either empty (a map with unsorted keys) or one character followed by a name. The name only selects among
+the classes that the code declares; it is never imported. Tags nest from the outside in: ``#Size|$tuple``.
 """
 
 from __future__ import annotations
@@ -21,46 +22,46 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 BUILTIN: Final = "$"
-"""A type of the standard library, which comes back without a declaration."""
+"""A standard-library type, which is restored without a declaration."""
 RECORD: Final = "@"
-"""An object by its fields."""
+"""An object stored as its fields."""
 MEMBER: Final = "#"
-"""A member of an enum, by its value."""
+"""An enum member stored as its value."""
 CONVERTED: Final = "%"
-"""An object in the form that its class gives: its text, its root value, what `register_type` says."""
+"""An object stored in a form that its class defines: a string, its root value, or a `register_type` form."""
 DUMPED: Final = "!"
-"""An object that only its own constructor can make again."""
+"""An object that only its own constructor can restore."""
 FOREIGN: Final = "~"
-"""A container or a time whose class, or whose time zone, cannot be made again."""
+"""A container or a time whose class or time zone cannot be restored."""
 NESTED: Final = "|"
 
 MOMENT: Final = "$datetime"
 SPAN: Final = "$timedelta"
 NUMBER: Final = "$number"
-"""A number of JSON with a fraction: a `Decimal` where one is declared, else a float."""
+"""A JSON number with a fraction. It becomes a `Decimal` where one is declared, and a float otherwise."""
 SPELLED: Final[dict[str, Any]] = {
     "$int": int,
     "$float": float,
     "$decimal": Decimal,
     "$text": lambda text: text.encode("ascii").decode("unicode_escape"),
 }
-"""How to read what has no plain form and is stored as text: huge numbers, NaN, lone surrogates."""
+"""Parsers for values that have no plain form and are stored as strings: huge numbers, NaN, lone surrogates."""
 
-# The marks of a record: one byte for each field, without the zeros at the end.
+# The marks of a record are bit flags, one byte per field, with trailing zero bytes removed.
 IMPLIED: Final = 1
-"""The field holds its default, so a record without it says the same."""
+"""The field has its default value, so a record that omits it is equivalent."""
 UNSET: Final = 2
 """Pydantic does not count the field as set."""
 HIDDEN: Final = 4
-"""Only the object has it, not its plain data: a private attribute, an excluded field."""
+"""The field is in the object but not in its plain data: a private attribute or an excluded field."""
 UNDECLARED: Final = 8
-"""It is not a field of the class."""
+"""The attribute is not a declared field of the class."""
 
 
 class Tagged:
-    """A plain value with a ``tag``; ``extra`` is what else is needed to restore the value.
+    """A plain value with a ``tag``. ``extra`` holds any other data that is needed to restore the value.
 
-    ``source`` is the object that it was written from. It is not stored, so only the writing process has it.
+    ``source`` is the original object. It is not stored, so it is set only in the process that wrote the value.
     """
 
     tag: str = ""
@@ -69,49 +70,49 @@ class Tagged:
 
 
 class TaggedMap(Tagged, dict[str, Any]):
-    """A map that is stored in the order of its keys. ``extra``: the marks of a record, or the real keys."""
+    """A tagged map, stored with its key order. ``extra`` holds a record's marks, or the original keys."""
 
 
 class TaggedList(Tagged, list[Any]):
-    """A list. ``extra`` of a record: its marks, then the names of its fields."""
+    """A tagged list. For a record, ``extra`` holds its marks followed by its field names."""
 
 
 class TaggedText(Tagged, str):
-    """A text."""
+    """A tagged string."""
 
 
 class TaggedInt(Tagged, int):
-    """An integer."""
+    """A tagged integer."""
 
 
 class TaggedFloat(Tagged, float):
-    """A finite float."""
+    """A tagged finite float."""
 
 
 class TaggedBytes(Tagged, bytes):
-    """Bytes."""
+    """Tagged bytes."""
 
 
 class TaggedDecimal(Tagged, Decimal):
-    """A decimal."""
+    """A tagged decimal."""
 
 
 class Moment(Tagged, datetime):
-    """A time with its microseconds and its offset. ``extra``: the name of its zone, and its fold."""
+    """A timestamp that keeps its microseconds and UTC offset. ``extra`` holds its zone name and fold."""
 
     def __deepcopy__(self, _memo: object) -> Self:
         return self
 
 
 class Span(Tagged, timedelta):
-    """A duration with its microseconds."""
+    """A duration that keeps its microseconds."""
 
     def __deepcopy__(self, _memo: object) -> Self:
         return self
 
 
 class JsonNumber(Decimal):
-    """A number with a fraction as JSON text had it, until a declared type says what it is."""
+    """A fractional number exactly as written in JSON, until a declared type determines its conversion."""
 
 
 CARRIERS: Final[dict[type, Any]] = {
@@ -123,14 +124,14 @@ CARRIERS: Final[dict[type, Any]] = {
     bytes: TaggedBytes,
     Decimal: TaggedDecimal,
 }
-"""The plain types that can carry a tag."""
+"""The plain types that can carry a tag, each with its tagged subclass."""
 
 _BASES: Final = {carrier: base for base, carrier in CARRIERS.items()}
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
 def tagged(tag: str, payload: Any, extra: Any = None) -> Any:
-    """Return a plain value with a tag; `KeyError` or `ValueError` if it cannot carry that one."""
+    """Attach a tag to a plain value. Raises `KeyError` or `ValueError` if the value cannot carry this tag."""
     kind = type(payload)
     if kind is str and tag.endswith(MOMENT):
         value = Moment.fromisoformat(payload)
@@ -145,7 +146,7 @@ def tagged(tag: str, payload: Any, extra: Any = None) -> Any:
 
 
 def payload_of(value: Any) -> Any:
-    """Return what `tagged` makes a value of."""
+    """Return the plain payload of a tagged value; the inverse of `tagged`."""
     kind = type(value)
     if kind is Moment:
         return value.isoformat()
@@ -153,14 +154,14 @@ def payload_of(value: Any) -> Any:
 
 
 def wrapped(tag: str, inner: Any) -> Any:
-    """Return a stored value under one more tag; as it is if its type carries none."""
+    """Add an outer tag to a stored value. A value whose type cannot carry tags is returned unchanged."""
     if isinstance(inner, Tagged):
         return tagged(f"{tag}{NESTED}{inner.tag}", payload_of(inner), inner.extra)
     return tagged(tag, inner) if type(inner) in CARRIERS else inner
 
 
 def unwrapped(value: Any) -> Any:
-    """Return what `wrapped` was given."""
+    """Remove the outermost tag; the inverse of `wrapped`."""
     if not isinstance(value, Tagged):
         return value
     _, nested, inner = value.tag.partition(NESTED)
@@ -168,7 +169,7 @@ def unwrapped(value: Any) -> Any:
 
 
 def outer_tag(value: Any) -> str:
-    """Return the outermost tag of a stored value; empty for none."""
+    """Return the outermost tag of a stored value; empty if it has none."""
     return value.tag.partition(NESTED)[0] if isinstance(value, Tagged) else ""
 
 
@@ -181,7 +182,7 @@ def marks_of(value: Any) -> bytes:
 
 
 def without(value: Any, mark: int) -> Any:
-    """Return the items of a stored map, but not the fields that have ``mark``."""
+    """Return the items of a stored map, omitting the fields that have ``mark``."""
     marks = marks_of(value)
     if not marks:
         return value.items()
@@ -191,10 +192,10 @@ def without(value: Any, mark: int) -> Any:
 
 # ------------------------------------------------------------------ without tags
 def flat(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | None = None) -> Any:
-    """Return a stored value as releases without tags have it: times in UTC, whole milliseconds.
+    """Convert a stored value to the form of releases without tags: times in UTC, whole milliseconds.
 
-    What they cannot store, such as an integer beyond 64 bit, stays text if it has to be ``packable``.
-    ``dump`` makes plain data of an object, where that is still at hand.
+    With ``packable``, values that those releases cannot store, such as integers beyond 64 bits, remain strings.
+    ``dump`` converts the original object to plain data, if that object is still available.
     """
     if dump is not None and isinstance(value, Tagged) and value.source is not None:
         value = dump(value.source)
@@ -229,9 +230,9 @@ def _flat_moment(value: Any, packable: bool) -> datetime | str:
 def essence(
     value: Any, mark: int = IMPLIED, *, whole: bool = False, left_out: list[Any] | None = None
 ) -> Any:
-    """Return what counts when two stored values are compared: no tags, no order of keys, no offsets.
+    """Normalize a stored value for comparison: remove tags, key order and UTC offsets.
 
-    Fields with ``mark`` are left out, and their records added to ``left_out``. With ``whole``, 3.0 is 3.
+    Fields with ``mark`` are omitted, and their records are appended to ``left_out``. With ``whole``, 3.0 becomes 3.
     """
     kind = type(value)
     if kind is dict or kind is TaggedMap:
@@ -270,7 +271,7 @@ _ATOMS: Final = frozenset({type(None), bool, int, str, bytes})
 
 
 def agree(one: Any, other: Any) -> bool:
-    """Return whether two stored values say the same, if one has fields more that hold their defaults."""
+    """Return whether two stored values are equivalent, ignoring extra fields that have their default values."""
     if isinstance(one, dict) and isinstance(other, dict):
         return all(
             key in one and key in other and agree(one[key], other[key])

@@ -1,4 +1,4 @@
-"""The one reader of text that a person saved: UTF-8 or UTF-16, with or without a byte order mark, any line ends."""
+"""Reads user-written text files: UTF-8 or UTF-16, with or without a byte order mark, with any line endings."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 BYTES_MAX: Final = 16 * 1024 * 1024
-"""Reading stops here, so that a wrong path to a huge file or a device fails quickly."""
+"""Size limit, so that a wrong path to a huge file or a device fails quickly."""
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # It starts with the mark of UTF-16.
+    (codecs.BOM_UTF32_LE, "utf-32"),  # Before UTF-16, whose mark is a prefix of this one.
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -28,11 +28,11 @@ class NotText(ValueError):
 
 
 class TooLarge(NotText):
-    """There are more than `BYTES_MAX` bytes."""
+    """The input is larger than `BYTES_MAX`."""
 
 
 def encoding_of(data: bytes) -> str:
-    """Return the codec for ``data``: that of its byte order mark, UTF-16 if it starts like that, else UTF-8."""
+    """Detect the encoding of ``data`` from its byte order mark or a UTF-16 byte pattern. The default is UTF-8."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):
             return encoding
@@ -42,7 +42,10 @@ def encoding_of(data: bytes) -> str:
 
 
 def decode(data: bytes, errors: str = "strict") -> str:
-    """Return the text without its byte order mark; line ends stay. Legacy code pages are not guessed: `NotText`."""
+    """Decode ``data``, removing the byte order mark and keeping the line endings.
+
+    Raises `NotText` if that fails. Legacy code pages are not guessed.
+    """
     encoding = encoding_of(data)
     try:
         return data.decode(encoding, errors).lstrip("\ufeff")
@@ -55,19 +58,19 @@ def decode(data: bytes, errors: str = "strict") -> str:
 
 
 def to_lf(text: str) -> str:
-    """Return ``text`` with LF for every line end."""
+    """Convert all line endings to LF."""
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def read_text(path: Path, errors: str = "strict") -> str:
-    """Return the text of a file with LF line ends; raises `OSError` or `NotText`."""
+    """Return the text of a file with LF line endings. Raises `OSError` or `NotText`."""
     with path.open("rb") as file:
         return _read(file, errors)
 
 
 def read_stdin() -> str:
     """Return all of standard input, like `read_text`."""
-    if not hasattr(sys.stdin, "buffer"):  # The caller has replaced it with decoded text.
+    if not hasattr(sys.stdin, "buffer"):  # The caller has replaced stdin with a text stream.
         return to_lf(sys.stdin.read())
     return _read(sys.stdin.buffer, "strict")
 

@@ -1,8 +1,8 @@
 """Activities whose SQL takes effect exactly once; shared by `raftoral.django` and `raftoral.sqlalchemy`.
 
-An attempt first inserts a row under the key of its step, then runs the activity, and then writes the result
-into that row, all in one transaction. The database makes an overlapping attempt wait at its insert, and
-rejects the insert once the first attempt has committed. That attempt then returns the stored result.
+In one transaction, an attempt inserts a row under the key of its step, runs the activity, and writes the result
+into that row. The database blocks an overlapping attempt at its insert, and rejects the insert once the first
+attempt has committed. The second attempt then returns the stored result.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ log = logging.getLogger("raftoral.transactions")
 TABLE: Final = "raftoral_results"
 PURGE_BATCH: Final = 500
 CODEC_WAIT_S: Final = 60.0
-"""The longest wait for the node to encrypt a result; it never responds if it stops meanwhile."""
+"""Timeout for the node to encrypt or decrypt a result. A node that stops in between never responds."""
 
 
 class Row(NamedTuple):
@@ -68,17 +68,17 @@ class Duplicate(Exception):
 
 
 class Database(Protocol):
-    """The application's database, for one call."""
+    """Access to the application's database for the duration of one call."""
 
     @property
     def identity(self) -> Hashable:
         """Equal for all objects that use the same table."""
 
     def transaction(self) -> AbstractContextManager[Any]:
-        """Begin a transaction and give what the activity gets of it. It commits unless the block raises."""
+        """Open a transaction and yield the activity's handle to it. It commits unless the block raises."""
 
     def insert(self, row: Row) -> None:
-        """Insert a row without a result, in the open transaction; raise `Duplicate`."""
+        """Insert a row without a result in the open transaction. Raises `Duplicate` if the key exists."""
 
     def update(self, key: str, result: bytes) -> int:
         """Set the result of a row, in the open transaction; return the number of rows changed."""
@@ -90,7 +90,7 @@ class Database(Protocol):
         """Raise `UsageError` if the table does not exist."""
 
     def rows(self, before: int, after_key: str, limit: int) -> Sequence[Row]:
-        """Return rows that were created before a time, in the order of their keys."""
+        """Return up to ``limit`` rows created before the timestamp ``before``, in key order after ``after_key``."""
 
     def delete(self, keys: Sequence[str]) -> int:
         """Delete rows, and return their number."""
@@ -100,14 +100,14 @@ class Database(Protocol):
 
 
 _open: ContextVar[Mapping[Hashable, Any]] = ContextVar("transactions")
-"""The transactions around the running code, by database."""
+"""The open transactions of the current context, by database."""
 
 _used: WeakKeyDictionary[ResultAccess, set[Hashable]] = WeakKeyDictionary()
 """The keys that each attempt has used."""
 
 
 def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None = None) -> F:
-    """Make ``wrapper`` look like ``function``, without the parameter at the position ``injected``."""
+    """Make ``wrapper`` look like ``function``, minus the parameter at the position ``injected``."""
     functools.update_wrapper(wrapper, function)
     signature = signature_of(function, follow_wrapped=False)
     parameters = [*signature.parameters.values()]
@@ -127,7 +127,7 @@ def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None =
 
 
 def check_function(function: object) -> None:
-    """Raise `UsageError` for what cannot be made transactional."""
+    """Raise `UsageError` if ``function`` cannot be made transactional."""
     if isinstance(function, Activity):
         raise UsageError(f"activity {function.name}: put `@activity` above `@transactional`")
     if not callable(function) or not hasattr(function, "__qualname__"):
@@ -139,10 +139,10 @@ def check_function(function: object) -> None:
 
 
 def run_once(database: Database, function: Callable[..., Any], call: Callable[[Any], Any]) -> Any:
-    """Return ``call(transaction)``, or the result that it committed in an earlier attempt of this step.
+    """Return ``call(transaction)``, or the result that an earlier attempt of this step committed.
 
-    ``function`` declares the type of the result. Inside another transactional function of the same database
-    the call joins its transaction. Outside an attempt it gets a transaction, and no row is written.
+    ``function`` declares the result type. Inside another transactional function of the same database, the call
+    joins that transaction. Outside an attempt, it runs in a transaction but writes no row.
     """
     around = _open.get({})
     if database.identity in around:
@@ -189,9 +189,9 @@ def _not_awaitable(function: Callable[..., Any], result: Any) -> Any:
 
 
 def key_of(context: ActivityContext, incarnation: str) -> str:
-    """Return the key of a step: 128 bits, as hexadecimal digits.
+    """Return the row key of a step: 128 bits in hexadecimal.
 
-    It changes with the step's default idempotency key, and also when a run id is used again. Keys in stored
+    The key changes whenever the step's default idempotency key does, and also when a run id is reused. Stored
     rows depend on this formula.
     """
     parts = (context.run_id, incarnation, context.generation, context.path, context.part)
@@ -279,7 +279,7 @@ class _Step:
         raise ended_early(self._function.__qualname__)
 
     def _after_failed_commit(self, error: Exception) -> Any:
-        """Find out whether the transaction committed: the response may be lost, or a hook may have raised."""
+        """Determine whether the transaction committed after all: the response may be lost, or a hook may raise."""
         try:
             # Unlike a query, an insert waits for a commit that is still in progress.
             with self._database.transaction():
@@ -309,14 +309,14 @@ class _Step:
 
 
 def ended_early(name: str) -> UsageError:
-    """Return the error for an activity that has committed or rolled back by itself."""
+    """Return the error for an activity that committed or rolled back its own transaction."""
     return UsageError(
         f"{name} must not end its own transaction: return to commit, raise to roll back, or use a savepoint"
     )
 
 
 def _mark(error: Exception, outcome: str) -> None:
-    """State whether the step may have committed despite this error, so that a saga knows whether to find out."""
+    """Record on an error whether the step may have committed, so a saga can decide to check the outcome."""
     vars(error)["outcome"] = outcome
 
 
@@ -325,7 +325,7 @@ def _now() -> int:
 
 
 def purge(database: Database, ask: Callable[..., Any], older_than: Span) -> int:
-    """Delete the rows older than ``older_than`` that no run can need again; return their number.
+    """Delete the rows older than ``older_than`` that no run can need again, and return their number.
 
     ``ask(method, run_id)`` calls a method of the cluster's node or client.
     """
@@ -341,7 +341,7 @@ def purge(database: Database, ask: Callable[..., Any], older_than: Span) -> int:
 
 
 def _oldest_needed(ask: Callable[..., Any], run_id: str) -> float:
-    """Return the oldest generation of a run whose steps may be attempted again; infinity for none."""
+    """Return the oldest generation of a run whose steps may be attempted again, or infinity if there is none."""
     try:
         run = ask("show", run_id)
     except (UnknownRun, ResultExpired):

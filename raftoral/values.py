@@ -1,8 +1,8 @@
-"""The values that may be stored: what a history, an input or a result is made of.
+"""The storable value types, which make up histories, inputs and results.
 
-None, bool, int (64 bit), str, bytes, list, dict with string keys, and four exact kinds: `Decimal`
-(34 significant digits), `Money`, `timedelta` (whole milliseconds) and `datetime` (UTC, whole
-milliseconds). No float: it is not equal on every platform once formatted.
+They are None, bool, int (64 bits), str, bytes, list, dict with string keys, and four exact types: `Decimal` (34
+significant digits), `Money`, `timedelta` (whole milliseconds) and `datetime` (UTC, whole milliseconds). Floats
+are excluded because their formatting differs between platforms.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EXACT: Final = Context(
     Emax=6144,
     traps=[DivisionByZero, InvalidOperation, Overflow],
 )
-"""The one context of decimal arithmetic (IEEE 754 decimal128); never the thread's own."""
+"""The context for all decimal arithmetic (IEEE 754 decimal128). The thread's own context is never used."""
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 INT_MIN: Final = -(2**63)
@@ -52,26 +52,26 @@ class Money:
 
 
 def millis_of(span: timedelta) -> int:
-    """Return the whole milliseconds of ``span``, rounded towards the past."""
+    """Return a duration in whole milliseconds, rounded down."""
     return span // timedelta(milliseconds=1)
 
 
 def span_of(millis: int) -> timedelta:
-    """Return the span of so many milliseconds."""
+    """Return a duration of ``millis`` milliseconds."""
     return timedelta(milliseconds=millis)
 
 
 def instant_of(millis: int) -> datetime:
-    """Return the UTC instant so many milliseconds after 1970."""
+    """Convert milliseconds since 1970 to a UTC datetime."""
     return EPOCH + timedelta(milliseconds=millis)
 
 
 def millis_since_epoch(at: datetime) -> int:
-    """Return the milliseconds from 1970 to ``at``, which must know its zone."""
+    """Convert a timezone-aware datetime to milliseconds since 1970."""
     return (at - EPOCH) // timedelta(milliseconds=1)
 
 
-# ------------------------------------------------------------------ spans as people write them
+# ------------------------------------------------------------------ durations as strings
 _UNITS: Final = {
     "ms": 1,
     "s": 1_000,
@@ -85,9 +85,9 @@ _SPAN_PART = re.compile(r"([0-9]+)(ms|w|d|h|m|s)")
 
 
 def parse_span(text: str) -> timedelta:
-    """Return the span that a text such as ``250ms``, ``1h30m`` or ``7d`` names.
+    """Parse a duration such as ``250ms``, ``1h30m`` or ``7d``.
 
-    Units are ms, s, m, h, d and w; there is no month. Raises `ValueError` for anything else.
+    The units are ms, s, m, h, d and w; there are no months. Raises `ValueError` for anything else.
     """
     if not _SPAN.match(text):
         raise ValueError(f"a duration is written like 250ms, 10s, 1h30m or 7d, not {text!r:.40}")
@@ -98,7 +98,7 @@ def parse_span(text: str) -> timedelta:
 
 
 def format_span(span: timedelta) -> str:
-    """Return the shortest text that `parse_span` reads back; a negative span gets a minus sign."""
+    """Format a duration in the compact form that `parse_span` reads. A negative duration has a minus sign."""
     millis = millis_of(span)
     if millis < 0:
         return "-" + format_span(-span)

@@ -1,10 +1,12 @@
-"""Test workflows in plain pytest: in process, on a virtual clock, with the engine's own rules.
+"""Test workflows in plain pytest: in process, on a virtual clock, with the real engine's rules.
 
-`run` runs one workflow with mocked activities, `crash_at_every_event` does so with a crash at each
-place where a process may die, `run_twice` in processes that order their sets otherwise, and `replay`
-holds a stored history against the code. `run_trial` runs a test block of a `.rwf` file,
-`crash_trial` with a crash behind each of its events, `fault_trial` with each failure of each
-attempt; `Coverage` notes what they reach. `World` is the cluster in memory below them.
+- `run` runs one workflow with mocked activities.
+- `crash_at_every_event` repeats the run with a crash at each point where a process can die.
+- `run_twice` replays it in processes with different set orderings.
+- `replay` checks a stored history against the current code.
+- `run_trial` runs a test block of a `.rwf` file. `crash_trial` repeats it with a crash after each event, and
+  `fault_trial` with each possible failure of each attempt. `Coverage` records what they reach.
+- `World` is the in-memory cluster that the runs execute in.
 """
 
 from raftoral.testing.blocks import Verdict, run_trial

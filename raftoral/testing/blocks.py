@@ -1,6 +1,6 @@
-"""Runs the test blocks of `.rwf` files: real runs in a `World`, with what the block mocks.
+"""Runs the test blocks of `.rwf` files as real runs in a `World`, with the block's mocks.
 
-An activity that a block does not mock gives none if it has no result, and fails the test otherwise.
+An unmocked activity returns none if it declares no result. Any other unmocked activity fails the test.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ if TYPE_CHECKING:
 _RUN: Final = "test"
 _STAND_IN: Final = "stand-in for "
 EVENTS_MAX: Final = 50_000
-"""What the runs of one test may write in all, so that one that begins again for ever ends too."""
+"""Limit on the events of all runs in one test, so that a workflow that restarts forever still ends the test."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What one attempt of an activity fails with, by its number in the run (from 0)."""
+    """A failure to inject into one activity attempt. Attempts are numbered from 0 across the run."""
 
     attempt: int
     failure: WorkflowFailed
@@ -67,28 +67,28 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of one test: what was not as expected, each with its place in the source."""
+    """The result of one test. ``wrong`` lists each failed expectation with its source location."""
 
     trial: Trial
     wrong: tuple[tuple[Span, str], ...]
     history: tuple[bytes, ...] = field(repr=False)
     settled: tuple[tuple[RunId, Event], ...] = field(repr=False)
-    """The events of all runs, those of children too, in the order in which they were settled."""
+    """The events of all runs, including children, in the order in which they were settled."""
     attempts: tuple[str, ...] = field(repr=False)
-    """The names of the activities of all attempts, in the order in which they started."""
+    """The activity name of each attempt, in start order."""
     elapsed: int
-    """How many milliseconds the run took on the virtual clock."""
+    """The duration of the run on the virtual clock, in milliseconds."""
     exported: HistoryView | None = field(default=None, repr=False)
     """The history for the debugger; None if the run did not start."""
 
     @property
     def events(self) -> tuple[Event, ...]:
-        """Return the events of the run; none if it could not be run."""
+        """The decoded events of the run; empty if it could not be run."""
         return tuple(map(decode, self.history))
 
     @property
     def passed(self) -> bool:
-        """Return whether everything was as expected."""
+        """Whether all expectations were met."""
         return not self.wrong
 
 
@@ -100,11 +100,11 @@ def run_trial(
     fault: Fault | None = None,
     coverage: Coverage | None = None,
 ) -> Verdict:
-    """Run one test of a compiled file; never raises for what the test is about.
+    """Run one test of a compiled file. Test failures are reported in the `Verdict`, not raised.
 
-    ``crash_behind`` is the number (from 1) of the settled event after which there is a crash.
-    With a ``fault`` its attempt fails, and a callback that is completed before it is open is
-    completed when it opens. ``coverage`` notes what is reached.
+    ``crash_behind`` injects a crash after the settled event with that number (from 1). ``fault`` makes one
+    attempt fail; a callback that the test then completes too early is completed as soon as it opens. ``coverage``
+    records the statements and branches that are reached.
     """
     trying = _Trying(trial, compiled, crash_behind, fault)
     if coverage is not None:
@@ -113,7 +113,7 @@ def run_trial(
 
 
 def _definitions(compiled: Compiled, trial: Trial) -> list[Definition]:
-    """Return the workflows of the file, and a stand-in for each child that is mocked."""
+    """Return the workflows of the file, plus a stub for each child that is mocked or defined elsewhere."""
     mocked = {mock.name for mock in trial.mocks}
     found = {
         (unit.name, unit.version): rwf_definition(unit)
@@ -130,7 +130,7 @@ def _definitions(compiled: Compiled, trial: Trial) -> list[Definition]:
 def _stand_in(
     unit: WorkflowUnit, name: str, version: int, params: Node, result: Node
 ) -> Definition:
-    """Return a workflow that does one thing: ask what the test mocks for it."""
+    """Return a stub workflow that calls one activity, through which the test's mock supplies its result."""
     around = load(unit.ir).unit
     activity = _STAND_IN + name
     bare = [None, None, None, None, None, False]
@@ -221,7 +221,7 @@ class _Trying:
 
     # -------------------------------------------------------------- values
     def value(self, node: Node, frame: list[Any] | None = None) -> Any:
-        """Return the value of an expression of the test."""
+        """Evaluate an expression of the test block."""
         run = expression(numbered(node, self.numbers), self.around)
         meter = Meter(FUEL, Shared({}))
         known = [meter, *(frame or ())]
@@ -241,21 +241,21 @@ class _Trying:
         return found
 
     def selects(self, wanted: Wanted, given: Any) -> bool:
-        """Return whether the arguments of a call, by position or by name, have the wanted values."""
+        """Return whether a call's arguments, positional or named, match a mock's selector."""
         return all(
             same(given.get(name) if isinstance(given, dict) else given[place], self.value(node))
             for place, name, node in wanted
         )
 
     def takes(self, name: str, args: Sequence[Any]) -> Any:
-        """Return how long an attempt takes: by the last line that selects it, one with arguments first."""
+        """Return an attempt's duration from the last matching `takes` line. Lines with arguments take priority."""
         lines = [one for one in self.trial.takes if one[0] == name and self.selects(one[2], args)]
         lines.sort(key=lambda one: bool(one[2]))
         return self.value(lines[-1][1]) if lines else None
 
     def mock(self, name: str, queue: list[Mocked], *, silent: bool) -> Callable[..., Any]:
         left = [mock.times for mock in queue]
-        # An attempt that a crash has lost is made again, and is answered as it was.
+        # An attempt that is repeated after a crash must have the same outcome as the lost one.
         known: dict[tuple[str, int, str, int], Mocked | None] = {}
 
         def take(args: Sequence[Any]) -> Mocked | None:
@@ -295,7 +295,7 @@ class _Trying:
 
     # -------------------------------------------------------------- the run
     def verdict(self) -> Verdict:
-        """Run the test and compare."""
+        """Run the test and check its expectations."""
         trial, world = self.trial, self.world
         begun = self.ended_at = world.clock
         history: list[bytes] = []
@@ -304,7 +304,7 @@ class _Trying:
         try:
             for one in trial.expectations:
                 if one.when is not None:
-                    # First thing in the next millisecond, so that it sees all that happens in its own.
+                    # Check at the start of the next millisecond, after everything in this one has happened.
                     when = self.value(one.when)
                     world.at(
                         when + timedelta(milliseconds=1),
@@ -335,7 +335,7 @@ class _Trying:
         )
 
     def choose(self, usual: Choose, name: str, real: Callable[..., Any] | None) -> Any:
-        """Return what is called for an activity: its mock, unless this attempt is to fail."""
+        """Return the function to call for an activity: its mock, or the injected fault."""
         fault = self.fault
         if fault is not None and fault.attempt == len(self.world.attempts_made) - 1:
             return outcome_of(fault.failure)
@@ -403,7 +403,7 @@ class _Trying:
         else:
             self.world.complete(tokens[-1], to_plain(value))
 
-    # -------------------------------------------------------------- the comparison
+    # -------------------------------------------------------------- expectations
     def compare(self, elapsed: int) -> None:
         last = self.events[-1]
         if not isinstance(last, RunEnded):
@@ -425,7 +425,7 @@ class _Trying:
                 self.check(one, outcome, failure)
 
     def frame(self, one: Expectation, outcome: list[Any]) -> list[Any]:
-        """Return what an expectation reads, as it is now."""
+        """Build the variable frame in which an expectation is evaluated, from the current state."""
         events = self.world.events(_RUN)
         cells = {event.path: event.value for event in events if isinstance(event, CellSet)}
         calls: list[tuple[str, Any]] = [*self.world.attempts_made]
@@ -460,12 +460,12 @@ class _Trying:
                 return
             shown = self.sides(one.test, frame)
         except (WorkflowFailed, InvalidInput, TypeError, LookupError, AttributeError) as error:
-            # A run that failed has no result to look into.
+            # A failed run has no result to inspect, so report its failure instead.
             shown = failure or f"{type(error).__name__}: {error}"
         self.wrong.append((one.span, shown))
 
     def sides(self, test: Node, frame: list[Any]) -> str:
-        """Return both sides of a comparison, as text."""
+        """Describe a failed expectation, showing both operands if it is a comparison."""
         if test[0] == "do" and len(test[2]) == 2:
             left, right = (text(self.value(side, frame)) for side in test[2])
             return f"left is {left:.200}, right is {right:.200}"

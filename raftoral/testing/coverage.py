@@ -1,4 +1,4 @@
-"""Which statements of `.rwf` workflows the runs of tests ever reach, and which ways they take."""
+"""Statement and branch coverage for the tests of `.rwf` workflows."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Covered:
-    """What was reached of one workflow: of its statements and of its branches.
+    """The statement and branch coverage of one workflow.
 
-    A branch is a way that a run can go at a statement: each block of an `if` or `match`, the turns
-    of a loop and none, each `catch`, each branch of a `parallel`, each arm of a `race`. ``missed``
-    has the lines of the statements that were not reached, ``skipped`` the line and the word of each
-    branch that was not taken.
+    A branch is one alternative at a statement: each block of an `if` or `match`, a loop with and without
+    iterations, each `catch`, each branch of a `parallel`, and each arm of a `race`. ``missed`` lists the lines of
+    the statements that were not reached. ``skipped`` lists the line and label of each branch that was not taken.
     """
 
     name: str
@@ -43,7 +42,7 @@ class Covered:
 
 
 class Coverage:
-    """Notes what is reached in runs of the workflows of a file; bodies of functions do not count."""
+    """Collects coverage for the workflows of a file. Function bodies are not counted."""
 
     def __init__(self, compiled: Compiled) -> None:
         self._compiled = compiled
@@ -55,7 +54,7 @@ class Coverage:
         return definition.ir in self._programs
 
     def begin(self, definition: Definition) -> Begin:
-        """Return the function that starts a run of a workflow of the file, noted as it goes."""
+        """Return the function that starts an instrumented run of one of the file's workflows."""
         program = self._programs[definition.ir]
 
         def start(started: RunStarted) -> Body:
@@ -64,7 +63,7 @@ class Coverage:
         return start
 
     def covered(self) -> list[Covered]:
-        """Return what was reached so far, by workflow; lines are those of the text that was given."""
+        """Return the coverage so far for each workflow. Line numbers refer to the compiled source."""
         source = self._compiled.source
         tree = parse(source, Diagnostics())
         assert tree is not None, "it was compiled"

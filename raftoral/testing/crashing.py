@@ -1,7 +1,7 @@
-"""Crashes a run at every place where a process may die, and requires that nothing comes of it.
+"""Crashes a run at every point where a process can die, and checks that the outcome is unchanged.
 
-A crash drops the generators and the attempts under way, and rebuilds the run by replay from the
-committed bytes: behind each event, and in the middle of each attempt of an activity.
+A crash discards the generators and the attempts in flight, then rebuilds the run by replaying its committed
+events. Crashes are injected after each event and in the middle of each activity attempt.
 """
 
 from __future__ import annotations
@@ -47,13 +47,15 @@ R = TypeVar("R")
 def crash_at_every_event(
     workflow: Tests[R], /, *args: Any, **options: Unpack[Options]
 ) -> Tested[R]:
-    """Run ``workflow`` once without a crash and once for each place to crash at; return the first.
+    """Run ``workflow`` without a crash, then once for each crash point. Return the first run.
 
-    The arguments are those of `run`. `AssertionError` names the crash after which the run had another
-    result or history, with the table of both. An attempt that is lost and made again ends when it would
-    have ended, so that the branches of a run keep their order; only its number is another one. What may be attempted once only and is crashed in the
-    attempt ends in ``Interrupted`` by its own promise, which is no difference. Nor is it one that a
-    saga checks the outcome of a lost attempt, if the run ends the same.
+    Takes the arguments of `run`. If a crash changes the result or the history, raises `AssertionError` with the
+    crash point and a table of both histories.
+
+    A lost attempt is repeated and ends when it would have ended, so that branches keep their order; only its
+    attempt number changes. Two differences are expected and allowed: an at-most-once step that crashes during its
+    attempt ends in ``Interrupted``, and a saga may check the outcome of a lost attempt, provided that the run
+    ends the same way.
     """
     plan: Plan[R] = plan_of(workflow, args, options)
     settled: list[tuple[str, Event]] = []
@@ -73,11 +75,11 @@ def crash_at_every_event(
 
 
 def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[str]:
-    """Run a test block again for each event of ``whole``, its run as it is, with a crash after it.
+    """Rerun a test block once for each event of ``whole`` (the crash-free run), with a crash after that event.
 
-    Yields once a run: how it left the history or the time of ``whole``, empty if it did not. An
-    attempt that the crash has lost gets the same outcome, when it would have been; one that may be
-    made once only ends in ``Interrupted`` by its own promise, which is no difference.
+    Yields one string per run: how its history or duration differs from ``whole``, or empty if neither does. A
+    lost attempt is repeated with the same outcome and end time. An at-most-once step ends in ``Interrupted``,
+    which is allowed.
     """
     for number, (run, event) in enumerate(whole.settled, 1):
         told = _apart(whole, run_trial(trial, compiled, crash_behind=number))
@@ -97,7 +99,7 @@ def _apart(whole: Verdict, other: Verdict) -> str:
 
 
 def _crashed(plan: Plan[R], where: str, *, behind: int = 0, attempt: int = -1) -> Tested[R]:
-    """Run the plan with one crash; `AssertionError` if the rebuilt run leaves its history."""
+    """Run the plan with one crash. Raises `AssertionError` if the rebuilt run diverges from its history."""
     worlds: list[World] = []
 
     def prepare(world: World, mocks: Mocks) -> None:
@@ -142,19 +144,19 @@ def _listen(world: World, hear: Any) -> None:
 
 
 def comparable(events: Iterable[Event]) -> list[bytes]:
-    """Return events as bytes, without what a crash may change.
+    """Encode events for comparison, omitting everything that a crash may change.
 
-    The parts that activities remember are no steps of the workflow, and their results may hold times and ids.
+    `Remembered` events are dropped: they are not workflow steps, and their values may contain times and ids.
     """
     steps = (event for event in events if not isinstance(event, Remembered))
     return [encode(uncounted(event), floats=True) for event in steps]
 
 
 def uncounted(event: Event) -> Event:
-    """Return an event without the traces of an attempt that was lost with its owner.
+    """Return an event without the traces of attempts that were lost in a crash.
 
-    Such an attempt raises the number of the next, changes the backoff, and marks the outcome of a
-    later failure as unknown, also where the failure reaches a parent or ends the run.
+    A lost attempt increments the next attempt's number, changes the backoff, and marks the outcome of a later
+    failure as unknown, even where that failure propagates to a parent or ends the run.
     """
     match event:
         case ActivityEnded(ok=True):
@@ -173,12 +175,12 @@ def uncounted(event: Event) -> Event:
 
 
 def _untraced(failure: Any) -> list[Value]:
-    """Return a failure without its origin: an exception that a mock raises again has a longer traceback."""
+    """Return a failure without its origin. A mock that raises the same exception twice extends its traceback."""
     return [*failure[:3]]
 
 
 def _unmarked(part: Value) -> Value:
-    """Return a failure, or a part of one, without the marks of unknown outcomes in it and its causes."""
+    """Recursively remove the unknown-outcome marks from a failure and its causes."""
     if isinstance(part, list):
         return [_unmarked(each) for each in part]
     if isinstance(part, dict):
@@ -187,12 +189,12 @@ def _unmarked(part: Value) -> Value:
 
 
 def _is_excused(whole: Sequence[Event], other: Sequence[Event]) -> bool:
-    """Return whether the histories differ in a way that the engine promises after a crash."""
+    """Return whether the histories differ in a way that the engine documents for a crash."""
     return _was_interrupted(whole, other) or _resolved_a_doubt(whole, other)
 
 
 def _resolved_a_doubt(whole: Sequence[Event], other: Sequence[Event]) -> bool:
-    """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same."""
+    """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same way."""
 
     def checked(events: Sequence[Event]) -> set[str]:
         return {e.path for e in events if isinstance(e, ActivityEnded) and e.path.endswith(OUTCOME)}
@@ -202,7 +204,7 @@ def _resolved_a_doubt(whole: Sequence[Event], other: Sequence[Event]) -> bool:
 
 
 def _was_interrupted(whole: Sequence[Event], other: Sequence[Event]) -> bool:
-    """Return whether the crash met a step that may be attempted once only."""
+    """Return whether the crash interrupted an at-most-once step."""
     once = {event.path for event in whole if isinstance(event, AttemptClaimed)}
     return any(
         isinstance(event, ActivityEnded)
@@ -223,7 +225,7 @@ def _require_same(whole: Tested[Any], other: Tested[Any], where: str) -> None:
 
 
 def _told(whole: Sequence[Event], other: Sequence[Event]) -> str:
-    """Describe the first difference that counts."""
+    """Describe the first significant difference between two histories."""
     found = compare(recorded_steps(whole), recorded_steps(other))
     if found is not None:
         return "\n".join(render(found))

@@ -1,4 +1,4 @@
-"""Keeps the history of a test that has failed, for the debugger."""
+"""Saves the history of a failed test for the debugger."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ if TYPE_CHECKING:
 FOLDER: Final = Path(".raftoral", "failed")
 
 RECENT: Final[deque[tuple[HistoryView, Any]]] = deque(maxlen=3)
-"""The last runs of `raftoral.testing.run` with their code; only pytest knows whether their test fails."""
+"""The latest runs of `raftoral.testing.run`, with their code. The pytest plugin saves them if the test fails."""
 
 
 def keep(title: str, history: HistoryView, code: object) -> str:
-    """Write a history below the current folder; return the command that opens it, or why that failed.
+    """Save a history in `FOLDER`. Return the command that opens it, or a message if there is no such command.
 
-    ``code`` is its Python workflow, or the path of its `.rwf` file. With anything else it opens on its own text.
+    ``code`` is the run's Python workflow or the path of its `.rwf` file. For any other value, the command uses
+    the source stored in the history.
     """
     file = (
         FOLDER / f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-'):.80}-{history.sha256[:6]}.rhx"

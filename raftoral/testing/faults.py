@@ -1,7 +1,7 @@
-"""Fails each attempt of a test block once with each error that its activity may give.
+"""Fault injection: fails each attempt of a test block once with each error that its activity can raise.
 
-What comes of a run is then no longer what the test expects, so one thing is asked of it: that it ends,
-and in a way that its text declares.
+The test's own expectations no longer apply to such a run. The only requirement is that it ends, either
+successfully or with a declared error.
 """
 
 from __future__ import annotations
@@ -41,12 +41,13 @@ _SIMPLEST: Final[dict[str, Any]] = {
 def fault_trial(
     trial: Trial, compiled: Compiled, whole: Verdict, coverage: Coverage | None = None
 ) -> Iterator[str]:
-    """Run a test block again for each attempt of ``whole`` and each failure that it may end in.
+    """Rerun a test block for each attempt of ``whole`` and each error that the attempt can fail with.
 
-    Those are the errors that the activity declares, and Unavailable. Yields once a run: what is
-    wrong with it, empty if it ends well, with an error that its workflow declares, or with one of the
-    language. The mock of a failed attempt is used for the next one. What a test sends to a callback that
-    is not open yet arrives when it opens. ``coverage`` notes what is reached.
+    The errors are those that the activity declares, plus Unavailable. Yields one string per run: a description of
+    the problem, or empty if the run completes or fails with a declared or built-in error.
+
+    The mock of the failed attempt is used for the next attempt. A callback that the test completes too early is
+    completed as soon as it opens. ``coverage`` records the statements and branches that are reached.
     """
     units = [load(unit.ir).unit for unit in compiled.units]
     failures = _failures(units)
@@ -77,7 +78,7 @@ def _undeclared(verdict: Verdict, declared: set[str]) -> str:
 
 
 def _failures(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:
-    """Return what each activity of some workflows may fail with."""
+    """Return the failures to inject, by activity name."""
     found: dict[str, list[WorkflowFailed]] = {}
     for unit in units:
         shapes = dict(unit.errors)
@@ -93,12 +94,12 @@ def _failures(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:
 
 @dataclass(frozen=True, slots=True)
 class Simplest:
-    """Makes the simplest values of the types of a program: zero, empty, none, the first case."""
+    """Builds the simplest value of each type in a program: zero, empty, none, or the first enum case."""
 
     unit: Unit
 
     def fields(self, fields: Node) -> dict[str, Any]:
-        """Return a value for each field: its default, if it has one."""
+        """Return a value for each field, using its default if it has one."""
         return {
             name: decode_value(default[0]) if default else self.value(kind)
             for name, kind, default in fields

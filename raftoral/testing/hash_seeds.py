@@ -1,7 +1,7 @@
-"""Replays histories in processes of their own, where hashes of text are salted otherwise.
+"""Replays histories in subprocesses with different hash seeds.
 
-The other half is `raftoral.testing.replay_process`: it needs the code and the histories only, so no mock has
-to cross the boundary between the processes.
+The subprocess is `raftoral.testing.replay_process`. It needs only the code and the histories, so no mock has to
+cross the process boundary.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 HASH_SEEDS: Final = ("1", "2")
-"""The salts (PYTHONHASHSEED) of the two processes; sets of text are in another order under each."""
+"""The PYTHONHASHSEED of each subprocess. Sets of strings iterate in a different order under each."""
 
 SECONDS_MAX: Final = 300
 
 
 def run_twice(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
-    """Run ``workflow``, and again with other latencies; replay both in processes of other hash seeds.
+    """Run ``workflow`` twice with different latencies, and replay both histories under other hash seeds.
 
-    The arguments are those of `run`, whose outcome is returned. `AssertionError` names the history that
-    was not repeated, with both sides: the code depends on the order of a set, on a hash, or on what is
-    left from another run. A Python workflow has to be defined at module level.
+    Takes the arguments of `run`, and returns the first run. If a replay diverges, raises `AssertionError` with
+    the history and both sides of the divergence. The code then depends on set order, on a hash, or on state left
+    by another run. A Python workflow must be defined at module level.
     """
     plan: Plan[R] = plan_of(workflow, args, options)
     where = where_of(workflow)
@@ -58,8 +58,8 @@ def run_twice(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> 
 
 
 def _slower(world: World, mocks: Mocks) -> None:
-    """Have each attempt take some milliseconds, always the same ones."""
-    chance = Random(1)  # noqa: S311 - the dice of a test
+    """Give each attempt a reproducible random duration of a few milliseconds."""
+    chance = Random(1)  # noqa: S311 - tests must be reproducible
 
     def choose(name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         function = mocks.choose(name, real)
@@ -76,7 +76,7 @@ def _slower(world: World, mocks: Mocks) -> None:
 
 
 def where_of(workflow: Tests[Any]) -> Where:
-    """Return where another process finds a workflow; `UsageError` if it cannot."""
+    """Return the location from which a subprocess can load a workflow. Raises `UsageError` if it cannot."""
     if not isinstance(workflow, Workflow):
         return Where()
     function = inspect.unwrap(workflow.function)
@@ -91,9 +91,9 @@ def where_of(workflow: Tests[Any]) -> Where:
 
 
 def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
-    """Replay histories under each hash seed; return what did not fit, empty if all did.
+    """Replay histories under each hash seed. Return a report of the divergences; empty if there are none.
 
-    `UsageError` with the output of a process that could not find the code, or died.
+    Raises `UsageError` with the output of a subprocess that could not load the code or crashed.
     """
     found = ""
     for seed in HASH_SEEDS:

@@ -1,7 +1,7 @@
-"""Replays stored histories on the code of today, so that a change which breaks a live run is seen.
+"""Replays stored histories on the current code, to detect changes that would break live runs.
 
-A history is an `.rhx` file: exported from a cluster (`raftoral history RUN --export FILE`), or saved
-by a test (`Tested.save`).
+A history is an `.rhx` file, exported from a cluster (`raftoral history RUN --export FILE`) or saved by a test
+(`Tested.save`).
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 _UNWATCHED: Final = nullcontext()
 
 Code: TypeAlias = "Workflow[..., Any] | Registry | Definition | None"
-"""What a history is replayed on; None is the `.rwf` code that the history carries itself."""
+"""The code to replay a history on. None means the `.rwf` code stored in the history."""
 
 
 def replay(path: str | Path, code: Code = None) -> None:
-    """Require that ``code`` repeats the history in the file ``path``; pure, no activity is called.
+    """Assert that the history in the file ``path`` replays on ``code``. No activity is called.
 
-    `AssertionError` says what was inserted, removed, moved, renamed or changed, with the table of
-    both sides and the lines. `UsageError` for a file that is no history, or code that does not
-    belong to it.
+    On a divergence, raises `AssertionError` that says what was inserted, removed, moved, renamed or changed, with
+    a table of both sides and the source lines. Raises `UsageError` if the file is not a history, or if the code
+    is for another workflow.
     """
     found = departure(load(path), code)
     if found is not None:
@@ -52,9 +52,9 @@ def replay(path: str | Path, code: Code = None) -> None:
 
 
 def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
-    """Return a stored history; `UsageError` if the file cannot be read or holds none.
+    """Read a stored history. Raises `UsageError` if the file is unreadable or is not a history.
 
-    An encrypted one needs its ``codec``, or the key file in ``RAFTORAL_ENCRYPTION``.
+    An encrypted history needs its ``codec``, or the key file named by ``RAFTORAL_ENCRYPTION``.
     """
     try:
         view = read_rhx(Path(path).read_bytes())
@@ -68,17 +68,17 @@ def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
 
 
 def departure(view: HistoryView, code: Code = None) -> Divergence | None:
-    """Return why ``code`` does not repeat a history; None if it does."""
+    """Return the divergence of ``code`` from a history, or None if the history replays."""
     return explain(RunId(view.run_id), begin_of(chosen(view, code)), view.events)
 
 
 def misfit(
     view: HistoryView, code: Code = None, watchdog: AbstractContextManager[None] = _UNWATCHED
 ) -> list[str]:
-    """Return why a node could not go on with a run on ``code``, as lines; none if it could.
+    """Return lines that explain why a node could not continue a run on ``code``; empty if it could.
 
-    This is the replay that a node does; what differs is looked for only if it fails. A started ``watchdog``
-    ends code that computes without end, as on a node.
+    This replays as a node does, and analyses the difference only if that fails. A started ``watchdog`` interrupts
+    infinite loops, as on a node.
     """
     found_code = chosen(view, code)
     run_id, begin = RunId(view.run_id), begin_of(found_code)
@@ -107,7 +107,7 @@ def misfit(
 
 
 def _check_input(code: Workflow[..., Any] | Definition, first: Event) -> None:
-    """Raise `InvalidInput` if the code takes another input than the run has."""
+    """Raise `InvalidInput` if the code does not accept the run's input."""
     if isinstance(first, RunStarted):
         if isinstance(code, Definition):
             language.decode_input(code.ir, first.input)
@@ -116,9 +116,9 @@ def _check_input(code: Workflow[..., Any] | Definition, first: Event) -> None:
 
 
 def undo_differs(view: HistoryView, code: Code) -> str:
-    """Return which completed step of a run ``code`` would undo in another way than the run's own code does.
+    """Describe a completed step that ``code`` would compensate differently from the run's own code.
 
-    Empty if there is none, or if a history of a Python workflow does not have that code with it.
+    Returns an empty string if there is none, or if the history does not contain its own code (as for Python).
     """
     if not view.ir or view.kind == "python":
         return ""
@@ -133,7 +133,7 @@ def undo_differs(view: HistoryView, code: Code) -> str:
 
 
 def begin_of(code: Workflow[..., Any] | Definition) -> Begin:
-    """Return what starts a run of a workflow."""
+    """Return the function that starts a run of a workflow."""
     if isinstance(code, Definition):
         ir = code.ir
 
@@ -150,7 +150,7 @@ def begin_of(code: Workflow[..., Any] | Definition) -> Begin:
 
 
 def chosen(view: HistoryView, code: Code) -> Workflow[..., Any] | Definition:
-    """Return the code that a history belongs to; `UsageError` if it is another, or none is given."""
+    """Select the code to replay a history on. Raises `UsageError` if it is missing or is another workflow."""
     carries_code = view.kind != "python" and bool(view.ir)
     if isinstance(code, Registry):
         found = code.workflows.get((view.name, view.version))

@@ -1,4 +1,4 @@
-"""What stands in for activities: what it gives, and how long that takes on the clock of a test."""
+"""Mock activities: their outcomes, and their durations on the virtual clock."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Takes:
-    """What a mocked activity gives, and how long it takes on the world's clock.
+    """A mocked outcome (``result``) that takes the duration ``span`` on the virtual clock.
 
-    ``beats`` are the times, counted from its start, at which it sends a heartbeat.
+    ``beats`` are the times at which the activity sends a heartbeat, measured from its start.
     """
 
     span: Span
@@ -29,7 +29,7 @@ class Takes:
 
 
 def outcome_of(mock: Any) -> Callable[..., Any]:
-    """Return a mock as a function: a value or an exception is what the function gives or raises."""
+    """Turn a mock into a function. A function is used as is, an exception is raised, and a value is returned."""
     if callable(mock) and not isinstance(mock, type):
         function: Callable[..., Any] = mock
         return function
@@ -43,7 +43,7 @@ def outcome_of(mock: Any) -> Callable[..., Any]:
 
 
 def limits_of(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int, Failure]]:
-    """Yield the moments, in milliseconds, at which an attempt might be late, and the failures."""
+    """Yield each timeout that applies to an attempt: the milliseconds until it expires, and its failure."""
     options = wait.effect.options
     if options.within is not None:
         yield millis_of(options.within), late("Timeout", options.within)

@@ -1,4 +1,4 @@
-"""The limits of queues in a `World`: which waiting attempt may start now, and when a rate allows the next."""
+"""Enforces queue limits in a `World`: concurrency, per-key concurrency and rate."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Ticket(NamedTuple):
 
 
 class Queueing:
-    """The attempts that wait, by priority and then by age."""
+    """The queued attempts, ordered by priority and then by age."""
 
     def __init__(self) -> None:
         self._waiting: list[Ticket] = []
@@ -36,11 +36,11 @@ class Queueing:
         return bool(self._waiting)
 
     def add(self, ticket: Ticket) -> None:
-        """Let an attempt wait."""
+        """Queue an attempt."""
         insort(self._waiting, ticket, key=lambda each: each.place.priority)
 
     def remove(self, run_id: RunId, path: str | None = None) -> None:
-        """Drop the attempt of a step, or all of a run."""
+        """Remove the attempt of one step, or all attempts of a run."""
         self._waiting = [
             each
             for each in self._waiting
@@ -48,7 +48,7 @@ class Queueing:
         ]
 
     def take(self, running: Iterable[Place], now: Millis) -> Ticket | None:
-        """Return the first attempt that the limits let start beside those that are running."""
+        """Pop the first attempt that the limits allow to start alongside the ``running`` ones, if any."""
         by_queue, by_key = Counter[str](), Counter[tuple[str, str]]()
         for place in running:
             by_queue[place.queue] += 1
@@ -65,7 +65,7 @@ class Queueing:
         return None
 
     def moments(self, now: Millis) -> set[Millis]:
-        """Return when rates that hold attempts up allow another start."""
+        """Return the future timestamps at which a rate limit allows a queued attempt to start."""
         return {at for at in map(self._free_at, self._waiting) if at > now}
 
     def _free_at(self, ticket: Ticket) -> Millis:

@@ -1,4 +1,4 @@
-"""A process that replays histories on code which it finds by name; see `raftoral.testing.hash_seeds`."""
+"""The subprocess of `raftoral.testing.hash_seeds`: loads code by name and replays histories on it."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from raftoral.testing.histories import Code
 
 DIFFERS: Final = 3
-"""The exit code of a process whose code left a history."""
+"""The exit code if the code diverges from a history."""
 
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """Where another process finds the code: a registry by its name, or a workflow in its module.
+    """The location of the code: an application's registry, or a workflow in a module.
 
-    All empty: the `.rwf` code that a history carries itself.
+    If all fields are empty, each history replays on the `.rwf` code stored in it.
     """
 
     app: str = ""
@@ -38,7 +38,7 @@ class Where:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Replay the histories of a command line: the `Where` as JSON, then the paths of the files."""
+    """Replay histories and return the exit code. ``argv`` is the code's location as JSON, then the files."""
     code = _code(Where(**json.loads(argv[0])))
     differs = False
     for path in argv[1:]:

@@ -1,7 +1,7 @@
-"""Runs one workflow in a test: mocked activities, signals in time, a clock that jumps.
+"""Runs one workflow in a test, with mocked activities, scheduled signals and a virtual clock.
 
-Owns `run` and what it gives back. The run itself is that of a `World`: the engine's own machine, replay
-and decisions, so its history is the one that a cluster would have.
+The run executes in a `World`, which uses the engine's own state machine, replay and decision rules. Its history
+is therefore the same as on a cluster.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 RUN: Final = "run"
-"""The id of a tested run, unless a test gives another."""
+"""The default id of a run under test."""
 
 Tests: TypeAlias = "Workflow[..., R] | Definition"
-"""What can be tested: a Python workflow, or a compiled `.rwf` one (see `rwf`)."""
+"""A testable workflow: a Python workflow, or a compiled `.rwf` workflow (see `rwf`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """A signal that is sent ``after`` that time, counted from the start of the run."""
+    """A signal to send. ``after`` is measured from the start of the run."""
 
     name: str
     payload: Any = None
@@ -54,7 +54,7 @@ class Signal:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An update that is sent ``after`` that time, counted from the start of the run."""
+    """An update to send. ``after`` is measured from the start of the run."""
 
     name: str
     payload: Any = None
@@ -62,9 +62,9 @@ class Request:
 
 
 class InTurn:
-    """A mock that gives one outcome after the other; the last one repeats.
+    """A mock that produces its outcomes in order, then repeats the last one.
 
-    Each outcome is what a mock may be: a value, an exception, a function, or `Takes`.
+    Each outcome can be any kind of mock: a value, an exception, a function, or `Takes`.
     """
 
     def __init__(self, *outcomes: Any) -> None:
@@ -75,12 +75,13 @@ class InTurn:
 
 @dataclass(frozen=True, slots=True)
 class Tested(Generic[R]):
-    """What became of a run. ``calls`` are the attempts of activities: name and arguments.
+    """The outcome of a test run.
 
-    ``times`` say when each event of the history was settled.
-
-    ``status`` is ``completed``, ``failed``, ``cancelled``, or ``running`` if nothing could continue; then
-    ``waits`` says what it waits for. ``clock`` is when it came to rest.
+    - ``status``: ``completed``, ``failed``, ``cancelled``, or ``running`` if the run is blocked.
+    - ``waits``: the steps that a blocked run is waiting for.
+    - ``calls``: the name and arguments of each activity attempt.
+    - ``times``: the time at which each event of the history was settled.
+    - ``clock``: the virtual time at which nothing was left to do.
     """
 
     status: str
@@ -99,9 +100,9 @@ class Tested(Generic[R]):
 
     @property
     def result(self) -> R:
-        """What the run returned, by its declared type; raises its failure if it failed.
+        """The run's result, converted to its declared type.
 
-        `UsageError` if it has not ended, with what it waits for.
+        Raises the run's error if it failed, or `UsageError` with its pending steps if it has not ended.
         """
         last = decode(self.history[-1])
         if not isinstance(last, RunEnded):
@@ -114,17 +115,17 @@ class Tested(Generic[R]):
 
     @property
     def cells(self) -> dict[str, Any]:
-        """The value of each checkpoint, by its path; objects as plain data."""
+        """The value of each checkpoint, by path. Objects are returned as plain data."""
         sets = [event for event in self.events if isinstance(event, CellSet)]
         return {event.path: result_as(event.value) for event in sets}
 
     @property
     def log(self) -> list[str]:
-        """The lines that it wrote."""
+        """The lines that the run logged."""
         return [event.text for event in self.events if isinstance(event, Logged)]
 
     def save(self, path: str | Path) -> None:
-        """Write the history as a new `.rhx` file, for `replay`; one that exists is never replaced."""
+        """Write the history to a new `.rhx` file, for `replay`. An existing file is never overwritten."""
         view = exported(RUN, self.definition, self.history, self.times)
         try:
             with Path(path).open("xb") as file:
@@ -137,9 +138,9 @@ class Tested(Generic[R]):
 
 
 def rwf(path: str | Path, name: str = "") -> Definition:
-    """Return the workflow of a `.rwf` file, compiled; by its ``name`` if the file has several.
+    """Compile a `.rwf` file and return its workflow. Give a ``name`` if the file has several.
 
-    `UsageError` with the reports if it does not compile.
+    Raises `UsageError` with the diagnostics if the file does not compile.
     """
     try:
         source = Source.from_bytes(str(path), Path(path).read_bytes())
@@ -157,15 +158,19 @@ def rwf(path: str | Path, name: str = "") -> Definition:
 
 
 class Options(TypedDict, total=False):
-    """What a test may say about a run, beside the workflow and its arguments.
+    """The keyword arguments of `run`.
 
-    ``input`` gives the arguments by name. ``mocks`` says what each activity gives, by the activity,
-    its function or its name: a value, an exception to raise, a function of its arguments, `Takes` for
-    one that takes time, `InTurn` for several. An activity that is not mocked ends the test with a
-    `UsageError`, unless ``real`` lets it run. ``signals`` (a map sends them at once) and ``updates``
-    are sent at their time; ``callbacks`` maps the path of a callback to what completes it (`Takes` for
-    later). ``clock`` is when the run begins (with a zone), ``seed`` decides chance, ``children`` are
-    the workflows that it calls, and ``registry`` is an application's own.
+    - ``input``: the workflow's arguments, by name.
+    - ``mocks``: the mock of each activity, keyed by the activity, its function or its name. A mock is a value, an
+      exception to raise, a function of the arguments, `Takes` (with a duration), or `InTurn` (a sequence).
+    - ``real``: run unmocked activities. Otherwise calling one ends the test with a `UsageError`.
+    - ``signals``, ``updates``: sent at their scheduled times. A mapping of signals is sent immediately.
+    - ``callbacks``: the outcome of each callback, by path. Use `Takes` to delay it.
+    - ``cancel_after``: cancel the run after this duration.
+    - ``clock``: the start time of the run, with a time zone.
+    - ``seed``: the random seed.
+    - ``children``: the workflows that the run calls.
+    - ``registry``: the application's registry.
     """
 
     input: Mapping[str, Any]
@@ -182,15 +187,15 @@ class Options(TypedDict, total=False):
 
 
 def run(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
-    """Run ``workflow`` on these arguments until nothing is left to do, and return what became of it.
+    """Run ``workflow`` with these arguments until it ends or is blocked, and return the outcome.
 
-    The clock jumps to the next event, so waiting takes no time. See `Options`.
+    The virtual clock jumps to the next event, so waiting takes no real time. See `Options`.
     """
     return plan_of(workflow, args, options).run()
 
 
 def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan[R]:
-    """Return what `run` runs; `UsageError` for options that cannot be."""
+    """Build the `Plan` for the arguments of `run`. Raises `UsageError` for invalid options."""
     if args and "input" in options:
         raise UsageError("give the input by position or by name, not both")
     signals = options.get("signals", ())
@@ -215,7 +220,7 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
 
 
 def _everything(workflow: Tests[Any], options: Options) -> tuple[Registry, tuple[Definition, ...]]:
-    """Return a registry with all Python workflows of a test, and its other definitions."""
+    """Return a registry with all Python workflows of a test, and the test's `.rwf` definitions."""
     tested = [workflow, *options.get("children", ())]
     registry = options.get("registry") or Registry()
     for one in tested:
@@ -225,10 +230,10 @@ def _everything(workflow: Tests[Any], options: Options) -> tuple[Registry, tuple
     return registry, tuple(one for one in tested if isinstance(one, Definition))
 
 
-# ------------------------------------------------------------------ one run, again and again
+# ------------------------------------------------------------------ repeatable runs
 @dataclass(frozen=True, slots=True)
 class Plan(Generic[R]):
-    """Everything that a run needs, so that it can be run again from the beginning."""
+    """The complete configuration of a test run, which can be run any number of times."""
 
     workflow: Tests[R]
     given: object
@@ -244,7 +249,7 @@ class Plan(Generic[R]):
     definitions: tuple[Definition, ...]
 
     def run(self, prepare: Callable[[World, Mocks], None] | None = None) -> Tested[R]:
-        """Run it in a world of its own; ``prepare`` is given the world before it begins."""
+        """Run the plan in a new `World`. ``prepare`` is called before the run starts."""
         mocks = Mocks(self.mocks, real=self.real)
         world = World(self.registry, definitions=self.definitions, seed=self.seed, start=self.start)
         world.choose = mocks.choose
@@ -287,7 +292,7 @@ class Plan(Generic[R]):
             world.at(self.cancel_after, _told("cancellation", self.cancel_after, cancel))
 
     def _completing(self, world: World) -> Callable[[str, Event], None]:
-        """Return what completes each callback that the test has something for."""
+        """Return a `World.settled` hook that completes each callback for which the test gives an outcome."""
 
         def settled(run_id: str, event: Event) -> None:
             if run_id == RUN and isinstance(event, CallbackOpened) and event.path in self.callbacks:
@@ -300,7 +305,7 @@ class Plan(Generic[R]):
 
 
 def _told(what: str, after: Span, do: Callable[[], object]) -> Callable[[], object]:
-    """Return ``do`` with a refusal that names what the test wanted, and when."""
+    """Wrap ``do`` so that a `UsageError` names the scheduled action and its time."""
 
     def told() -> object:
         try:
@@ -320,13 +325,13 @@ def _complete(world: World, token: str, value: Any) -> None:
 
 
 class NotMocked(BaseException):
-    """The test has no mock for an activity: the test ends, even if the workflow catches errors."""
+    """An activity has no mock. As a `BaseException`, this ends the test even if the workflow catches errors."""
 
 
 class Mocks:
-    """The mocks of one run, by the names of activities, with where each `InTurn` stands.
+    """The mocks of one run by activity name, and the current position of each `InTurn`.
 
-    ``attempting`` is called with the number of each attempt before it begins.
+    ``attempting`` is called with the number of each attempt before it starts.
     """
 
     def __init__(self, given: Mapping[Any, Any], *, real: bool) -> None:
@@ -337,7 +342,7 @@ class Mocks:
         self.attempting: Callable[[int], None] = lambda _number: None
 
     def choose(self, name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
-        """Return what is called for the activity ``name``; see `World.choose`."""
+        """Return the function to call for the activity ``name``. See `World.choose`."""
         self._count += 1
         self.attempting(self._count - 1)
         if name in self._given:
@@ -358,5 +363,5 @@ class Mocks:
 
 
 def _name(key: Any) -> str:
-    """Return the name that an activity, its function or its own name stands for."""
+    """Return the activity name for a key of ``mocks``: an activity, its function, or its name."""
     return key if isinstance(key, str) else invocation_of(key, (), {}).activity

@@ -1,7 +1,7 @@
-"""Time limits for real activities in a test, which run on the machine's clock and not on the world's.
+"""Enforces timeouts on real activities in a test, which run on the wall clock rather than the virtual clock.
 
-A call that keeps its limits takes no time in the world, so that tests stay deterministic. One that exceeds a limit
-is cancelled as on a node, and takes as long in the world as it really did.
+A call that stays within its limits takes no virtual time, so that tests remain deterministic. A call that exceeds
+a limit is cancelled as on a node, and the virtual clock advances to that limit.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 def limited(
     function: Callable[..., Any], wait: ComputeWait, pulse: Pulse, now: Millis
 ) -> Callable[..., Any]:
-    """Return an activity's function under the timeout, heartbeat and deadline of its step."""
+    """Wrap an activity's function to enforce the timeout, heartbeat timeout and deadline of its step."""
     options = wait.effect.options
     if options.within is None and options.heartbeat is None and wait.due is None:
         return function
@@ -51,7 +51,7 @@ def limited(
 
 
 class _Watch:
-    """The clock of one call, in milliseconds since its start, and a thread that cancels it when it is late."""
+    """Times one call in milliseconds, and cancels it from a background thread if it exceeds a limit."""
 
     def __init__(self, pulse: Pulse, total: float, silence: float) -> None:
         self._pulse = pulse
@@ -66,7 +66,7 @@ class _Watch:
         )
 
     def __enter__(self) -> _Watch:
-        self._pulse.clock = self._beat  # A heartbeat reads the clock.
+        self._pulse.clock = self._beat  # Each heartbeat calls this clock.
         self._thread.start()
         return self
 
@@ -89,7 +89,7 @@ class _Watch:
         return self._now() > self._limit()
 
     def taken(self) -> Takes:
-        """Return a late call as a mock would describe it."""
+        """Describe a timed-out call as a mock that exceeds the same limit."""
         return Takes(f"{int(self._limit()) + 1}ms", beats=tuple(f"{at}ms" for at in self._beats))
 
     def _watch(self) -> None:
@@ -100,7 +100,7 @@ class _Watch:
         try:
             self._cancel()
         except RuntimeError:
-            return  # Its loop has closed meanwhile.
+            return  # The call's event loop has already closed.
 
     async def awaited(self, work: Coroutine[Any, Any, Any]) -> Any:
         task = asyncio.ensure_future(work)

@@ -1,9 +1,8 @@
-"""A cluster of one group in memory, in one thread, on a clock that jumps to the next event.
+"""`World`: a single-group, single-threaded cluster in memory, with a virtual clock.
 
-Owns `World`. It is no imitation: the state machine, the replay and the owner's core are those of a
-node; what a node does with a disk, a network and threads is done here by calling. So a run here
-has the history that it has on a cluster, and a crash here loses what a crash there may lose: the
-generators, the attempts in flight, and nothing that was settled.
+It uses a real node's state machine, replay and owner logic, and replaces the disk, network and threads with
+direct calls. A run therefore has the same history as on a cluster. A crash loses what a real crash can lose, the
+generators and the attempts in flight, and never a settled event.
 """
 
 from __future__ import annotations
@@ -89,16 +88,16 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 BEGINNING: Final = Millis(1_767_225_600_000)
-"""When the clock of a world begins: the first of January 2026."""
+"""The default start time of the virtual clock: 1 January 2026."""
 
 STEPS_MAX: Final = 1_000_000
-"""After how many steps a world gives up: something in it goes round and round."""
+"""Limit on the iterations of `World.run`, to detect an infinite loop."""
 
 ATTEMPTS_MAX: Final = 1_000
-"""After how many attempts of one step a world gives up: compensations are tried until they succeed."""
+"""Limit on the attempts of one step. A compensation would otherwise be retried until it succeeds."""
 
 BUG_NOTE: Final = "a node would park the run, since this is a bug in workflow"
-"""How the note begins of an exception that the code of a workflow did not mean to raise."""
+"""Prefix of the note that is added to an unexpected exception from workflow code."""
 
 _NODE: Final = NodeId(1)
 _GROUP: Final = 1
@@ -106,7 +105,7 @@ _GROUP: Final = 1
 
 @dataclass(slots=True, eq=False)
 class Attempt:
-    """One attempt under way: what it ends in, and when."""
+    """An attempt in flight, with its outcome and the time at which it ends."""
 
     effect: Compute[Any]
     attempt: int
@@ -118,7 +117,7 @@ class Attempt:
 
 @dataclass(slots=True)
 class Live:
-    """A run of the world: the core of its owner, and the attempts that are made for it."""
+    """A live run: its owner's state machine, its attempts in flight, and the attempts that are ready to start."""
 
     core: RunOwner
     attempts: dict[str, Attempt] = field(default_factory=dict)
@@ -126,18 +125,18 @@ class Live:
 
 
 class _Died(BaseException):
-    """The process of a world dies where this is raised."""
+    """Simulates a process crash at the point where it is raised."""
 
 
 class _Paused(BaseException):
-    """An attempt of a paused run stands still behind the part where this is raised."""
+    """Suspends an attempt of a paused run after one of its remembered parts."""
 
 
 class World:
-    """Runs workflows of a registry, and of `.rwf` definitions, until nothing is left to do.
+    """An in-memory cluster that runs the workflows of a registry and of `.rwf` definitions.
 
-    ``mocks`` maps names of activities to their replacements: a function, an exception to be
-    raised, or a value. ``seed`` seeds the randomness. ``observe`` gets the branches: see `Replay`.
+    ``mocks`` maps activity names to replacements: a function, an exception to raise, or a value. ``seed`` is the
+    random seed. ``observe`` is passed to each `Replay`, which reports its branches to it.
     """
 
     def __init__(
@@ -153,27 +152,27 @@ class World:
         self.registry = registry or Registry()
         self.mocks = dict(mocks or {})
         self.settled: Callable[[RunId, Event], None] = lambda _run, _event: None
-        """Called after each event of each run, for tests that crash or look in between."""
+        """Hook that is called after each event of each run, so a test can crash or inspect the world."""
         self.choose = self._choose
-        """What is called for an activity, given its name and its function (None if unknown)."""
+        """Returns the function to call for an activity, given its name and real function (None if unknown)."""
         self.attempts_made: list[tuple[str, tuple[Any, ...]]] = []
-        """Name and arguments of each attempt of an activity, in the order in which they began."""
+        """The activity name and arguments of each attempt, in start order."""
         self.ended_before = 0
-        """How many attempts of the step that is attempted now came to an end; no crash changes that."""
+        """Number of earlier attempts of the current step, excluding those lost in a crash."""
         self.clock = start
         self._loader = Loader(self.registry)
         self.begin = self._loader.start
-        """What gives the function that starts a run, for its definition."""
+        """Maps a definition to the function that starts its runs."""
         self._definitions: dict[str, dict[int, Definition]] = {}
         for definition in (*self._loader.python_definitions(), *definitions):
             self._definitions.setdefault(definition.name, {})[definition.version] = definition
-        self._chance = Random(seed)  # noqa: S311 - the dice of a test, the same each time
+        self._chance = Random(seed)  # noqa: S311 - tests must be reproducible
         self._observe = observe
         self._machine = Execution()
         self._store = MemoryKeyValue()
         self._index = 0
         self._token = os.urandom(8).hex()
-        """Ids and times repeat in every world, and two worlds may use one real database."""
+        """Keeps transaction keys unique: ids and times repeat across worlds, which may share a real database."""
         self._live: dict[RunId, Live] = {}
         self._pending: list[events.Event] = []
         self._planned: list[tuple[Millis, int, Callable[[], object]]] = []
@@ -190,7 +189,7 @@ class World:
 
     # -------------------------------------------------------------- commands
     def propose(self, command: Command) -> Result:
-        """Apply a command as the group's log would; raises the error of a refusal."""
+        """Apply a command to the state machine. Raises `UsageError` if it is refused."""
         result = self._apply(command)
         if result[0] == "refused":
             raise UsageError(f"{result[1]}: {result[2]}")
@@ -220,9 +219,9 @@ class World:
         policy: str = commands.JOIN,
         **deprecated: Any,
     ) -> RunId:
-        """Start a run, or join it; return its id: ``start(order, a, b)``.
+        """Start a run, or join an existing one, and return its id: ``start(order, a, b)``.
 
-        With the name of a workflow its whole input is one value: ``start("order", [a, b])``.
+        If the workflow is given by name, pass its whole input as one value: ``start("order", [a, b])``.
         """
         if workflow is None or deprecated:
             workflow, args = start_arguments(workflow, args, deprecated)
@@ -270,7 +269,7 @@ class World:
         self.propose(commands.Signal(RunId(run_id), name, chosen, data))
 
     def update(self, run_id: str, name: str, payload: object = None, *, update_id: str = "") -> str:
-        """Send a request to a run; return its id, for `answer`."""
+        """Send an update to a run. Return the update's id, for `answer`."""
         self._plans += 1
         data = self._payload(run_id, "update", name, payload)
         chosen = update_id or f"update-{self._plans}"
@@ -278,7 +277,7 @@ class World:
         return chosen
 
     def _payload(self, run_id: str, noun: str, name: str, payload: object) -> bytes:
-        """Return a payload as a node stores it. One that a node would refuse is left for the run to judge."""
+        """Encode a payload as a node does. An invalid payload is passed on, for the run to reject."""
         stored = EXACT_VALUES.data(payload)
         if (run := runs.find(self._store, RunId(run_id))) is not None:
             definition = self._definition(run.name, run.version)
@@ -290,7 +289,7 @@ class World:
         return pack(stored, floats=True)
 
     def answer(self, run_id: str, update_id: str, returns: Any = Any) -> Any:
-        """Return the response to an update; raises `WorkflowFailed` if it was refused."""
+        """Return the response to an update. Raises `WorkflowFailed` if the update was rejected."""
         found = mail.answer_of(self._store, RunId(run_id), update_id)
         if found is None:
             raise UsageError(f"run {run_id} has not answered update {update_id}")
@@ -306,7 +305,7 @@ class World:
     def complete(self, token: str, value: object = None) -> None:
         """Complete a callback with a value."""
         data = pack(EXACT_VALUES.data(value), floats=True)
-        with suppress(Refused):  # Then the group refuses the token.
+        with suppress(Refused):  # The state machine rejects an invalid token below.
             opened = token_of(token)
             data = self._payload(opened.run_id, "callback", last_key(opened.path), value)
         self.propose(commands.CompleteCallback(token, True, data))
@@ -319,18 +318,18 @@ class World:
         self.propose(commands.CompleteCallback(token, False, pack(failure, floats=True)))
 
     def beat(self, token: str) -> None:
-        """Report that the holder of a token still works on it."""
+        """Send a heartbeat for the callback with this token."""
         self.propose(commands.BeatCallback(token))
 
     # -------------------------------------------------------------- time
     def at(self, after: Span, do: Callable[[], object]) -> None:
-        """Plan to ``do`` something when the clock has advanced by ``after``."""
+        """Schedule a call of ``do`` for when the clock has advanced by ``after``."""
         self._plans += 1
         moment = Millis(self.clock + millis_of(as_span(after)))
         heapq.heappush(self._planned, (moment, self._plans, do))
 
     def run(self, *, until: Callable[[], bool] | None = None) -> None:
-        """Run until nothing is left to do, or ``until`` says so; the clock jumps over waits."""
+        """Run until nothing is left to do, or until ``until`` returns true. The clock skips over waits."""
         for _ in range(STEPS_MAX):
             if until is not None and until():
                 return
@@ -339,7 +338,7 @@ class World:
         raise UsageError(f"nothing came to rest within {STEPS_MAX:,} steps")
 
     def _jump(self) -> bool:
-        """Move the clock to the next moment at which something happens; return whether one is."""
+        """Advance the clock to the next time at which something is due. Return False if nothing is."""
         while self._alarms and not self._is_awaited(*self._alarms[0][1]):
             heapq.heappop(self._alarms)
         moments = [heap[0][0] for heap in (self._alarms, self._planned) if heap]
@@ -359,9 +358,9 @@ class World:
         live = self._live.get(run_id)
         return live is not None and live.core.replay is not None and path in live.core.replay.waits
 
-    # -------------------------------------------------------------- one thing at a time
+    # -------------------------------------------------------------- the event loop
     def _step(self) -> bool:
-        """Do the next thing that can be done now; return whether there was any."""
+        """Perform one action that is due. Return False if there is none."""
         if self._crashing is not None:
             rejoin, self._crashing = self._crashing, None
             self.crash(rejoin=rejoin)
@@ -374,7 +373,7 @@ class World:
         return any(self._advance(live) for live in list(self._live.values())) or self._admit()
 
     def _admit(self) -> bool:
-        """Let one attempt leave its queue; return whether the limits allow any."""
+        """Admit one queued attempt. Return False if the limits allow none."""
         if not self._queueing:
             return False
         attempts = (each for live in self._live.values() for each in live.attempts.values())
@@ -385,7 +384,7 @@ class World:
         return ticket is not None
 
     def _enqueue(self, live: Live, wait: ComputeWait) -> None:
-        """Have an attempt wait in its queue, if the limits of that are known here."""
+        """Queue an attempt. If it has no queue with known limits, mark it as ready to start."""
         place = self._loader.place_of(wait.effect)
         queue = place and (place.declared or self.registry.queues.get(place.queue))
         if place and queue:
@@ -394,7 +393,7 @@ class World:
             live.to_begin.append(wait)
 
     def _advance(self, live: Live) -> bool:
-        """Carry out the next thing that the owner of a run has to do: one event, or one attempt."""
+        """Make one unit of progress on a run: one event or one attempt. Return False if it is idle."""
         for words, error in () if live.core.replay is None else live.core.replay.bugs.values():
             error.add_note(f"{BUG_NOTE} {live.core.run.name}: {words}")
             raise error
@@ -406,7 +405,7 @@ class World:
         return self._do_ready(live) or self._end_attempt(live)
 
     def _do_ready(self, live: Live) -> bool:
-        """Do what the owner of a run has to do next, but begin no attempt; return whether it was anything."""
+        """Carry out the owner's pending actions without starting an attempt. Return False if there are none."""
         ready = live.core.ready()
         if ready.hand_over:
             raise UsageError(f"run {live.core.run.id} cannot go on: {ready.hand_over}")
@@ -436,7 +435,7 @@ class World:
 
     # -------------------------------------------------------------- activities
     def _begin(self, live: Live, wait: ComputeWait) -> Attempt | None:
-        """Call the activity; what it gives counts when its time has passed. None: it is made again."""
+        """Call the activity now; the outcome applies when its duration has passed. None if the run paused."""
         run = live.core.run
         if wait.attempt > ATTEMPTS_MAX:
             raise UsageError(
@@ -444,7 +443,7 @@ class World:
                 "some time, or give it a `retry` with fewer attempts"
             )
         if self._rejoins and wait.effect.options.outcome_of is None:
-            wait.unsure = outcome_unknown(wait.failure)  # This attempt reports for the lost one.
+            wait.unsure = outcome_unknown(wait.failure)  # This attempt replaces the lost one.
         pulse = Pulse(last_heartbeat=wait.last_heartbeat)
         pulse.results = PlainResults(f"{self._token}/{run.started_at}")
         known = pulse.told
@@ -478,7 +477,7 @@ class World:
     def _settle_part(
         self, live: Live, path: str, memory: Memory, part: str, value: Value
     ) -> Future[None]:
-        """Settle the result of a part in the middle of its attempt."""
+        """Settle the result of a remembered part while its attempt is running."""
         live.core.step(PartDone(path, part, value))
         future: Future[None] = Future()
         while not future.done():
@@ -492,7 +491,7 @@ class World:
             if not going_on and not future.done():
                 raise _Paused
         if self._crashing is not None:
-            raise _Died  # Behind that event, in the middle of the attempt.
+            raise _Died  # Crash after that event, in the middle of the attempt.
         memory.refusal = live.core.no_room()
         return future
 
@@ -511,7 +510,7 @@ class World:
         return result
 
     def _choose(self, name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
-        """Return what is called for the activity ``name``: its mock, or the activity itself."""
+        """Return the mock of the activity ``name``, or else its real function."""
         if name in self.mocks:
             return outcome_of(self.mocks[name])
         if real is None:
@@ -519,7 +518,7 @@ class World:
         return real
 
     def _end_attempt(self, live: Live) -> bool:
-        """End one attempt whose time has passed; return whether there was any."""
+        """End one attempt whose duration has passed. Return False if there is none."""
         path = next((p for p, each in live.attempts.items() if each.ends_at <= self.clock), None)
         if path is None:
             return False
@@ -544,9 +543,9 @@ class World:
             return AttemptEnded(path, error)
         return AttemptEnded(path, checked, typed=True)
 
-    # -------------------------------------------------------------- between runs
+    # -------------------------------------------------------------- messages between runs
     def _deliver(self) -> bool:
-        """Deliver the oldest message that is accepted now; return whether there was one."""
+        """Deliver the oldest outbox message that can be accepted now. Return False if there is none."""
         for number, message in list(outbox.messages(self._store)):
             command = self._as_command(message)
             low = outbox.low(self._store)
@@ -609,7 +608,7 @@ class World:
                     pass
 
     def _on_newest(self, run: Run) -> commands.Migrate:
-        """Return what lets a run that began anew go on with the newest version, if that takes its input."""
+        """Return the command that moves a new generation to the newest version, if that accepts its input."""
         started = decode(runs.history(self._store, run.id)[0])
         assert isinstance(started, RunStarted)
         chosen = self._definition(run.name)
@@ -635,7 +634,7 @@ class World:
         if live is not None and live.core.replay is not None:
             live.core.replay.close()
 
-    # -------------------------------------------------------------- what the owner of a run sees
+    # -------------------------------------------------------------- the owner's environment
     @property
     def reader(self) -> Reader:
         """The state of the world's group."""
@@ -646,35 +645,34 @@ class World:
         return self.clock
 
     def chance(self, below: int) -> int:
-        """Return a number from 0 up to, not including, ``below``."""
+        """Return a random integer in ``range(below)``."""
         return self._chance.randrange(below)
 
     def is_limited(self, _wait: ComputeWait) -> bool:
-        """Return False: the world itself holds attempts back, and needs no permits."""
+        """Return False: the world enforces queue limits itself, so owners need no permits."""
         return False
 
     def paced(self, events: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the events: a test may take its time."""
+        """Return the events unchanged: replays in a test are not paced."""
         return events
 
     def guarded(self) -> AbstractContextManager[None]:
-        """Return a context that guards nothing: what the code raises fails the test."""
+        """Return a no-op context: an exception from workflow code fails the test."""
         return nullcontext()
 
     def die(self) -> None:
-        """Crash in the middle of an attempt; for calls from within an activity."""
+        """Crash in the middle of an attempt. Call this from within an activity."""
         raise _Died
 
     def crash_soon(self, *, rejoin: bool = False) -> None:
-        """Have the next step be a `crash`; for calls from within `settled`."""
+        """Schedule a `crash` as the next action. Call this from within `settled`."""
         self._crashing = rejoin
 
     def crash(self, *, rejoin: bool = False) -> None:
-        """Lose all that a killed process loses: generators, and attempts in flight.
+        """Simulate a killed process: discard the generators and the attempts in flight, and replay all live runs.
 
-        With ``rejoin`` an attempt that is made again ends when the lost one would have ended, as if
-        it had found the work of that one in progress, and its outcome is that of both; otherwise it
-        takes its whole time again.
+        With ``rejoin``, a repeated attempt ends when the lost attempt would have ended, as if it had picked up
+        that attempt's work, and its outcome counts for both. Otherwise it takes its full duration again.
         """
         self._rejoins = rejoin
         self._lost = {
@@ -694,11 +692,11 @@ class World:
             self._open(run)
 
     def close(self) -> None:
-        """Drop every generator."""
+        """Close the generators of all runs."""
         for run_id in list(self._live):
             self._close(run_id)
 
-    # -------------------------------------------------------------- looking
+    # -------------------------------------------------------------- inspection
     def status(self, run_id: str) -> str:
         """Return the status of a run."""
         return self._run(run_id).status
@@ -740,7 +738,7 @@ class World:
         return self._definition(run.name, run.version)
 
     def waits(self, run_id: str = "run") -> list[str]:
-        """Return what a run waits for, one line for each; none once it has ended."""
+        """Return one line for each step that a run is waiting for; empty once it has ended."""
         live = self._live.get(RunId(run_id))
         replay = None if live is None else live.core.replay
         return [] if replay is None else [describe_waiting(wait) for wait in replay.waits.values()]
@@ -750,7 +748,7 @@ class World:
         return [decode(data) for data in self.history(run_id)]
 
     def result(self, run_id: str = "run", returns: Any = Any) -> Any:
-        """Return what a run ended with; raises its failure, or `UsageError` while it is running."""
+        """Return a run's result. Raises its error if it failed, or `UsageError` if it has not ended."""
         run = self._run(run_id)
         last = decode(runs.last_event(self._store, run))
         if run.live or not isinstance(last, RunEnded):

@@ -1,1 +1,1 @@
-"""The time-travel debugger: steps through a recorded history, in a terminal or by a script."""
+"""The time-travel debugger: steps through a recorded history, interactively or from a script."""

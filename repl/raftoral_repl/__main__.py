@@ -1,4 +1,4 @@
-"""`python -m raftoral_repl`: a deprecated way to write `raftoral repl`."""
+"""`python -m raftoral_repl`: a deprecated alias of `raftoral repl`."""
 
 import runpy
 import sys

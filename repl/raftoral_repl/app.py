@@ -1,4 +1,4 @@
-"""The loops around the commands: a conversation, and a script. No terminal library is needed here."""
+"""The two command loops: interactive sessions and scripts. Neither needs a terminal library."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 UNEXPECTED, DIVERGED, BAD_SCRIPT = 1, 2, 3
-"""The exit codes of a script; the highest one counts."""
+"""The exit codes of a script. If several apply, the highest wins."""
 
 
 class Terminal(Protocol):
-    """Where commands come from and output goes."""
+    """The source of commands and the destination of output."""
 
     def read(self) -> str:
-        """Return the next command; `EOFError` if there is none."""
+        """Return the next command. Raises `EOFError` at the end of the input."""
         ...
 
     def write(self, line: Line) -> None:
@@ -33,7 +33,7 @@ class Terminal(Protocol):
 
 
 class Pipe:
-    """A `Terminal` without an editor or colours. With ``echo`` it prints the commands too, as a transcript."""
+    """A `Terminal` without line editing or colours. With ``echo`` it also prints the commands, as a transcript."""
 
     def __init__(self, session: Session, lines: Iterable[str], *, echo: bool = True) -> None:
         self._session, self._lines, self._echo = session, iter(lines), echo
@@ -53,7 +53,7 @@ class Pipe:
 
 
 def commands_of(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield each command with the number of its last line."""
+    """Join continuation lines, and yield each command with the number of its last line."""
     begun: list[str] = []
     for number, line in enumerate(lines, 1):
         begun.append(line.rstrip("\r\n"))
@@ -65,13 +65,13 @@ def commands_of(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
 
 
 def say(terminal: Terminal, lines: Iterable[Line | str]) -> None:
-    """Write lines, each as soon as it is there."""
+    """Write each line as soon as it is produced."""
     for line in printable(lines):
         terminal.write(line)
 
 
 def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
-    """Answer commands until the user leaves. ``problem`` says why no run could be opened."""
+    """Execute commands until the user quits. ``problem`` is the error, if no run could be opened."""
     say(terminal, [Line(f"error: {problem}", "error")] if problem else [])
     if session.opened or (session.sources.draft and not problem):
         say(terminal, words.opened(session))
@@ -91,7 +91,10 @@ def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
 
 
 class Checked(NamedTuple):
-    """One command of a script with its output. ``wrong`` says why it gives the script the exit ``code``."""
+    """The outcome of one script command. If the exit ``code`` is not 0, ``wrong`` is the reason.
+
+    The field names are the keys of `raftoral debug --format json`.
+    """
 
     line: int
     prompt: str
@@ -102,7 +105,7 @@ class Checked(NamedTuple):
 
 
 def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
-    """Run commands up to the first bad one. A divergence that no `expect-diverge` names is reported last."""
+    """Run commands until one is invalid, then report each divergence that no `expect-diverge` has covered."""
     seen = dict.fromkeys(session.run.histories if session.opened else ())
     for number, text in commands_of(lines):
         if not text.strip() or text.lstrip().startswith("#"):

@@ -1,4 +1,4 @@
-"""Breakpoints, watchpoints and catchpoints. Each is the set of stops that it hits, so it works in both directions."""
+"""Breakpoints, watchpoints and catchpoints. Each resolves to a set of stops, so it works in both directions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EVENT_KINDS = sorted(f"event:{kind.__name__}" for kind in get_args(Event))
 
 @dataclass(eq=False)
 class Breakpoint:
-    """Where moves stop: at a place (see `stops_at`), when an expression changes, or when an error is raised."""
+    """Stops a move at a location (see `stops_at`), when an expression changes, or when an error is raised."""
 
     kind: Literal["break", "watch", "catch"]
     what: str
@@ -40,7 +40,7 @@ class Breakpoint:
         return f"{self.what or 'any error'}{self.condition and ' if '}{self.condition}"
 
     def check(self, trace: Trace) -> None:
-        """Find its stops now; `UsageError` if its place or expression means nothing in the trace."""
+        """Compute and cache the hits in ``trace``. Raises `UsageError` if the location or expression is invalid."""
         if self.kind == "watch":
             hits = _changes(trace, self.what)
         elif self.kind == "catch":
@@ -67,12 +67,12 @@ class Breakpoint:
         self._known[trace] = hits
 
     def move(self, place: str) -> None:
-        """Stop at another place from now on."""
+        """Move the breakpoint to another location."""
         self.what = place
         self._known.clear()
 
     def hits(self, trace: Trace) -> dict[int, str]:
-        """Return its stops, each with what there is to say. A fork may have none of them."""
+        """Return the stops that it hits, each with a message to display. In a fork there may be none."""
         if trace not in self._known:
             with suppress(UsageError):
                 self.check(trace)
@@ -80,15 +80,17 @@ class Breakpoint:
 
 
 def line_of(place: str) -> tuple[str, int] | None:
-    """Return file and line of ``12`` or ``app.py:12``; None for another text."""
+    """Parse ``12`` or ``app.py:12`` into file and line; return None for any other string."""
     found = re.fullmatch(r"(?:(.*):)?([0-9]{1,9})", place)
     return None if found is None else (found[1] or "", int(found[2]))
 
 
 def stops_at(trace: Trace, place: str) -> list[int]:
-    """Return the stops at a line, at the start of a function, or at the events of a key, an activity or a kind (``event:TimerFired``).
+    """Return the indexes of the stops at a location.
 
-    A line or a kind may have none. Raises `UsageError` for a name that the history does not have.
+    A location is a line, a function (its first statement), or the events of a key, an activity or an event kind
+    (``event:TimerFired``). The result may be empty. Raises `UsageError` for a name that is in neither the history
+    nor the code.
     """
     if line := line_of(place):
         file = line[0] or trace.code.file
@@ -112,12 +114,12 @@ def stops_at(trace: Trace, place: str) -> list[int]:
 
 
 def places(trace: Trace) -> list[str]:
-    """Return the keys, activities and kinds of events that a history has."""
+    """Return the keys, paths, activities and event kinds that occur in a history."""
     return [*dict.fromkeys(name for event in trace.events for name in _names(trace, event) if name)]
 
 
 def near(word: str, known: Iterable[str], alike: float = 0.6) -> str:
-    """Return ``; did you mean ...?``, or nothing if no known word is like it."""
+    """Return ``; did you mean ...?`` with the closest known word, or an empty string if none is similar."""
     return "".join(
         f"; did you mean `{each}`?" for each in get_close_matches(word, [*known], 1, alike)
     )
@@ -130,12 +132,12 @@ def _names(trace: Trace, event: Event) -> tuple[str, ...]:
 
 
 def is_file(file: str, named: str) -> bool:
-    """Return whether the user means a file by a name."""
+    """Return whether a file name that the user typed refers to ``file``."""
     return f"/{file}".endswith(f"/{named}") or Path(file).resolve() == Path(named).resolve()
 
 
 def _changes(trace: Trace, expression: str) -> dict[int, str]:
-    """Return the statements that change the value of an expression, as each frame sees it."""
+    """Return the statements that change the value of an expression, tracking each frame separately."""
     texts, hits = trace.texts(expression), {}
     last: dict[Frame, int] = {}
     for at, stop in enumerate(trace.stops):

@@ -1,4 +1,4 @@
-"""What the debugger needs of a workflow's code. `rwf` and `python` provide it; the rest knows no difference."""
+"""The debugger's language-independent interface to workflow code, implemented by `rwf` and `python`."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 BRIEF: Final = 80
-"""How many characters of a value are kept for each statement."""
+"""Number of characters of each value that a stop keeps."""
 
 
 @dataclass(slots=True, eq=False)
 class Frame:
-    """The workflow, one of its branches, or a call of a function. ``last`` is its newest stop so far."""
+    """A stack frame: the workflow, one of its branches, or a function call. ``last`` is its latest stop."""
 
     name: str
     parent: Frame | None
     last: int = -1
 
     def chain(self) -> Iterator[Frame]:
-        """Yield this frame, and then those that it is inside of."""
+        """Yield this frame, then the enclosing frames from the inside out."""
         frame: Frame | None = self
         while frame is not None:
             yield frame
@@ -41,116 +41,119 @@ class Frame:
 
 
 class Listener(Protocol):
-    """Follows code while it runs. A *scope* is whatever that code needs to evaluate expressions at that moment."""
+    """Receives callbacks from running code.
+
+    A *scope* is a language-specific object in which `Code` evaluates expressions.
+    """
 
     running: Frame | None
-    """The branch that runs now; None while nothing is to be reported."""
+    """The branch that is running; None while reporting is off."""
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
-        """Note that a statement is about to run."""
+        """Report that a statement is about to run."""
         ...
 
     def calls(self, name: str) -> Frame | None:
-        """Return the frame for a call of a pure function; None if it is not to be followed."""
+        """Return a frame for a call of a pure function, or None if the call should not be traced."""
         ...
 
     def stands_in(self, frame: Frame) -> None:
-        """Note that the running branch is back in a frame, because a function has returned."""
+        """Report that a function has returned, so the running branch is back in ``frame``."""
         ...
 
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
-        """Note that the last statement of a frame, or else of the running branch, raises an error."""
+        """Report an error raised by the last statement of ``frame`` (default: of the running branch)."""
         ...
 
 
 class Code(ABC):
-    """One version of a workflow. ``file`` and ``line`` are those of its head.
+    """One version of a workflow. ``file`` and ``line`` locate its definition.
 
-    Methods that take a text raise `RaftoralError` if it is wrong, or fails.
+    Methods that take source text raise `RaftoralError` if the text is invalid or its evaluation fails.
     """
 
     definition: Definition
     file: str
     line: int
     test_id: str
-    """The id of a run in a test. A local run has it too, so that its recorded test sees the same."""
+    """The run id that tests use. Local runs use it too, so that a recorded test sees the same id."""
     names_with: str
-    """What stands between the name of an argument and its value."""
+    """The separator between an argument's name and its value."""
 
     @abstractmethod
     def begin(self, listener: Listener | None = None) -> Begin:
-        """Return what starts a run; its statements are reported inside of `listening`."""
+        """Return the function that starts a run. Its statements are reported only inside `listening`."""
 
     def listening(self, listener: Listener) -> AbstractContextManager[None]:
-        """Return a context inside of which running code is followed."""
+        """Return a context manager within which running code reports to ``listener``."""
         return nullcontext()
 
     @abstractmethod
     def lines(self, file: str) -> Sequence[str]:
-        """Return the source of a file; nothing if it cannot be read."""
+        """Return the source lines of a file; empty if it cannot be read."""
 
     @abstractmethod
     def sibling(self, name: str, version: int) -> Code | None:
-        """Return another workflow of the same file or application; version 0 is its newest."""
+        """Return another workflow of the same file or application, or None. Version 0 means the newest."""
 
-    # -------------------------------------------------------------- what a run is given
+    # -------------------------------------------------------------- inputs, signals and results
     @abstractmethod
     def inputs(self) -> dict[str, str]:
         """Return the names and types of the workflow's parameters."""
 
     @abstractmethod
     def arguments(self, text: str) -> object:
-        """Return the input that the arguments of a call give, for `stored_input`."""
+        """Evaluate the argument list of a call, and return an input for `stored_input`."""
 
     @abstractmethod
     def stored_input(self, given: object) -> Value:
-        """Return an input as a node stores it, after the same checks."""
+        """Validate an input as a node does, and return its stored form."""
 
     @abstractmethod
     def checked_start(self, started: RunStarted) -> Value:
-        """Return the stored input of a run of other code, if this code takes it."""
+        """Return the stored input of a run that started on other code. Raises if this code rejects it."""
 
     @abstractmethod
     def mail_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
-        """Return names and types of what a signal or update carries; a single value has no name."""
+        """Return the field names and types of a signal or update. A single value has the empty name."""
 
     @abstractmethod
     def result_text(self, wait: Wait) -> str:
-        """Return the name of the type that a step waits for."""
+        """Return the name of a step's result type."""
 
     @abstractmethod
     def mock(self, name: str, text: str, scope: Any) -> object:
-        """Return the value of an expression as the result of each call of an activity or workflow."""
+        """Evaluate an expression as the mocked result of the activity or workflow ``name``."""
 
     @abstractmethod
     def mocked(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
-        """Return the outcome of a step that `mock`, or an error, stands in for."""
+        """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
 
     def accepts(self, wait: Wait, event: Event) -> bool:
         """Return whether a recorded result or payload has the type that this code declares."""
         return True
 
     def call_text(self, name: str, fields: dict[str, str]) -> str:
-        """Return a call with types in the places of its arguments."""
+        """Format a call with types in place of its arguments."""
         inner = (f"{key}{self.names_with * bool(key)}{kind}" for key, kind in fields.items())
         return f"{name}({', '.join(inner)})"
 
     # -------------------------------------------------------------- expressions
     @abstractmethod
     def outside(self) -> Any:
-        """Return a scope without variables, for when there is no run."""
+        """Return a scope without variables, for use when no run is open."""
 
     @abstractmethod
     def callables(self) -> list[str]:
-        """Return the functions, activities and workflows that a breakpoint can name before a run calls them."""
+        """Return the functions, activities and workflows that a breakpoint can name even if no run calls them."""
 
     @abstractmethod
     def mockable(self) -> list[str]:
-        """Return the activities and workflows that it may call."""
+        """Return the activities and workflows that this workflow may call."""
 
     @abstractmethod
     def variables(self, scope: Any) -> dict[str, Typed]:
-        """Return the variables that are in sight; a checkpoint has its value."""
+        """Return the variables in scope. A checkpoint is represented by its value."""
 
     @abstractmethod
     def evaluate(self, text: str, scope: Any) -> Typed:
@@ -158,7 +161,7 @@ class Code(ABC):
 
     @abstractmethod
     def answer(self, text: str, scope: Any, wait: Wait) -> Value:
-        """Return the value of an expression as the stored answer to a step, which it must fit."""
+        """Evaluate an expression as the result of a step, check its type, and return its stored form."""
 
     @abstractmethod
     def payload(self, name: str, arguments: str, scope: Any, noun: str = "signal") -> Value:
@@ -166,7 +169,7 @@ class Code(ABC):
 
     @abstractmethod
     def names(self) -> list[str]:
-        """Return what expressions can name beside variables."""
+        """Return the names other than variables that expressions can use."""
 
     # -------------------------------------------------------------- values
     @abstractmethod
@@ -175,18 +178,18 @@ class Code(ABC):
 
     @abstractmethod
     def pieces(self, whole: Typed) -> Iterator[str]:
-        """Yield the text of a value piece by piece."""
+        """Format a value lazily, yielding fragments of its text."""
 
     @abstractmethod
     def type_of(self, whole: Typed) -> str:
         """Return the name of a value's type."""
 
     def may_change(self, value: object) -> bool:
-        """Return whether the same object may have other contents later."""
+        """Return whether a value may be mutated in place."""
         return False
 
     def text(self, whole: Typed, columns: int = TEXT_MAX) -> str:
-        """Return a value as its language writes it. What lies behind ``columns`` is not looked at."""
+        """Format a value in the workflow's language. Formatting stops after ``columns`` characters."""
         text = ""
         for piece in self.pieces(whole):
             text += piece

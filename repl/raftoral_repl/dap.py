@@ -1,6 +1,6 @@
-"""A debug adapter, so that an editor steps through a recorded run with its own buttons.
+"""A debug adapter, which lets an editor step through a recorded run with its own controls.
 
-Branches are threads. The editor's console takes the commands of the debugger too.
+Branches appear as threads. The editor's debug console also accepts the debugger's commands.
 
 Source: https://microsoft.github.io/debug-adapter-protocol/specification
 """
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 Json: TypeAlias = "dict[str, Any]"
 Reference: TypeAlias = "tuple[int, str, tuple[str, ...]]"
-"""A value that can be opened: its stop, an expression (or none, for all variables), and the way to a part of it."""
+"""An expandable value: its stop, an expression (empty for all variables), and the path to a part of it."""
 
 MESSAGE_BYTES_MAX: Final = 1024 * 1024
 PARTS_MAX: Final = 1_000
@@ -41,7 +41,7 @@ _MOVES: Final[dict[str, tuple[Move, int]]] = {
 
 
 def serve(session: Session, reader: BinaryIO, writer: BinaryIO) -> None:
-    """Answer requests until the editor disconnects; `UsageError` for bytes that are not of the protocol."""
+    """Handle requests until the editor disconnects. Raises `UsageError` for a malformed message."""
     adapter, sent = _Adapter(session), 0
     for request in _requests(reader):
         for message in adapter.answer(request):
@@ -70,19 +70,19 @@ def _requests(reader: BinaryIO) -> Iterator[Json]:
 
 
 class _Adapter:
-    """The method ``on_x`` answers the request ``x``."""
+    """Dispatches the request ``x`` to the method ``on_x``."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._events: list[Json] = []
         self._references: list[Reference] = []
         self._sets: dict[str, list[int]] = {}
-        """The numbers of the breakpoints that each kind of request has set; it replaces all of them."""
+        """The breakpoint numbers by source file or request kind. Each request replaces its whole set."""
         self._editor: Json = {}
-        """What the editor has announced in `initialize`."""
+        """The arguments of the editor's `initialize` request."""
 
     def answer(self, request: Json) -> list[Json]:
-        """Return the response to a request, and the events that follow it."""
+        """Return the response to a request, followed by the events that it triggers."""
         name, given = str(request.get("command")), request.get("arguments") or {}
         response = {
             "type": "response",
@@ -110,11 +110,11 @@ class _Adapter:
 
     # -------------------------------------------------------------- the session
     def _first(self, what: str) -> int:
-        """Return the number that the editor gives the first of the ``lines`` or ``columns``."""
+        """Return whether the editor counts ``lines`` or ``columns`` from 0 or from 1."""
         return int(self._editor.get(f"{what}StartAt1") is not False)
 
     def _path(self, given: str) -> str:
-        """Return the path of a file that the editor names."""
+        """Convert a path or URI from the editor to a file path."""
         is_uri = self._editor.get("pathFormat") == "uri" and given.startswith("file:")
         return url2pathname(urlparse(given).path) if is_uri else given
 
@@ -147,7 +147,7 @@ class _Adapter:
     def on_disconnect(self, _: Json) -> None:
         self._event("terminated")
 
-    # -------------------------------------------------------------- where it stops
+    # -------------------------------------------------------------- breakpoint requests
     def _replace(self, which: str, new: list[Breakpoint]) -> Json:
         session, answers = self._session, list[Json]()
         for number in self._sets.pop(which, ()):
@@ -211,7 +211,7 @@ class _Adapter:
 
     # -------------------------------------------------------------- frames and values
     def _tops(self) -> dict[int, int]:
-        """Return the innermost stop of each thread by its id, that of the current stop first."""
+        """Return the innermost stop of each thread by thread id, starting with the current thread."""
         trace, at = self._session.trace, self._session.at
         ids = {each.frame: number for number, each in enumerate(trace.threads, 1)}
         own = {next(ids[frame] for frame in trace.stops[at].frame.chain() if frame in ids): at}
@@ -242,7 +242,7 @@ class _Adapter:
         return {"stackFrames": frames[given.get("startFrame", 0) :], "totalFrames": len(frames)}
 
     def _source(self, file: str) -> Json:
-        """Name the file on the disk only if it has the text that runs here."""
+        """Return a DAP source. It points to the file on disk only if that matches the code being replayed."""
         path = Path(file)
         running = Source(file, "\n".join(self._session.trace.code.lines(file))).clean().text
         if path.is_file() and Source.from_bytes(file, path.read_bytes()).clean().text == running:

@@ -1,4 +1,4 @@
-"""Scripts of `raftoral repl --script`, whose commands move by events and have other short forms."""
+"""Runs the deprecated scripts of `raftoral repl --script`, which move by events and use other abbreviations."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _SHORT: Final = {
 
 
 def run_script(session: Session, lines: Iterable[str], name: str) -> int:
-    """Print the session of a script. Return 3 for a bad command, 1 if the code diverges from the history, else 0."""
+    """Run a script and print its transcript. Return 3 for a bad command, 1 if the code diverges, else 0."""
     for line in execute(session, "goto 1" if len(session.trace.events) > 1 else "goto start"):
         print(line.text)
     for number, text in enumerate(lines, 1):
@@ -56,7 +56,7 @@ def run_script(session: Session, lines: Iterable[str], name: str) -> int:
 
 
 def _current(session: Session, word: str, *given: str) -> list[str]:
-    """Return today's commands for one line."""
+    """Translate a line of a deprecated script into current commands."""
     names = [_SHORT[word]] if word in _SHORT else [n for n in _SHORT.values() if n.startswith(word)]
     position, rest = session.stop.position, " ".join(given)
     match names, given:

@@ -1,4 +1,4 @@
-"""The file that the user edits beside the session: its workflows, and whether it or an import was saved."""
+"""Loads the file that the user is editing, and detects changes to it and to its imports."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Draft:
-    """A `.rwf` or `.py` file. While it has a ``problem``, its code is the last one that had none."""
+    """A `.rwf` or `.py` file. If loading fails, ``problem`` is the error and the last valid code stays in use."""
 
     def __init__(self, spec: str) -> None:
         self.spec = spec
@@ -42,7 +42,7 @@ class Draft:
 
     @property
     def is_saved(self) -> bool:
-        """Whether one of its files has changed since it was read."""
+        """Whether the file or one of its imports has changed since it was loaded."""
         return any(_stamp(file) != stamp for file, stamp in self._stamps.items())
 
     @property
@@ -53,7 +53,7 @@ class Draft:
         return self._any
 
     def workflow(self, name: str, version: int = 0) -> Code:
-        """Return that version of a workflow, or else its newest."""
+        """Return the given version of a workflow, falling back to the newest."""
         found = [each for each in self.codes if each.definition.name == name]
         if not found:
             known = [each.definition.name for each in self.codes]
@@ -62,7 +62,7 @@ class Draft:
         return max(found, key=lambda c: (c.definition.version == version, c.definition.version))
 
     def load(self) -> None:
-        """Read the file and its imports again. A mistake changes only ``problem``."""
+        """Reload the file and its imports. An error sets ``problem`` and leaves the code unchanged."""
         self._stamps = {file: _stamp(file) for file in (self.path, *self._stamps)}
         try:
             if self.path.endswith(".rwf"):
@@ -96,7 +96,7 @@ class Draft:
         importlib.invalidate_caches()
         linecache.checkcache()
         before, stem = {**sys.modules}, Path(self.path).stem
-        # A cached file is told from its source by size and whole seconds, which quick edits keep.
+        # Python validates cached bytecode by size and mtime in whole seconds, which can miss a quick edit.
         writes, sys.dont_write_bytecode = sys.dont_write_bytecode, True
         try:
             registry = load_app(self.spec, "")
@@ -113,7 +113,9 @@ class Draft:
             sys.dont_write_bytecode = writes
         self._modules = self._own_modules(before)
         for module in self._modules.values():
-            project.lines(module.__file__)  # As they are now, not when they are first shown.
+            project.lines(
+                module.__file__
+            )  # Cache the source now; it may change before it is shown.
             self._stamps.setdefault(module.__file__, _stamp(module.__file__))
         self.registry, self.codes = registry, codes
         self._any = codes[0] if codes else PythonCode.without_workflow(project)
@@ -132,7 +134,7 @@ def _is_own(file: str | None) -> bool:
 
 
 def _files_of(error: BaseException) -> list[str]:
-    """Return the user's files in which an import has failed."""
+    """Return the user's files that are involved in a failed import."""
     files, frame = [getattr(error, "filename", None)], error.__traceback__
     while frame is not None:
         files.append(frame.tb_frame.f_code.co_filename)

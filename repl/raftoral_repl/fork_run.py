@@ -1,4 +1,7 @@
-"""One run of a fork: its replay, its recorded answers, and what its owner decides. `forks` drives a tree of them."""
+"""Simulates one run of a fork from its replay, its recorded results and the owner's decision rules.
+
+`forks` drives a tree of these runs.
+"""
 
 from __future__ import annotations
 
@@ -37,15 +40,15 @@ if TYPE_CHECKING:
     from raftoral_repl.history import Outcome
 
 FAILURES_MAX: Final = 10
-"""How often a step fails in the same way before it stays open: a compensation is retried for ever."""
+"""Failed attempts after which a mocked step is left pending. A compensation would otherwise retry forever."""
 DEPTH_MAX: Final = 100
-"""How many children and generations lie inside one another; a deeper child stays an open step."""
+"""Maximum nesting of children and generations. A deeper child remains a pending step."""
 RUNS_MAX: Final = 2_000
 
 
 @dataclass
 class Common:
-    """What the runs of one fork share."""
+    """State shared by all runs of one fork."""
 
     clock: int
     turn: int
@@ -56,7 +59,7 @@ class Common:
 
 
 class Known(NamedTuple):
-    """Recorded answers of which the first can come next."""
+    """A queue of recorded events whose head can be applied next."""
 
     queue: deque[Recorded]
     wait: Wait | None
@@ -64,7 +67,7 @@ class Known(NamedTuple):
 
 
 def fresh(code: Code, run_id: str, started: h.RunStarted, old: History | None = None) -> History:
-    """Return a history of one event. It keeps what ``old`` was given, for the steps that come again."""
+    """Return a history with only a start event. The results and children of ``old`` are kept for reuse."""
     one = code.definition
     started = started._replace(name=one.name, version=one.version, meaning_hash=one.meaning_hash)
     trace = Trace(code, RunId(run_id), [h.encode(started, floats=True)])
@@ -83,12 +86,15 @@ def fresh(code: Code, run_id: str, started: h.RunStarted, old: History | None = 
 
 
 def first_event(given: Value, at: int, parent: str = "", generation: int = 0) -> h.RunStarted:
-    """Return the start of a run, for `fresh`."""
+    """Return a start event for `fresh`, which fills in the workflow."""
     return h.RunStarted("", 0, "", given, Millis(at), parent, generation, CURRENT.number)
 
 
 class ForkRun:
-    """A run that goes on after its first events; ``cut_of`` says how many. It is also the `Facts` of its owner."""
+    """A run that continues after the first ``cut_of(base)`` events of ``base``.
+
+    It also provides the facts that `raftoral.owner.decisions.decide` reads.
+    """
 
     def __init__(
         self, common: Common, base: History, cut_of: Callable[[History], int], depth: int = 0
@@ -123,12 +129,12 @@ class ForkRun:
 
     @cached_property
     def replay(self) -> Replay:
-        """The code behind the events so far."""
+        """The replay, positioned after the latest event."""
         return self._base.trace.replay(self._cut)
 
     @property
     def is_over(self) -> bool:
-        """Whether this generation has its last event, or too many."""
+        """Whether this generation has ended or has too many events."""
         is_last = isinstance(self._last, h.RunEnded | h.ContinuedAsNew)
         return is_last or len(self._events) >= 2 * h.HISTORY_EVENTS_MAX
 
@@ -137,19 +143,19 @@ class ForkRun:
         return self.children[NEXT]._newest if NEXT in self.children else self  # noqa: SLF001
 
     def tree(self) -> Iterator[ForkRun]:
-        """Yield this run and all below it."""
+        """Yield this run and all its descendants."""
         yield self
         for child in self.children.values():
             yield from child.tree()
 
     def close(self) -> None:
-        """Drop the generators."""
+        """Close the replays of this run and its descendants."""
         for each in self.tree():
             if "replay" in vars(each):
                 each.replay.close()
 
     def history(self) -> History:
-        """Return what has become of this run and its children."""
+        """Return the resulting history of this run and its children."""
         trace, common = self._base.trace, self._common
         if self._events != trace.history:
             trace = Trace(self._code, trace.run_id, self._events)
@@ -171,7 +177,7 @@ class ForkRun:
 
     # -------------------------------------------------------------- changes
     def drop(self, event: h.Event) -> None:
-        """Forget a recorded event that lies ahead, and what came after it for the same step."""
+        """Discard an upcoming recorded event. Unless it is a failed attempt, discard the rest of its step too."""
         for key, queue in self._recorded.items():
             self._recorded[key] = deque(one for one in queue if one.event is not event)
         if not isinstance(event, h.AttemptFailed) and path_of(event):
@@ -179,7 +185,7 @@ class ForkRun:
             self._forget_child(path_of(event))
 
     def answer(self, wait: Wait, outcome: Outcome, *, at: int = 0, once: bool = False) -> None:
-        """Give an open step its result or failure. Its retries fail too, unless it fails ``once``."""
+        """Give a pending step a result or an error. An error also applies to its retries, unless ``once``."""
         self._common.clock = max(self._common.clock, at)
         self._recorded.pop(wait.path, None)
         ok = not isinstance(outcome, BaseException)
@@ -202,7 +208,7 @@ class ForkRun:
                 raise UsageError(f"`{wait.path}` cannot {'have another result' if ok else 'fail'}")
 
     def crash(self) -> list[str]:
-        """Lose the owner; return the steps whose attempts were under way."""
+        """Simulate the loss of the owner. Return the paths of the steps that had attempts in flight."""
         lost = []
         for wait in self.replay.waits.values():
             if isinstance(wait, ComputeWait) and isinstance(decide(wait, self), Begin):
@@ -214,9 +220,9 @@ class ForkRun:
                     wait.count_lost((self.now(),))
         return lost
 
-    # -------------------------------------------------------------- going on
+    # -------------------------------------------------------------- advancing
     def choices(self, *, recorded: bool) -> tuple[list[Known], list[tuple[Wait, object]]]:
-        """Return the ``recorded`` answers that can come next, and what an owner decides for the other steps."""
+        """Return the recorded events that can come next (if ``recorded``), and the decisions for other steps."""
         known: list[Known] = []
         new: list[tuple[Wait, object]] = []
         for wait in self.replay.waits.values():
@@ -230,7 +236,7 @@ class ForkRun:
             )
             if not is_recorded or has_mail:
                 new.append((wait, decide(wait, self)))
-        # A recorded cancellation does not overtake a step that the user has to answer.
+        # A recorded cancellation must not overtake a step that needs a result from the user.
         is_open = any(
             isinstance(each, Begin) and not self._recorded.get(wait.path) for wait, each in new
         )
@@ -243,7 +249,7 @@ class ForkRun:
         return queue if queue and self._code.accepts(wait, queue[0].event) else None
 
     def _own(self, wait: Wait) -> deque[Recorded] | None:
-        """Return the recorded answers of a step, if the next one still holds."""
+        """Return the recorded events of a step, or None if the next one is no longer valid."""
         queue = self._recorded.get(wait.path)
         if not queue or _asks(queue[0].wait) != _asks(wait):
             return None
@@ -251,19 +257,19 @@ class ForkRun:
             case h.TimerStarted() if (
                 not isinstance(wait, ComputeWait) and self.now() > queue[0].time
             ):
-                return None  # The wait begins later now, so it ends later.
+                return None  # The wait now starts later, so it ends later.
             case h.CallbackOpened() if isinstance(wait, CallbackWait):
                 queue.popleft()
             case h.ActivityEnded(ok=False, value=failure) if as_error(failure).name == "Cancelled":
                 return queue if getattr(wait, "cancelling", False) else None
             case h.ActivityEnded(ok=True) as event if not self._code.accepts(wait, event):
-                return None  # Its declaration has changed.
+                return None  # The declared result type has changed.
             case _:
                 pass
         return queue
 
     def carry_out(self, wait: Wait, decision: object) -> bool:
-        """Do what an owner decides, if that needs neither time nor the user; return whether it was done."""
+        """Carry out an owner's decision if it needs neither time nor user input. Return whether it did."""
         mocks = self._common.mocks
         if isinstance(decision, SetAside):
             raise UsageError(f"the signal does not fit: {decision.reason}")
@@ -292,12 +298,12 @@ class ForkRun:
         return False
 
     def repeat(self, one: Recorded, wait: Wait | None) -> None:
-        """Use a recorded answer again."""
+        """Apply a recorded event again."""
         self._common.clock = max(self._common.clock, one.time)
         event = one.event
         match event, wait:
             case h.UpdateAnswered(), UpdateWait():
-                # The code may answer it in another way now.
+                # Run the handler again: the code may respond differently now.
                 self._request = event.update_id, event.value
                 self.carry_out(wait, decide(wait, self))
                 self._request = None
@@ -309,12 +315,12 @@ class ForkRun:
                 self.add(event)
 
     def add(self, event: h.Event) -> None:
-        """Add an event, and those that the code yields then."""
+        """Add an event, followed by the events that the code yields in response."""
         self._feed(h.encode(event, floats=True))
         self.add_yielded()
 
     def add_yielded(self) -> None:
-        """Add the events that the code has yielded, and start or close children as they say."""
+        """Add the events that the code has yielded, and start or close children accordingly."""
         added = []
         while not self.is_over and (oldest := self.replay.oldest_yielded) is not None:
             self._feed(oldest[0])
@@ -342,7 +348,7 @@ class ForkRun:
 
     # -------------------------------------------------------------- children
     def _start_child(self, event: h.ChildRequested) -> None:
-        """Run a child here, unless it is mocked, has a recorded end, or its code is elsewhere."""
+        """Start a child locally, unless it is mocked, has a recorded result, or its code is unavailable."""
         wait, old = self.replay.waits.get(event.path), self._spare.get(event.path)
         if (event.name in self._common.mocks and old is None) or (wait and self._own(wait)):
             return
@@ -372,7 +378,7 @@ class ForkRun:
             return
         base = fresh(code, run_id, started, self._spare.pop(path, None))
         child = self.children[path] = ForkRun(self._common, base, lambda _: 1, self._depth + 1)
-        if path == NEXT:  # What was not taken is kept.
+        if path == NEXT:  # Carry unreceived signals and updates over.
             child.mail, child.requests = self.mail + child.mail, self.requests + child.requests
             self.mail, self.requests = [], []
         child.add_yielded()
@@ -392,7 +398,7 @@ class ForkRun:
         if (child := self.children.pop(path, None)) is not None:
             child.close()
 
-    # -------------------------------------------------------------- `Facts`
+    # -------------------------------------------------------------- facts for `decide`
     def now(self) -> Millis:
         return Millis(self._common.clock)
 
@@ -434,12 +440,12 @@ class ForkRun:
 
 
 def _box(wait: Wait) -> str:
-    """Return the key of the mailbox that a step reads; no path begins with a slash."""
+    """Return the key of the mailbox that a step reads. It starts with a slash, so it cannot be a path."""
     return f"/{wait.effect.name}" if isinstance(wait, SignalWait | UpdateWait) else "/"
 
 
 def _asks(wait: Wait | None) -> Any:
-    """Return what is equal for two steps if the answer to one holds for the other."""
+    """Return a key that is equal for two steps if the result of one is valid for the other."""
     match wait:
         case ComputeWait():
             return wait.call

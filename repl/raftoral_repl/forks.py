@@ -1,9 +1,11 @@
-"""What would have happened: a history is cut, something is changed, and the run goes on in memory.
+"""Forks a history: truncates it, applies a change, and continues the run in memory.
 
-The rules of a real owner (`raftoral.owner.decisions`) decide about timers, retries and mail. A recorded answer is used
-again, in its order and at its time, if the code asks for the same thing. Any other step stays open until the user
-answers it. Children run on the same clock. A new run is a fork of a history of one event. No history is ever changed,
-and nothing here can reach a cluster.
+Timers, retries, signals and updates follow the rules of a real owner (`raftoral.owner.decisions`). A recorded
+result is reused, in its original order and at its original time, if the code makes the same request. Any other
+step stays pending until the user supplies a result. Children run on the same clock. A new run is a fork of a
+history with one event.
+
+This module never modifies an existing history and never contacts a cluster.
 """
 
 from __future__ import annotations
@@ -29,14 +31,17 @@ if TYPE_CHECKING:
 
 
 class Forking:
-    """The tree ``base`` as it was when its run at ``route`` had ``cut`` events. That one is `run`."""
+    """Builds a fork of the tree ``base``, from the time when the run at ``route`` had ``cut`` events.
+
+    The attribute ``run`` is that run.
+    """
 
     def __init__(self, base: History, cut: int, route: Route = ()) -> None:
         self._base, target = base, base.at(route)
         is_end = cut == len(target.times)
         clock = base.clock if is_end else target.times[cut - 1]
         turn = max((each.turns or [len(each.times)])[-1] for _, each in base.tree())
-        chance = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - the same fork each time
+        chance = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
         self._common = Common(clock, turn, chance, {**base.mocks}, base.is_local)
         cut_of = (lambda each: len(each.times)) if is_end else _cuts(base, route, cut, clock)
         self._top = self.run = ForkRun(self._common, base, cut_of)
@@ -51,13 +56,13 @@ class Forking:
             each.add_yielded()
 
     def close(self) -> None:
-        """Drop the generators."""
+        """Close the replays of all runs."""
         self._top.close()
 
     def advance(self, millis: int | None) -> None:
-        """Let time pass in which no recorded answer comes: timers fire, and steps stay open.
+        """Advance the clock without applying recorded results: timers fire, and steps stay pending.
 
-        Without a span it passes up to the next timer.
+        If ``millis`` is None, advance to the next timer.
         """
         until = self._next_alarm() if millis is None else self._common.clock + millis
         if until > h.DUE_MAX:
@@ -73,12 +78,12 @@ class Forking:
         return min(alarms)
 
     def go_on(self) -> None:
-        """Go on as far as there are answers."""
+        """Continue until the run needs user input or ends."""
         while self._next(None):
             pass
 
     def finish(self, name: str, change: str) -> History:
-        """Go on as far as there are answers, and return the new history."""
+        """Continue as far as possible, and return the new history."""
         self.go_on()
         return replace(self._top.history(), name=name, parent=self._base, change=change)
 
@@ -92,11 +97,11 @@ class Forking:
         return known, new
 
     def _next(self, until: int | None) -> bool:
-        """Add the next event, or move the clock to it, but not beyond ``until``; return whether there was one."""
+        """Add the next event or advance the clock to it, at most to ``until``. Return whether it progressed."""
         known, new = self._choices(recorded=until is None)
         first = min(known, key=_turn, default=None)
-        # What was recorded for this moment goes before new decisions, but behind a signal of the
-        # user and the end of a child.
+        # Recorded events that are due take priority over new decisions, except for a signal from the user and the
+        # end of a child.
         is_due = first is not None and first.queue[0].time <= self._common.clock
         for run, wait, decision in new:
             is_urgent = getattr(decision, "takes", False) or wait.path in run.children
@@ -125,7 +130,10 @@ def _alarms(new: list[tuple[ForkRun, Wait, object]]) -> list[int]:
 
 
 def _cuts(top: History, route: Route, cut: int, clock: int) -> Callable[[History], int]:
-    """Return how many events each run had at that moment; those above ``route`` still wait for it."""
+    """Return a function that gives each run's event count at the fork point.
+
+    The ancestors of the run at ``route`` are cut so that they are still waiting for it.
+    """
     fixed = {top.at(route): cut}
     for depth, path in enumerate(route):
         above = top.at(route[:depth])
@@ -148,6 +156,6 @@ def _cuts(top: History, route: Route, cut: int, clock: int) -> Callable[[History
 
 
 def _turn(known: Known) -> tuple[int, int, bool]:
-    """Sort answers as they were recorded; of two steps that read one mailbox, the recorded one is first."""
+    """Sort key for the recorded order. If two steps read one mailbox, the step that was recorded wins."""
     one, wait = known.queue[0], known.wait
     return one.time, one.number, wait is not None and wait.path != path_of(one.event)

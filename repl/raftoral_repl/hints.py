@@ -1,4 +1,4 @@
-"""What a tree of runs waits for, and what the user can type about it."""
+"""Lists the pending steps of a tree of runs, and suggests commands that complete them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Open(NamedTuple):
-    """A step that the run at ``route`` waits for."""
+    """A pending step of the run at ``route``."""
 
     route: Route
     history: History
@@ -30,25 +30,25 @@ class Open(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Its activity, workflow, signal or update."""
+        """The name of the step's activity, workflow, signal or update."""
         return self.history.trace.name_of(self.wait.path)
 
     @property
     def takes_answer(self) -> bool:
-        """Whether `answer` is meant for it: a child that runs here ends by itself."""
+        """Whether the command `answer` applies. A child that runs locally needs none."""
         is_call = isinstance(self.wait, ComputeWait | ChildWait | CallbackWait)
         return is_call and self.wait.path not in self.history.children
 
 
 def open_steps(history: History, route: Route = ()) -> Iterator[Open]:
-    """Yield what a run and those below it wait for."""
+    """Yield the pending steps of a run and its descendants."""
     for below, each in history.tree(route):
         if not each.is_over:
             yield from (Open(below, each, wait) for wait in each.trace.waits.values())
 
 
 def hint(step: Open, *, is_first: bool) -> str:
-    """Return what to type for a step. The first one that takes an answer needs no key."""
+    """Return the commands to suggest for a step. ``is_first``: `answer` selects this step without a key."""
     wait, code = step.wait, step.history.trace.code
     due = getattr(wait, "due", None) or getattr(wait, "not_before", None) or 0
     left = due - step.history.clock

@@ -1,4 +1,4 @@
-"""A history with its times, its origin and the histories of its children: one tree of runs."""
+"""A tree of runs: a history with its timestamps, its origin and the histories of its children."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 Outcome: TypeAlias = "Value | BaseException"
 Route: TypeAlias = "tuple[str, ...]"
-"""The paths of the steps that lead from the top run down to one of its descendants."""
+"""The step paths that lead from the top-level run to one of its descendants."""
 
 NEXT: Final = "(restart)"
-"""Among the children, the key of the run's own next generation."""
+"""The key in `History.children` under which the run's next generation is stored."""
 BY_USER: Final = "cancelled in the debugger"
 
 
 class Recorded(NamedTuple):
-    """An event that came from outside of the code, and what the code had asked for."""
+    """An event that originated outside the code, with the step that was waiting for it."""
 
     time: int
     number: int
@@ -35,12 +35,15 @@ class Recorded(NamedTuple):
 
 @dataclass(eq=False)
 class History:
-    """The recorded history, a local run, a fork that ``change`` made of ``parent``, or a child in one of these.
+    """The recorded history, a local run, a fork, or a child run within any of these.
 
-    ``clock`` is its time at the end. ``mail`` and ``requests`` have the signals and updates that the user sent and the
-    code has not taken, ``unused`` the recorded answers that it has not asked for, ``spare`` the children that it has
-    not asked for, ``mocks`` an outcome for each of some activities and workflows. ``turns`` number the events of
-    the whole tree in their order. ``may_diverge``: a script expects that.
+    - ``parent``, ``change``: the history that a fork was derived from, and the command that created the fork.
+    - ``clock``: the time at the end of the history.
+    - ``mail``, ``requests``: the signals and updates that the user sent and the code has not received.
+    - ``unused``, ``spare``: the recorded results and children that the code has not requested.
+    - ``mocks``: the mocked outcomes, by activity or workflow name.
+    - ``turns``: each event's sequence number within the whole tree.
+    - ``may_diverge``: whether a script expects a divergence.
     """
 
     name: str
@@ -68,29 +71,29 @@ class History:
 
     @property
     def is_over(self) -> bool:
-        """Whether this generation has its last event."""
+        """Whether this generation has ended."""
         return isinstance(self.trace.events[-1], h.RunEnded | h.ContinuedAsNew)
 
     @property
     def newest(self) -> History:
-        """The last generation of this run."""
+        """The latest generation of this run."""
         return self.children[NEXT].newest if NEXT in self.children else self
 
     def at(self, route: Route) -> History:
-        """Return a descendant; `KeyError` if there is none."""
+        """Return the descendant at ``route``. Raises `KeyError` if there is none."""
         found = self
         for path in route:
             found = found.children[path]
         return found
 
     def tree(self, route: Route = ()) -> Iterator[tuple[Route, History]]:
-        """Yield this history and all below it, each before its children."""
+        """Yield this history and its descendants with their routes, parents first."""
         yield route, self
         for path, child in self.children.items():
             yield from child.tree((*route, path))
 
     def spans(self) -> dict[str, tuple[int, int]]:
-        """Return when each step was asked for, and when its last event came; an open one lasts to the end."""
+        """Return the start and end time of each step. A pending step lasts to the end of the history."""
         trace = self.trace
         ends = {path_of(event): time for event, time in zip(trace.events, self.times, strict=True)}
         ends |= dict.fromkeys(trace.waits, self.clock)
@@ -100,7 +103,7 @@ class History:
         return {path: (began, ends.get(path, began)) for path, began in starts.items()}
 
     def answers(self, start: int) -> Iterator[Recorded]:
-        """Yield what came from outside of the tree from event ``start`` on, and what is still unused."""
+        """Yield the events from ``start`` on that originated outside the tree, then the ``unused`` ones."""
         for number, event in enumerate(self.trace.events[start:], start):
             asked = self.trace.asked.get(path_of(event))
             when = self.times[number], self.turns[number] if self.turns else number
@@ -116,11 +119,11 @@ class History:
         yield from self.unused
 
     def runs_again(self, path: str) -> bool:
-        """Return whether a fork gets the end of a child by running it: its history is here from its start."""
+        """Return whether a fork can rerun a child to obtain its result, which needs its complete history."""
         child = self.children.get(path)
         return child is not None and child.started.generation == 0 and not child.trace.problem
 
 
 def steps_of(route: Route) -> Route:
-    """Return a route without the restarts in it."""
+    """Return a route without its `NEXT` entries."""
     return tuple(path for path in route if path != NEXT)

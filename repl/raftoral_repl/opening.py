@@ -1,6 +1,6 @@
-"""Finds a history and its code: in files, in the application, or on a cluster.
+"""Finds a history and its code in files, in the application, or on a cluster.
 
-Python code comes only from the application that the user names, never from a name in a history.
+Python code is loaded only from the application that the user names, never by a name found in a history.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ if TYPE_CHECKING:
     from raftoral_repl.drafts import Draft
 
 DEMO = str(asset("workflows") / "checkout.rwf")
-"""The first test of this file is the run that `--demo` opens."""
+"""`--demo` opens the run of this file's first test."""
 
 
 class Cluster:
-    """Reads from a cluster. The one command that writes, `deploy`, has a process of its own."""
+    """Read-only access to a cluster. `deploy`, the only command that writes, runs in a subprocess."""
 
     def __init__(self, url: str) -> None:
         self.url = url
 
     @cached_property
     def _client(self) -> Client:
-        from raftoral.client.clients import Client  # Late, because a file needs none.
+        from raftoral.client.clients import Client  # Lazy: files need no client.
 
         return Client(self.url, timeout=5.0, patience=1.0)
 
@@ -83,7 +83,7 @@ class Cluster:
 
 @dataclass
 class Sources:
-    """Where a session looks: at a cluster, and in the application ``FILE.py[:NAME]``, if one is named."""
+    """The sources of histories and code: a cluster and, optionally, an application (``FILE.py[:NAME]``)."""
 
     cluster: Cluster
     app: str | None = None
@@ -91,7 +91,7 @@ class Sources:
     """The file that is reloaded when it is saved."""
 
     def history(self, target: str, generation: int | None = None) -> HistoryView:
-        """Return an export, the run of the first failing test of a `.rwf` file (else its first), or a cluster's run."""
+        """Return the history of an export, of a test in a `.rwf` file (see `run_of_test`), or of a cluster's run."""
         if not is_file(target):
             return self.cluster.history(target, generation)
         if generation is not None:
@@ -99,7 +99,7 @@ class Sources:
         return run_of_test(target) if target.endswith(".rwf") else load(target)
 
     def code(self, view: HistoryView, on: str | None = None) -> Code:
-        """Return the code for a history: its own, or what ``on`` names (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``)."""
+        """Return the code named by ``on`` (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``), or the history's own code."""
         name, version = view.name, view.version
         draft = self._drafted(on or (self.app if view.kind != "rwf" else None))
         for code in draft.codes if draft and not draft.is_saved else ():
@@ -146,7 +146,7 @@ class Sources:
 
 
 def is_file(target: str) -> bool:
-    """Return whether a target names a file, and not a run."""
+    """Return whether a target names a file rather than a run."""
     return target.endswith((".rhx", ".rwf", ".py")) or (
         len(target) < 250 and Path(target).is_file()
     )
@@ -163,7 +163,7 @@ def verdicts(path: str) -> list[Verdict]:
 
 
 def run_of_test(path: str, title: str | None = None) -> HistoryView:
-    """Return the run of a test: by its title, else of the first that fails, else of the first."""
+    """Return the history of the test with this title. The default is the first failing test, else the first."""
     found = verdicts(path)
     titles = [one.trial.title for one in found]
     if title is not None and title not in titles:

@@ -1,6 +1,6 @@
-"""Python code for the debugger: `sys.settrace` reports each statement, and a scope is a frame of the interpreter.
+"""`Code` for Python workflows: `sys.settrace` reports each statement, and a scope is an interpreter frame.
 
-This is the only place that evaluates Python text: what the user typed into a local session.
+This is the only module that evaluates Python source, namely what the user types into a local session.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ _FIXED: Final = frozenset({str, bytes, int, float, bool, type(None)})
 _BRACKETS: Final[dict[type, str]] = {list: "[]", tuple: "()", dict: "{}", set: "{}"}
 _NOT_OWN: Final = (*INSTALLED, str(Path(__file__).parent))
 _ALWAYS: Final = {"WorkflowFailed": WorkflowFailed, "Money": Money, "Decimal": Decimal}
-"""What an expression can name although the file does not import it."""
+"""Names that expressions can use even if the file does not import them."""
 DEPTH_MAX: Final = 12
 HEAD: Final = 30
 
 
 class Project:
-    """Workflows that were imported together, the names of their module, and their files as they were then."""
+    """Workflows that were imported together, with their module's globals and a snapshot of their source files."""
 
     def __init__(self, workflows: list[Workflow[Any, Any]], names: dict[str, Any]) -> None:
         self.names = names
@@ -63,13 +63,13 @@ class Project:
         self._lines: dict[str, list[str]] = {}
 
     def code(self, one: Workflow[Any, Any]) -> PythonCode:
-        """Return the code of one of its workflows."""
+        """Return the `PythonCode` of one of the project's workflows."""
         if id(one) not in self._codes:
             self._codes[id(one)] = PythonCode(one, self)
         return self._codes[id(one)]
 
     def lines(self, file: str) -> Sequence[str]:
-        """Return the source of a file as it was when it was first asked for."""
+        """Return the source of a file, cached at the first call."""
         if file not in self._lines:
             linecache.checkcache(file)
             self._lines[file] = [line.rstrip("\n") for line in linecache.getlines(file)]
@@ -77,7 +77,7 @@ class Project:
 
 
 class PythonCode(Code):
-    """A generator function, and the functions of the user's project that it calls; see `Code` for the methods."""
+    """A workflow's generator function and the project functions that it calls. See `Code` for the methods."""
 
     test_id, names_with = "run", "="
 
@@ -113,7 +113,7 @@ class PythonCode(Code):
             sys.settrace(before)
 
     def _statements(self, frame: FrameType) -> dict[int, int] | None:
-        """Return for each line of a frame's file where its statement begins; None for the files of libraries."""
+        """Map each line of a frame's file to the first line of its statement. Return None for library files."""
         file = frame.f_code.co_filename
         if file not in self._starts:
             package = str(frame.f_globals.get("__name__")).partition(".")[0]
@@ -135,7 +135,7 @@ class PythonCode(Code):
         ]
         return self._project.code(max(found, key=lambda one: one.version)) if found else None
 
-    # -------------------------------------------------------------- what a run is given
+    # -------------------------------------------------------------- inputs, signals and results
     def inputs(self) -> dict[str, str]:
         kinds = hints_of(self.workflow.function)
         return {name: shape(kinds.get(name, Any)) for name in self.workflow.signature.parameters}
@@ -212,7 +212,7 @@ class PythonCode(Code):
             if isinstance(names.get(name), Activity):
                 raise UsageError(f"`{name}` is an activity; only the command `real` calls one")
         try:
-            # Both `status == "paid"` and `status.get()` are meant to work.
+            # Support both `status == "paid"` and `status.get()` on a checkpoint.
             with suppress(AttributeError, TypeError):
                 cells = {name: _content(value) for name, value in scope.f_locals.items()}
                 return Typed(eval(code, names | cells))  # noqa: S307 - typed by the user
@@ -255,7 +255,7 @@ class PythonCode(Code):
 
 
 def defined(text: str, name: str) -> Workflow[Any, Any]:
-    """Return the workflow of a text that the debugger has written itself."""
+    """Execute source that the debugger has generated, and return the workflow ``name`` that it defines."""
     file = f"<{name}>"
     linecache.cache[file] = len(text), None, text.splitlines(keepends=True), file
     names: dict[str, Any] = {"__name__": __name__, "workflow": workflow, "Compute": Compute}
@@ -269,7 +269,7 @@ def _nothing() -> Flow[None]:
 
 
 class _Call:
-    """The trace function of one call. A statement of several lines is reported once."""
+    """The trace function of one call. It reports a multi-line statement only once."""
 
     def __init__(self, frame: Frame, listener: Listener, starts: dict[int, int], line: int) -> None:
         self._frame = frame
@@ -281,7 +281,7 @@ class _Call:
     def of(
         cls, call: FrameType, listener: Listener, branch: Frame, starts: dict[int, int]
     ) -> _Call | None:
-        """Return what follows a new call; None for a part of an expression, or one that the library makes."""
+        """Return the trace function for a new call; None for a lambda, a comprehension or a library callback."""
         if call.f_code.co_name.startswith("<"):
             return None
         caller = call.f_back
@@ -313,8 +313,8 @@ class _Call:
 
 def _starts_of(source: str) -> dict[int, int]:
     starts: dict[int, int] = {}
-    with suppress(SyntaxError):  # The file was edited since it was loaded.
-        for node in ast.walk(ast.parse(source)):  # Inner statements come later.
+    with suppress(SyntaxError):  # The file was edited after it was loaded.
+        for node in ast.walk(ast.parse(source)):  # Inner statements come later and win.
             if isinstance(node, ast.stmt | ast.ExceptHandler):
                 starts |= dict.fromkeys(range(node.lineno, (node.end_lineno or 0) + 1), node.lineno)
     return starts
@@ -333,7 +333,7 @@ def _content(value: object) -> object:
 
 
 def _parts(value: Any) -> Iterable[tuple[str, object]] | None:
-    """Return the items or fields of a value; None if it is shown by its `repr`."""
+    """Return the items or fields of a value, or None if it is displayed by its `repr`."""
     kind = type(value)
     if kind is dict:
         return ((text_of(key), item) for key, item in value.items())
@@ -348,7 +348,7 @@ def _parts(value: Any) -> Iterable[tuple[str, object]] | None:
 def _pieces(value: Any, depth: int) -> Iterator[str]:
     kind = type(value)
     if kind is list and depth and len(value) > HEAD and _FIXED.issuperset(map(type, value[:HEAD])):
-        # A long list is shown at each statement, and this is all that a short text needs of it.
+        # Fast path: a long list is formatted at every statement, and usually only its head is needed.
         yield repr(value[:HEAD])[:-1]
         yield from (f", {''.join(_pieces(item, depth - 1))}" for item in value[HEAD:])
         yield "]"

@@ -1,7 +1,8 @@
-"""A history as a test: a `test` block for `.rwf`, a pytest function for Python.
+"""Generates a test from a history: a `test` block for `.rwf`, a pytest function for Python.
 
-A mock answers calls in their order, and in a test branches may call in another order than they did on a cluster. So
-the test is run, and its mocks are sorted by what it asked for, until each step ends as in the history.
+A mock returns its outcomes in call order, and branches may make their calls in a different order in a test than
+on a cluster. The generated test is therefore run repeatedly, and its mocks are reordered to match the calls that
+it made, until every step ends as it did in the history.
 """
 
 from __future__ import annotations
@@ -44,13 +45,13 @@ if TYPE_CHECKING:
 
 ROUNDS_MAX: Final = 8
 NEVER_MS: Final = 365 * 86_400_000
-"""How long a call takes that got no answer."""
+"""The duration given to a call that never completed."""
 
 
 class Call(NamedTuple):
-    """The ``turn``-th attempt of a step: its value or error, and the milliseconds until then.
+    """The ``turn``-th attempt of a step, with its result or error and its duration in milliseconds.
 
-    ``step`` is the run's id below the top one, its generation and the path.
+    ``step`` is the run's id relative to the top-level run, its generation, and the step's path.
     """
 
     step: tuple[str, int, str]
@@ -60,19 +61,19 @@ class Call(NamedTuple):
 
 
 class Asked(NamedTuple):
-    """A step of the tree that a test has to mock."""
+    """A step that the test must mock."""
 
     run: History
     wait: ComputeWait | ChildWait
 
     @property
     def name(self) -> str:
-        """Its activity or workflow."""
+        """The name of the step's activity or workflow."""
         return self.run.trace.name_of(self.wait.path)
 
 
 class Happening(NamedTuple):
-    """An event that came from outside, ``after`` milliseconds of the top run. ``child``: not to that one."""
+    """An event, ``after`` milliseconds into the top-level run. ``child``: it belongs to a child run."""
 
     after: int
     event: h.Event
@@ -86,7 +87,10 @@ Settled: TypeAlias = "Sequence[tuple[str, h.Event]]"
 
 
 def test_of(history: History, title: str, file: Path | None) -> str:
-    """Return the text to add to ``file`` for a test that passes; `UsageError` if mocks cannot repeat the history."""
+    """Return the source of a passing test, to append to ``file``.
+
+    Raises `UsageError` if the run has not ended or mocks cannot reproduce it.
+    """
     code, tree = history.trace.code, _Tree(history)
     if history.trace.problem or not isinstance(history.newest.trace.events[-1], h.RunEnded):
         raise UsageError(
@@ -133,7 +137,7 @@ def untested(file: str) -> list[str]:
 
 
 class _Tree:
-    """A run and those below it, as one list of events."""
+    """A run and its descendants, flattened into one list of events."""
 
     def __init__(self, top: History) -> None:
         self.top = top
@@ -160,7 +164,7 @@ class _Tree:
         return below, run.started.generation, path
 
     def calls(self, settled: Settled) -> list[Call]:
-        """Return the attempts of the steps that are mocked, in this tree or in a test's."""
+        """Return the attempts of mocked steps in ``settled``, the events of this tree or of a test run."""
         turns: Counter[tuple[str, int, str]] = Counter()
         generations, found = dict[str, int](), []
         for run_id, event in settled:
@@ -174,7 +178,7 @@ class _Tree:
         return found
 
     def timed(self) -> list[Call]:
-        """Return the calls in the order in which they began, each with its duration."""
+        """Return the calls in start order, each with its duration."""
         spans = {run: run.spans() for run in self.runs}
         calls = self.calls(self.settled)
         counts, stopped = Counter(call.step for call in calls), WorkflowFailed("Cancelled")
@@ -189,7 +193,10 @@ class _Tree:
         return sorted(timed, key=lambda call: order[call.step])
 
     def happenings(self, *, spread: bool) -> list[Happening]:
-        """Return what came from outside. ``spread`` puts each a millisecond behind all that came before it."""
+        """Return the signals, updates, callbacks and cancellations that the test must send.
+
+        With ``spread``, each is sent one millisecond after everything that preceded it.
+        """
         found: list[Happening] = []
         for each in self._in_order:
             event = each.event
@@ -213,7 +220,7 @@ def _outcome(event: Any) -> Any:
 
 
 def _ends(settled: Settled, tree: _Tree) -> object:
-    """Return how each mocked step and the top run have ended; of a failure, only that it is one."""
+    """Return the outcomes of the mocked steps and of the top-level run, for comparison. Errors compare equal."""
     ends = {
         c.step: [] if isinstance(c.outcome, WorkflowFailed) else [c.outcome]
         for c in tree.calls(settled)
@@ -230,7 +237,7 @@ def _span(millis: int) -> str:
 
 
 class _Block:
-    """Writes and runs the `test` block."""
+    """Generates and runs a `test` block."""
 
     def __init__(self, tree: _Tree, code: RwfCode, file: Path | None) -> None:
         self._tree, self._recorded, self._code = tree, code, code
@@ -240,7 +247,7 @@ class _Block:
         self._inspector = self._code.inspector
 
     def other_code(self) -> str:
-        """Return how the file differs from the code of the run; empty if it does not."""
+        """Explain how the target file differs from the run's code; empty if it does not."""
         ran, has = self._recorded.definition, self._code.definition
         if ran.meaning_hash == has.meaning_hash:
             return ""
@@ -253,7 +260,7 @@ class _Block:
     def attempt(
         self, title: str, mocks: Mocks, happenings: list[Happening], *, by_arguments: bool
     ) -> tuple[str, Settled]:
-        """Return the text of the test, or nothing if it fails; and the events of its runs."""
+        """Generate and run the test. Return its source (empty if it fails) and the events of its runs."""
         unit, source = self._inspector.unit, self._inspector.source
         head = f"test {self._text(Typed(title))} for {unit.name} version {unit.version} {{"
         mocked = self._mocks(mocks, by_arguments=by_arguments)
@@ -276,7 +283,7 @@ class _Block:
         return "".join(self._inspector.literal(value))
 
     def _error(self, error: WorkflowFailed) -> WorkflowFailed:
-        """Return an error that a test can name: an exception of Python becomes `Failed`."""
+        """Return an error that a test block can name. A Python exception becomes `Failed`."""
         is_known = (
             error.name in ERRORS or error.name in self._inspector.workflow.definitions.known.errors
         )
@@ -350,7 +357,7 @@ def _literal(run: History, value: Typed) -> str:
 
 
 def _arguments(step: Asked) -> str:
-    """Return the arguments of a call as a mock selects by them."""
+    """Format the arguments of a call as the selector of a mock."""
     workflow, wait = _code_of(step.run).inspector.workflow, step.wait
     if isinstance(wait, ComputeWait):
         params = workflow.activities[step.name].params
@@ -365,7 +372,7 @@ def _arguments(step: Asked) -> str:
 
 
 class _Function:
-    """Runs a Python workflow with the options of `raftoral.testing.run`, and writes the same call."""
+    """Generates a pytest function that calls `raftoral.testing.run`, and runs the same call."""
 
     IMPORTS: Final = {
         "datetime.": "import datetime",
@@ -389,12 +396,12 @@ class _Function:
             id(c.workflow): c.workflow for c in codes if isinstance(c, PythonCode) and c is not code
         }
         self._stand_ins = dict(_stand_ins(tree))
-        """The text of a workflow for each mocked child, by the name of its function."""
+        """The source of a stub workflow for each mocked child, by function name."""
         made = (defined(text, name) for name, text in self._stand_ins.items())
         self._own, self._children = [*found.values()], [*found.values(), *made]
 
     def other_code(self) -> str:
-        """Return why children keep this run from being a test; empty if they do not."""
+        """Explain why the run's children prevent a test; empty if they do not."""
         if any(each.child for each in self._tree.happenings(spread=False)):
             return "`raftoral.testing.run` sends signals only to the top run; use a `World`, or `export` this run"
         return ""
@@ -402,7 +409,7 @@ class _Function:
     def attempt(
         self, title: str, mocks: Mocks, happenings: list[Happening], *, by_arguments: bool
     ) -> tuple[str, Settled]:
-        """Return the text of the test, or nothing if it fails; and the events of its runs."""
+        """Generate and run the test. Return its source (empty if it fails) and the events of its runs."""
         options = {name: value for name, value in self._options(mocks, happenings).items() if value}
         settled: list[tuple[str, h.Event]] = []
 
@@ -418,7 +425,7 @@ class _Function:
         try:
             tested = plan_of(self._code.workflow, (), cast("Options", options)).run(listen)
         except Exception:
-            return "", ()  # Also a bug in the workflow, on a way that the history did not take.
+            return "", ()  # For example a workflow bug on a path that the history did not take.
         last: Any = tested.events[-1]
         lines = ["tested = run(", f"    {self._code.workflow.function.__name__},"]
         lines += [*(f"    {name}={_python(value)}," for name, value in options.items()), ")"]
@@ -472,7 +479,7 @@ class _Function:
         return options
 
     def _whole(self, head: str, body: str) -> str:
-        """Return the function behind the imports that the file lacks."""
+        """Return the test function, preceded by the imports and stubs that the file lacks."""
         file = self._file or Path("test.py")
         known = source_of(str(file)).text if self._file and file.exists() else ""
         if head in known:
@@ -489,7 +496,7 @@ class _Function:
 
 
 def _stand_ins(tree: _Tree) -> Iterator[tuple[str, str]]:
-    """Yield for each child without code a workflow that returns what an activity of its name is mocked with."""
+    """Yield a stub workflow for each mocked child. It returns the result of an activity of the same name."""
     for step in tree.asked.values():
         if isinstance(step.wait, ChildWait):
             effect, name = step.wait.effect, "mocked_" + re.sub(r"\W", "_", step.name)
@@ -506,7 +513,7 @@ def _stand_ins(tree: _Tree) -> Iterator[tuple[str, str]]:
 
 
 def _import_of(function: Any, file: Path) -> str:
-    """Return the line that gives a test file the function of a workflow; empty if it is defined there."""
+    """Return the line that imports a workflow function into a test file; empty if it is defined there."""
     home, name = (
         Path(system.relative(function.__code__.co_filename, file.parent)),
         function.__name__,
@@ -520,7 +527,7 @@ def _import_of(function: Any, file: Path) -> str:
 
 
 def _python(value: Any) -> str:
-    """Return the Python text of an option."""
+    """Format an option's value as Python source."""
     match value:
         case WorkflowFailed():
             return _called(

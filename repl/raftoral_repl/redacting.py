@@ -1,7 +1,8 @@
-"""A history with made-up values in place of secret ones, which the code still repeats.
+"""Redacts a history: replaces secret values with dummy values such that the history still replays.
 
-Only what came from outside is replaced. The code then runs on it and writes the rest again: arguments, checkpoints,
-log lines and the result. So whatever it had made of a secret is gone too.
+Only values that originated outside the code are replaced. The code is then replayed on them to regenerate the
+rest: arguments, checkpoints, log lines and the result. This also removes everything that it derived from a
+secret.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ _VALUES: Final = (
     "update_id",
 )
 INSIDE_MIN: Final = 4
-"""A secret text of this length is also replaced inside of other texts; a shorter one would be found by chance."""
+"""Secrets at least this long are also replaced inside other strings. Shorter ones would match by accident."""
 
 
 def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
-    """Return id and events of a run without the values of the fields, inputs and steps with these names.
+    """Return the id and events of a run, with the fields, inputs and steps in ``names`` redacted.
 
-    Raises `UsageError` if a name is nowhere, or if the code takes another way with made-up values.
+    Raises `UsageError` if a name does not occur, or if the code diverges on the dummy values.
     """
     masks = _Masks(names)
     for event in trace.events:
@@ -74,7 +75,7 @@ def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
 
 
 def _again(event: h.Event, replay: Replay) -> bytes:
-    """Return an event with the parts that the code makes now."""
+    """Encode an event, taking the parts that the code produces from the current replay."""
     if isinstance(event, h.Yielded):
         for data in replay.outbox:
             if _kind(h.decode(data)) == _kind(event):
@@ -90,7 +91,7 @@ def _kind(event: h.Event) -> object:
 
 
 class _Masks:
-    """Equal texts get equal masks, and different ones different masks, so comparisons stay as they were."""
+    """Masks secret values. Distinct strings map to distinct masks, so equality checks are preserved."""
 
     def __init__(self, names: set[str]) -> None:
         self.found: set[str] = set()
@@ -99,7 +100,7 @@ class _Masks:
         self._inside: re.Pattern[str] | None = None
 
     def close(self) -> None:
-        """Replace the texts that were seen also inside of others from now on."""
+        """Finish collecting secrets. From now on they are also replaced inside other strings."""
         long = sorted(
             (text for text in self._texts if len(text) >= INSIDE_MIN), key=len, reverse=True
         )
@@ -135,7 +136,7 @@ class _Masks:
 
 
 def _mask(text: str, number: int) -> str:
-    """Return a text with the same punctuation, so that an address or a UUID still is one. It ends in ``number``."""
+    """Return a mask that ends in ``number`` and keeps the punctuation, so an address or a UUID stays valid."""
     digits = [*str(number)]
     chars = [(digits.pop() if digits else "0") if c.isalnum() else c for c in reversed(text)]
     return "".join([*digits, *reversed(chars)])

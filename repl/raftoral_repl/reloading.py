@@ -1,4 +1,4 @@
-"""Runs the open history again on saved code, and finds the user's position and breakpoints in the result."""
+"""Reruns the open history on edited code, and maps the user's position and breakpoints onto the result."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def reload(session: Session) -> Iterator[Line | str]:
-    """Read the draft again and put the open run on it. A mistake changes nothing."""
+    """Reload the draft and rerun the open run on it. If the file has errors, nothing changes."""
     draft = session.draft
     draft.load()
     if draft.problem:
@@ -69,7 +69,7 @@ def reload(session: Session) -> Iterator[Line | str]:
             elif history is old:
                 del run.marks[name]
         new.name, new.parent, new.change = old.name, old.parent, old.change
-        vars(old).update(vars(new))  # Other forks refer to it.
+        vars(old).update(vars(new))  # Update in place: other forks refer to it.
         new = old
     session.switch(new, at, route)
     yield Line(f"{draft.path} reloaded: {told}", "note")
@@ -81,7 +81,7 @@ def _again(old: History, code: Code) -> History:
     with closing(Forking(fresh(code, old.trace.run_id, started, old), 1)) as forking:
         new = forking.finish("", "")
     is_waiting = not new.newest.is_over and not any(each.unused for _, each in new.tree())
-    if is_waiting and new.clock < old.clock:  # Time has passed behind the last event.
+    if is_waiting and new.clock < old.clock:  # The clock was advanced after the last event.
         with closing(Forking(new, len(new.times))) as forking:
             forking.advance(old.clock - new.clock)
             return forking.finish("", "")
@@ -89,7 +89,7 @@ def _again(old: History, code: Code) -> History:
 
 
 def _first_difference(old: History, new: History) -> tuple[Route, int] | None:
-    """Return the first old event that the new run does not have; a child comes before its parent."""
+    """Return the route and number of the first old event that the new run lacks. Children win ties."""
     now, found = dict(new.tree()), []
     for route, history in old.tree():
         if route in now:
@@ -116,7 +116,7 @@ def _stop_at(new: History, difference: tuple[Route, int] | None) -> tuple[Route,
 def _same_place(
     old: History, new: History, route: Route, at: int, moved: Callable[[str, int], int]
 ) -> tuple[Route, int] | None:
-    """Return the stop behind the same event of the same step, at the same statement; None if that event is gone."""
+    """Return the matching stop in ``new``: after the same event, at the same statement. None if the event is gone."""
     try:
         before, after = old.at(route).trace, new.at(route).trace
     except KeyError:
@@ -161,7 +161,7 @@ def _same_event(before: Trace, after: Trace, number: int) -> int | None:
 
 
 def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:
-    """Return what gives the new number of a line; for a deleted one, that of the next."""
+    """Return a function that maps old line numbers to new ones. A deleted line maps to the next line."""
 
     @cache
     def edits(file: str) -> Sequence[tuple[str, int, int, int, int]]:

@@ -1,4 +1,4 @@
-"""`.rwf` code for the debugger: the evaluator reports each statement, and a scope is its frame."""
+"""`Code` for `.rwf` workflows: the evaluator reports each statement, and a scope is an evaluator frame."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _TOKEN = re.compile(r""""(?:\\.|[^"\\])*"|[^"]""", re.DOTALL)
 
 
 def source_of(path: str) -> Source:
-    """Return the text of a file; `UsageError` if it cannot be read."""
+    """Read a source file. Raises `UsageError` if it cannot be read."""
     try:
         return Source.from_bytes(path, read_file(Path(path)))
     except OSError as error:
@@ -45,9 +45,10 @@ def source_of(path: str) -> Source:
 
 
 class RwfCode(Code):
-    """A workflow of a `.rwf` text; see `Code` for the methods.
+    """A workflow of a `.rwf` file. See `Code` for the methods.
 
-    ``family`` keeps the codes of the text's workflows. Without ``functions`` a `fn` is no frame.
+    ``family`` is the cache that all workflows of the file share. If ``functions`` is false, `fn` calls are not
+    traced.
     """
 
     test_id, names_with = "test", ": "
@@ -71,7 +72,7 @@ class RwfCode(Code):
         }
 
     def file_of(self, source: Source) -> str:
-        """Return the path of the text or of one that it imports."""
+        """Return the path of the workflow's file or of one of its imports."""
         is_own = source is self.inspector.source
         return self.file if is_own else str(Path(self.file).parent / source.path)
 
@@ -96,7 +97,7 @@ class RwfCode(Code):
         self._family.append(RwfCode(self.inspector.of(unit), self._family))
         return self._family[-1]
 
-    # -------------------------------------------------------------- what a run is given
+    # -------------------------------------------------------------- inputs, signals and results
     def inputs(self) -> dict[str, str]:
         return {name: types.show(f.type) for name, f in self.inspector.workflow.inputs.items()}
 
@@ -104,7 +105,7 @@ class RwfCode(Code):
         return self._given(text, self.inspector.workflow.inputs, self.outside())
 
     def _given(self, text: str, fields: Mapping[str, Field], scope: Any) -> dict[str, Value]:
-        """Return arguments by name, each evaluated as the type of its field."""
+        """Evaluate an argument list against the types of ``fields``, and return the values by name."""
         given: dict[str, Value] = {}
         for place, argument in enumerate(_split(text)):
             named = re.fullmatch(r"(\w+)\s*[:=](?!=)(.*)", argument, re.DOTALL)
@@ -143,7 +144,7 @@ class RwfCode(Code):
         if isinstance(wait, ComputeWait) and not isinstance(mock, BaseException):
             try:
                 return boundary.decode_result(self.inspector.unit, wait.effect.call.activity, mock)
-            except WorkflowFailed as error:  # The declaration has changed since.
+            except WorkflowFailed as error:  # The declared type changed after `mock`.
                 return error
         outcome: Value | BaseException = mock
         return outcome
@@ -185,7 +186,7 @@ class RwfCode(Code):
         return value
 
     def result_type(self, wait: Wait) -> types.Type:
-        """Return the type of what a step waits for."""
+        """Return the type of a step's result."""
         workflow = self.inspector.workflow
         match wait:
             case ComputeWait():
@@ -223,7 +224,7 @@ class RwfCode(Code):
 
 
 def _split(arguments: str) -> Iterator[str]:
-    """Yield what stands between the commas outside of brackets and strings."""
+    """Split an argument list at the commas outside brackets and strings."""
     depth = start = 0
     for token in _TOKEN.finditer(arguments):
         depth += (token[0] in "([{") - (token[0] in ")]}")
@@ -276,7 +277,7 @@ class _Reporting(Notes):
 
 
 class _ReportingCall(Notes):
-    """Reports the statements of one `fn`. None calls itself, so it has one call at a time."""
+    """Reports the statements of one `fn`. Recursion is forbidden, so at most one call is active."""
 
     counts_ways = False
 

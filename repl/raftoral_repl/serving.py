@@ -1,7 +1,7 @@
-"""The process that replays and draws for a node: ``python -m raftoral_repl.serving FD``.
+"""A node's helper process, which replays runs and draws diagrams: ``python -m raftoral_repl.serving FD``.
 
-Owns the other end of `raftoral.runtime.history.replays`. It evaluates no expression and calls no activity. Python code
-comes only from the module that the node's own application has registered.
+This is the server for `raftoral.runtime.history.replays`. It never evaluates expressions or calls activities, and
+it loads Python code only from modules that the node's application has registered.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _MESSAGE: Final = record_reader(list[Any])
 
 @dataclass
 class Deployed:
-    """A version, and where the node's application has its function, if it is in Python."""
+    """A workflow version and, for Python, the location of its function in the node's application."""
 
     definition: Definition
     schemas: dict[str, Any]
@@ -57,14 +57,14 @@ class Deployed:
 
     @cached_property
     def code(self) -> Code | str:
-        """Its code, or why there is none."""
+        """The version's code, or a message that explains why it is unavailable."""
         one = self.definition
         try:
             if one.kind == "rwf":
                 source = Source(decode(one.ir).path, one.source)
                 return RwfCode(Inspector(source, None, one.name, one.version), functions=False)
             code = PythonCode(reduce(getattr, self.qualname.split("."), self._imported()))
-        except (Exception, SystemExit) as error:  # Importing runs code of the application.
+        except (Exception, SystemExit) as error:  # Importing runs application code.
             return f"Its code cannot be loaded: {error}"
         changed = changes(one, code.definition)
         return f"Its file has other code now: {changed}" if changed else code
@@ -75,7 +75,7 @@ class Deployed:
         django_support.set_up()
         if self.module != "__main__":
             return importlib.import_module(self.module)
-        # A look at a page must not run somebody's script a second time.
+        # Viewing a console page must not run the user's script a second time.
         tree = ast.parse(Path(self.file).read_bytes())
         if not any(isinstance(n, ast.If) and "__main__" in ast.unparse(n.test) for n in tree.body):
             raise UsageError('its script has no `if __name__ == "__main__":`')
@@ -83,7 +83,7 @@ class Deployed:
 
     @cached_property
     def view(self) -> WorkflowView:
-        """What people see of it."""
+        """The source and diagram that the console displays."""
         one, picture, canvas = self.definition, "", Canvas(for_page=True)
         source, file = one.source, self.file
         with suppress(UsageError, SyntaxError, RecursionError):
@@ -106,12 +106,12 @@ class _Run:
 
 
 class Server:
-    """Has a method for each message; what it returns is the answer, unless that is None."""
+    """Handles each message with the method of the same name. A result other than None is the response."""
 
     def __init__(self) -> None:
         self._deployed: dict[str, Deployed] = {}
         self._runs: OrderedDict[tuple[Any, ...], _Run] = OrderedDict()
-        """The open one is the last."""
+        """LRU cache of runs. The last entry is the open run."""
 
     def path(self, folders: list[str]) -> None:
         sys.path[:] = folders
@@ -143,7 +143,7 @@ class Server:
 
 
 def _read(connection: socket.socket, messages: queue.SimpleQueue[list[Any]]) -> None:
-    """Read in a thread, so that the process ends with its node also while code computes without end."""
+    """Read messages in a thread, so that the process exits with its node even during an infinite loop."""
     try:
         with connection.makefile("rb") as file:
             while head := file.read(LENGTH.size):
@@ -153,9 +153,9 @@ def _read(connection: socket.socket, messages: queue.SimpleQueue[list[Any]]) -> 
 
 
 def main() -> None:
-    """Serve the connection whose number stands on the command line."""
+    """Serve the socket whose file descriptor is given on the command line."""
     os.nice(10)
-    sys.modules[MAIN] = sys.modules[__name__]  # With this, no node starts here.
+    sys.modules[MAIN] = sys.modules[__name__]  # Prevents imported code from starting a node.
     connection, server = socket.socket(fileno=int(sys.argv[1])), Server()
     messages: queue.SimpleQueue[list[Any]] = queue.SimpleQueue()
     threading.Thread(target=_read, args=(connection, messages), daemon=True).start()

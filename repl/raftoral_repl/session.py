@@ -1,7 +1,7 @@
-"""One session of the debugger: the open run with its forks, where the user stands, and the moves.
+"""The state of a debugger session: the open run, its forks, the current position, and the moves.
 
-It knows no terminal: commands, the full screen and the debug adapter all drive it. What fails or is interrupted
-leaves the session as it was.
+A session is independent of any terminal: the commands, the full-screen UI and the debug adapter all drive it. An
+operation that fails or is interrupted leaves the session unchanged.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ RECORDED: Final = "recorded"
 
 @dataclass
 class Run:
-    """The open run: ``histories`` are the first one and its forks. ``attached``: it comes from the cluster.
+    """The open run. ``histories`` holds the original history and its forks.
 
-    The user stands in the history ``root``, or in its descendant at ``route``.
+    ``attached`` is true if the run was read from the cluster. The current history is the descendant of ``root``
+    at ``route``.
     """
 
     view: HistoryView
@@ -52,11 +53,11 @@ class Run:
     route: Route = ()
     marks: dict[str, tuple[History, Route, int]] = field(default_factory=dict)
     ids: dict[str, str] = field(default_factory=dict)
-    """The id that real activities get as that of their run, for each fork that has called one."""
+    """The run id that real activities see, for each fork that has called one."""
 
     @property
     def current(self) -> History:
-        """The history in which the user stands."""
+        """The history that the user is in."""
         return self.root.at(self.route)
 
     @property
@@ -66,7 +67,11 @@ class Run:
 
 
 class Session:
-    """``at`` is the stop where the user stands, ``focus`` that of the chosen frame, ``hit`` what ended the last move."""
+    """A debugger session.
+
+    ``at`` is the index of the current stop, and ``focus`` that of the selected frame's stop. ``hit`` lists the
+    breakpoints that ended the last move.
+    """
 
     def __init__(self, sources: Sources) -> None:
         self.sources = sources
@@ -76,18 +81,18 @@ class Session:
         self.breakpoints: dict[int, Breakpoint] = {}
         self.displays: list[str] = []
         self.typed: list[str] = []
-        """The commands that have worked, for `script`."""
+        """The commands that succeeded, for `script`."""
         self.unconfirmed: Callable[[], Iterator[Line | str]] | None = None
-        """What `yes` would do."""
+        """The action that `yes` confirms."""
         self.real: set[str] = set()
-        """The activities that are called without asking again."""
+        """The activities that may be called without further confirmation."""
         self.last_new = ""
         self.may_deploy = False
         self._numbers = 0
 
     @property
     def run(self) -> Run:
-        """The open run; `UsageError` if there is none."""
+        """The open run. Raises `UsageError` if there is none."""
         if self.opened is None:
             raise UsageError(
                 "there is no run yet; `new` starts one"
@@ -98,24 +103,24 @@ class Session:
 
     @property
     def draft(self) -> Draft:
-        """The file that is being written; `UsageError` if there is none."""
+        """The file that the user is editing. Raises `UsageError` if there is none."""
         if self.sources.draft is None:
             raise UsageError("no file is open; `open FILE.rwf` or `open FILE.py` opens one")
         return self.sources.draft
 
     @property
     def is_saved(self) -> bool:
-        """Whether that file, or one that it imports, was saved since it was read."""
+        """Whether the draft or one of its imports has changed since it was loaded."""
         return self.sources.draft is not None and self.sources.draft.is_saved
 
     @property
     def code(self) -> Code:
-        """The code of the current history, or that of the file while there is no run."""
+        """The code of the current history, or of the draft if no run is open."""
         draft = self.sources.draft
         return draft.code if self.opened is None and draft else self.trace.code
 
     def look(self, look: Callable[[Any], T]) -> T:
-        """Return what ``look`` returns for the scope of the chosen frame; without a run it has no variables."""
+        """Call a function with the selected frame's scope (empty if no run is open), and return its result."""
         if self.opened is None:
             return look(self.code.outside())
         return self.trace.look(self.focus, look)
@@ -127,12 +132,12 @@ class Session:
 
     @property
     def stop(self) -> Stop:
-        """Where the user stands."""
+        """The current stop."""
         return self.trace.stops[self.at]
 
     @property
     def prompt(self) -> str:
-        """The run or fork, and how many of its events lie behind."""
+        """The prompt: the name of the run or fork, and the number of events so far."""
         if self.opened is None:
             return "raftoral> "
         run = self.run
@@ -142,10 +147,10 @@ class Session:
 
     # -------------------------------------------------------------- histories
     def open(self, target: str, on: str | None = None, generation: int | None = None) -> None:
-        """Open a file or a run: at the cause if it failed, at its end if it waits, else at its first statement.
+        """Open a file or a run: at the cause if it failed, at its end if it is waiting, else at its start.
 
-        A file without tests opens without a run. One with mistakes raises its reports, and is watched for a save
-        unless a run is open.
+        A file without tests opens without a run. A file with errors raises its diagnostics; it is still watched
+        for changes, unless a run is already open.
         """
         sources, before = self.sources, self.sources.draft
         is_source = _is_source(target)
@@ -167,7 +172,7 @@ class Session:
         self.last_new, self.real = "", set()
 
     def open_draft(self, title: str | None = None) -> None:
-        """Open a test of the file; see `run_of_test`. Without tests no run is open afterwards."""
+        """Open a test of the draft (see `run_of_test`). If the draft has no tests, close the open run."""
         draft = self.draft
         if draft.has_tests or title is not None:
             self._open(run_of_test(draft.path, title), draft.path, attached=False)
@@ -184,7 +189,9 @@ class Session:
         history = _recorded(view, code)
         for event in history.trace.events:
             if isinstance(event, ChildRequested) and event.id in below:
-                with suppress(RaftoralError):  # Entering it says what is wrong.
+                with suppress(
+                    RaftoralError
+                ):  # The error is reported when the user enters the child.
                     history.children[event.path] = self._child(history, below[event.id], below)
         return history
 
@@ -196,7 +203,7 @@ class Session:
         return self._tree(view, code, below)
 
     def child(self, route: Route, path: str) -> History:
-        """Return the child of a step; that of a run on a cluster is fetched, and again while it is live."""
+        """Return the child that a step started. For a cluster's run, fetch it, and refetch it while it is live."""
         run, parent = self.run, self.run.root.at(route)
         event: Any = parent.trace.events[parent.trace.stops[parent.trace.requests[path]].position]
         known, is_fork = parent.children.get(path), run.root.parent is not None
@@ -214,19 +221,19 @@ class Session:
         )
 
     def enter(self, route: Route, at: int | None = None) -> None:
-        """Stand in a run of the current tree; without a stop, where a run is opened."""
+        """Go to the run at ``route`` in the current tree. ``at`` defaults to the stop where `open` starts."""
         self.run.route = route
         self.go(_opening(self.trace) if at is None else min(at, len(self.trace.stops) - 1))
 
     def switch(self, history: History, at: int, route: Route = ()) -> None:
-        """Stand at a stop of another history, which is kept from now on."""
+        """Go to a stop of another history, and add that history to the session if it is new."""
         if history not in self.run.histories:
             self.run.histories.append(history)
         self.run.root = history
         self.enter(route if route in dict(history.tree()) else (), at)
 
     def failed_child(self) -> str | None:
-        """Return the step whose child has raised the error at which the user stands."""
+        """Return the path of the step whose child caused the error at the selected stop, or None."""
         stop, events = self.trace.stops[self.focus], self.trace.events
         path = self.trace.calls.get(stop.statement) if stop.kind == "raise" else None
         has_failed = any(isinstance(e, ChildEnded) and e.path == path and not e.ok for e in events)
@@ -245,7 +252,7 @@ class Session:
         )
 
     def news(self) -> HistoryView | None:
-        """Return the run's history if the cluster has another one by now."""
+        """Fetch the run's history from the cluster. Return None if it has not changed."""
         view, cluster = self.run.view, self.sources.cluster
         state, started = cluster.show(view.run_id), self.run.histories[0].trace.events[0]
         assert isinstance(started, RunStarted)
@@ -255,7 +262,7 @@ class Session:
         return None if new.sha256 == view.sha256 else new
 
     def take(self, view: HistoryView) -> None:
-        """Go on with what `news` returned; in a new generation, from its start."""
+        """Replace the recorded history with a newer one. If it is a new generation, go to its start."""
         run, recorded = self.run, self.run.histories[0]
         goes_on = view.events[: len(run.view.events)] == run.view.events
         same_code = view.meaning_hash == run.view.meaning_hash
@@ -274,12 +281,12 @@ class Session:
 
     # -------------------------------------------------------------- moves
     def go(self, at: int) -> None:
-        """Stand at a stop."""
+        """Go to a stop."""
         self.at = self.focus = at
         self.hit = []
 
     def move(self, how: Move, direction: int, line: int = 0) -> None:
-        """Go forwards (1) or back (-1) until the move is done, a breakpoint is hit, or the history ends."""
+        """Move forwards (1) or backwards (-1) until the move completes, a breakpoint hits, or the history ends."""
         start, stop = self.run.route, self.stop
         active = {n: each for n, each in self.breakpoints.items() if each.enabled}
         called = self.trace.calls.get(stop.statement)
@@ -290,7 +297,7 @@ class Session:
 
         def enters(route: Route, history: History, path: str) -> History | None:
             if how == "step":
-                with suppress(RaftoralError):  # Then it goes over the child.
+                with suppress(RaftoralError):  # If the child is unavailable, step over it.
                     return self.child(route, path)
             return history.children.get(path) if active else None
 
@@ -351,7 +358,7 @@ class Session:
         return is_goal
 
     def frames(self) -> list[int]:
-        """Return where each frame stands: the current one, those around it, then those of other branches."""
+        """Return the stop of each frame: the current one, the enclosing ones, then those of other branches."""
         trace = self.trace
         found = {}
         for top in (self.at, *trace.branches(self.at).values()):
@@ -361,7 +368,7 @@ class Session:
         return [*found.values()]
 
     def add(self, new: Breakpoint) -> int:
-        """Add a breakpoint and return its number; `UsageError` if it means nothing here."""
+        """Add a breakpoint and return its number. Raises `UsageError` if it is invalid in every run."""
         errors = []
         histories = [self.run.current, *(each for _, each in self.run.root.tree())]
         for history in histories:
@@ -379,7 +386,7 @@ class Session:
         return self._numbers
 
     def displayed(self) -> dict[str, str]:
-        """Return the values of the expressions that are shown at each stop, if they have one here."""
+        """Return the values of the `display` expressions that are defined at the selected stop."""
         found = {}
         for each in self.displays:
             with suppress(UsageError, KeyError):
@@ -396,7 +403,7 @@ def _opening(trace: Trace) -> int:
 
 
 def _is_goal_elsewhere(how: Move, stop: Stop, *, is_above: bool) -> bool:
-    """Return whether a move ends in another run: one that it has returned to, or a child that it steps into."""
+    """Return whether a move ends at a stop of another run: an ancestor, or a child that it steps into."""
     if how in ("event", "continue"):
         return is_above and stop.kind == how
     return stop.kind != "event" and (is_above or how == "step")

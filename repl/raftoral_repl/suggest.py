@@ -1,4 +1,4 @@
-"""What can be typed next: commands, keys, files, names, fields, enum cases and values. Knows no terminal."""
+"""Terminal-independent completion of commands, keys, files, names, fields, enum cases and values."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Suggestion(NamedTuple):
-    """``text`` takes the place of the last ``replaces`` characters."""
+    """A completion: ``text`` replaces the last ``replaces`` characters of the input."""
 
     text: str
     replaces: int
@@ -30,7 +30,7 @@ class Suggestion(NamedTuple):
 
 
 def suggest(session: Session, text: str) -> list[Suggestion]:
-    """Return the suggestions for a line up to its cursor, the best first."""
+    """Return the completions for the input up to the cursor, best first."""
     found: dict[str, Suggestion] = {}
     with suppress(RaftoralError, OSError, ValueError):
         for begun, word, about in _candidates(session, text.lstrip()):
@@ -75,7 +75,7 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
 
 
 def _in_call(session: Session, command: str, rest: str) -> Iterator[tuple[str, str, str]]:
-    """Yield the workflows, or the signals or updates that are waited for; behind a name, its next fields."""
+    """Yield the names that `new`, `signal` or `update` accepts or, after a name, its remaining fields."""
     if command == "new":
         calls = {each.definition.name: (each, each.inputs()) for each in session.draft.codes}
     else:
@@ -125,7 +125,7 @@ def _in_expression(session: Session, text: str) -> Iterator[tuple[str, str, str]
 
 
 def is_complete(text: str) -> bool:
-    """Return whether a line can be run; with an open bracket it goes on in the next one."""
+    """Return whether the input is complete. Input with an open bracket continues on the next line."""
     bare = re.sub(r""""(\\.|[^"\\])*"|'(\\.|[^'\\])*'|(^|\s)#.*""", "", text)
     if text.startswith("/"):
         return True  # A search.

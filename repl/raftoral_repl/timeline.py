@@ -1,6 +1,6 @@
-"""A trace as the console shows it: one stop after each event, and one lane for each step.
+"""Builds the console's view of a trace: one stop after each event, and one lane for each step.
 
-Without code there are still the events and the lanes, but no places and no variables.
+If the code is unavailable, the view still has events and lanes, but no source locations or variables.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _NO_STEPS: Final = (h.Logged, h.BranchesOpened, h.BranchesClosed)
 
 
 class Timeline:
-    """One history. A *position* is a number of events, so event ``n`` leads to position ``n + 1``."""
+    """The timeline of one history. A *position* is a count of events, so event ``n`` leads to ``n + 1``."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Timeline:
         history: list[bytes],
         times: list[int],
     ) -> None:
-        """``code`` may be the reason why there is none."""
+        """``code`` is a message if the code is unavailable."""
         self._workflow, self._run_id, self._times = workflow, run_id, times
         self._lines = range(
             workflow.first_line, workflow.first_line + workflow.source.count("\n") + 1
@@ -64,24 +64,24 @@ class Timeline:
             for e in self._events
             if type(e) is h.ActivityEnded
         }
-        """Kind, name and place for each path."""
+        """The kind, name and source location of each step, by path."""
         self._open: list[tuple[int, int, int, str]] = []
-        """From and before which position each step is waited for, its statement and its path."""
+        """For each step: the half-open range of positions in which it is pending, its statement and its path."""
         if self._trace is not None:
             self._index(self._trace)
         self._tallies: dict[str, list[list[int]]] = defaultdict(lambda: [[], [], []])
-        """For each place the positions at which its step was done, failed, and was to be repeated."""
+        """For each source location: the positions at which its step succeeded, failed, and was retried."""
         self._lanes = [*islice(self._all_lanes(), LANES_MAX)]
 
     def _traced(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str, str]:
-        """Return the trace, and the kind and description of what keeps it from being complete."""
+        """Return the trace and, if it is missing or incomplete, the kind and description of the problem."""
         if self._events[0].input == [ENCRYPTED]:
             return None, "encrypted", "The run is encrypted, and this node does not have its keys"
         if isinstance(code, str):
             return None, "no_code", code
         try:
             trace = Trace(code, self._run_id, history, LETTERS)
-        except (Exception, SystemExit) as error:  # The code is that of the application.
+        except (Exception, SystemExit) as error:  # This runs application code.
             return None, "raised", f"The replay has failed: {type(error).__name__}: {error}"
         if trace.problem:
             return trace, "diverged", f"The code leaves the history: {trace.problem[0]}"
@@ -102,7 +102,7 @@ class Timeline:
                 self._open.append((trace.asked_after[path], over, at, path))
 
     def _place(self, trace: Trace, at: int) -> str:
-        """Return the place of a stop in the workflow's own text; for one in a helper, that of the call."""
+        """Return a stop's location in the workflow's own source. For a stop in a helper, return the call site."""
         for stop in map(trace.stops.__getitem__, trace.stack(at) if at >= 0 else ()):
             if stop.file == trace.code.file and stop.line in self._lines:
                 return f"{stop.line}:{stop.column}"
@@ -166,7 +166,7 @@ class Timeline:
 
     # -------------------------------------------------------------- stops
     def view(self, generation: int, first: int, last: int, *, whole: bool) -> ReplayView:
-        """Return the stops at some positions; those behind the end are the end."""
+        """Return the stops from ``first`` to ``last``. Positions past the end are clamped."""
         total = len(self._events)
         first, last = min(first, total), min(last, total)
         near = [each for each in self._open if each[0] <= last and each[1] > first]
@@ -194,7 +194,7 @@ class Timeline:
     def _branches(
         self, trace: Trace, position: int, waits: list[tuple[int, str]], whole: bool
     ) -> list[BranchView]:
-        """Return the workflow itself, and then each other step that is waited for."""
+        """Return the main branch, followed by the other pending steps."""
         main, before = _main(trace, position), trace.stops[_main(trace, position - 1)].variables
         if not waits and position == len(self._events) and trace.cause is not None:
             waits = [(trace.stops[trace.cause].statement, "")]
@@ -221,7 +221,7 @@ class Timeline:
 
 
 def _main(trace: Trace, position: int) -> int:
-    """Return the statement at which the workflow itself stands after so many events."""
+    """Return the current statement of the main branch after ``position`` events."""
     at = trace.event_stops[position] if position < len(trace.event_stops) else len(trace.stops)
     thread = trace.threads[0]
     count = bisect_right(thread.since, at)
@@ -240,7 +240,7 @@ def _mark(event: h.Event) -> str:
 
 
 def _told(event: h.Event, name: str) -> tuple[str, str]:
-    """Return what happened, and apart from that what it says of the run's values."""
+    """Return a title for an event and, separately, a detail that may contain the run's values."""
     match event:
         case h.RunStarted():
             return "It began", short(event.input, LETTERS)

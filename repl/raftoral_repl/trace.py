@@ -1,8 +1,8 @@
-"""A history replayed once, with a *stop* for each statement, event and error.
+"""Replays a history once and records a *stop* for each statement, event and error.
 
-A stop keeps its place and a short text of each variable, so a move in any direction is a look into a list. It keeps
-no objects, because Python code changes them in place. What needs the objects, such as an expression, replays again
-(`Trace.visit`); that replay is thrown away, so no expression can change what is shown.
+A stop holds its location and a short string for each variable, so moving in either direction is a list lookup. It
+holds no live objects, because Python code mutates them. Anything that needs the objects, such as evaluating an
+expression, replays again (`Trace.visit`). That replay is discarded, so an expression cannot change the trace.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STOPS_MAX: Final = 500_000
-"""The trace ends after so many stops: the code may compute without end."""
+"""Maximum number of stops in a trace, in case the code loops forever."""
 PURE_STOPS_MAX: Final = 100_000
-"""After so many statements of pure functions, later calls are stepped over."""
+"""After this many statements in pure functions, further calls are stepped over."""
 
 
 class Stop(NamedTuple):
-    """A moment of a run, after ``position`` events.
+    """A point in a run, after ``position`` events.
 
-    The code is about to run a ``statement``, to take the ``event`` with that number or to ``raise`` the ``error``;
-    or it is at the ``end`` of what is recorded. Place and variables are those of the stop ``statement``, and
-    ``caller`` is the stop at which the frame around it stands; both are -1 if there is none.
+    The code is about to run a ``statement``, to consume the ``event`` with that number, or to ``raise`` the
+    ``error``; or it is at the ``end`` of the history. The location and variables are those of the stop with the
+    index ``statement``. ``caller`` is the current stop of the enclosing frame. Both are -1 if there is none.
     """
 
     kind: Literal["statement", "event", "raise", "end"]
@@ -61,7 +61,7 @@ class Stop(NamedTuple):
 
 @dataclass(slots=True)
 class Thread:
-    """The workflow itself or one branch: from ``since[n]`` on it stands at the statement ``stops[n]``."""
+    """The workflow's main branch or another branch. From stop ``since[n]`` on, it is at statement ``stops[n]``."""
 
     frame: Frame
     since: list[int] = field(default_factory=list)
@@ -70,11 +70,11 @@ class Thread:
 
 
 class _Enough(BaseException):
-    """Ends a replay from inside of the code."""
+    """Aborts a replay from inside the workflow's code."""
 
 
 class Trace:
-    """The stops of a history on some code. Raises `CorruptionError` for bytes that hold no event."""
+    """The stops of a history replayed on ``code``. Raises `CorruptionError` if an event cannot be decoded."""
 
     def __init__(
         self, code: Code, run_id: RunId, history: Sequence[bytes], brief: int = BRIEF
@@ -86,25 +86,25 @@ class Trace:
         self.event_stops: list[int] = []
         self.threads: list[Thread] = []
         self.asked: dict[str, tuple[int, Wait]] = {}
-        """Every step that was waited for, in their order, with the statement that asked for it."""
+        """Every step that the run waited for, by path and in order, with the statement that requested it."""
         self.asked_after: dict[str, int] = {}
-        """After how many events each was asked for."""
+        """The position at which each step was requested."""
         self.over_after: dict[str, int] = {}
-        """After how many events each was no longer waited for."""
+        """The position at which the run stopped waiting for each step."""
         self.requests: dict[str, int] = {}
-        """For each child the stop of the event that asked for it."""
+        """The stop of each child's `ChildRequested` event, by path."""
         self.calls: dict[int, str] = {}
-        """The statements that asked for a child, with its path."""
+        """The path of the child that each statement requested."""
         self.diverges = False
         self.problem: list[str] = []
-        """Why the code did not come to the end of the history."""
+        """Lines that explain why the replay stopped before the end of the history."""
         with closing(_Recorder(self)) as recorder:
             self._record(recorder)
             self.waits = dict(recorder.waits)
-            """What the run waits for at the end."""
+            """The steps that are pending at the end."""
             self.bugs = [words for words, _ in recorder.bugs.values()]
             self.cause = recorder.cause()
-            """The stop that raised the error which ended or parked the run, if one did."""
+            """The stop that raised the error that ended or parked the run, if any."""
         self.doors = {at: path for path, at in self.requests.items()}
         self._texts: dict[str, dict[int, str]] = {}
 
@@ -118,7 +118,7 @@ class Trace:
                         self.requests[event.path] = self.event_stops[-1]
                         self.calls[self.stops[-1].statement] = event.path
                     recorder.feed(data)
-                recorder.run_ahead()  # A bug may lie behind a checkpoint that was never settled.
+                recorder.run_ahead()  # A bug may follow a checkpoint that was never settled.
         except NonDeterminismError as error:
             self.diverges = True
             found = explain(self.run_id, self.code.begin(), self.history)
@@ -130,21 +130,21 @@ class Trace:
         recorder.mark("end", next(iter(recorder.waits), ""))
 
     def name_of(self, path: str) -> str:
-        """Return the activity, workflow, signal or update that a step waits for; empty for other steps."""
+        """Return the name of a step's activity, workflow, signal or update; empty for other steps."""
         wait = self.asked[path][1] if path in self.asked else None
         if isinstance(wait, ComputeWait):
             return wait.effect.call.activity
         return wait.effect.name if isinstance(wait, ChildWait | SignalWait | UpdateWait) else ""
 
     def stack(self, at: int) -> list[int]:
-        """Return a stop, and then those at which the frames around it stand."""
+        """Return a stop, followed by the current stops of its enclosing frames."""
         found = [at]
         while (caller := self.stops[found[-1]].caller) >= 0:
             found.append(caller)
         return found
 
     def branches(self, at: int) -> dict[int, int]:
-        """Return the last statement of each thread that is alive at a stop, by the number of the thread."""
+        """Return the latest statement of each thread that is alive at a stop, by thread number."""
         return {
             number: each.stops[bisect_right(each.since, at) - 1]
             for number, each in enumerate(self.threads)
@@ -152,14 +152,14 @@ class Trace:
         }
 
     def replay(self, position: int) -> Replay:
-        """Return a node's replay of the first events; the caller closes it."""
+        """Return an untraced replay of the first ``position`` events. The caller must close it."""
         replay = Replay(self.run_id, self.code.begin(), known=self.history)
         replay.feed_all(self.history[:position])
         return replay
 
-    # -------------------------------------------------------------- with the objects of the run
+    # -------------------------------------------------------------- access to live objects
     def visit(self, stops: Iterable[int], look: Callable[[Any], T]) -> dict[int, T | RaftoralError]:
-        """Replay once, and return what ``look`` returns or raises for the scope of each of these statements."""
+        """Replay once, calling a function with the scope of each statement. Return its results or errors."""
         wanted = {at for at in stops if at >= 0}
         if not wanted:
             return {}
@@ -179,11 +179,9 @@ class Trace:
         return visitor.found
 
     def look(self, at: int, look: Callable[[Any], T]) -> T:
-        """Return what ``look`` returns for the scope at one stop, or raise what it raises."""
-        statement = max(
-            1, self.stops[at].statement
-        )  # Before the start: that of the first statement.
-        # In a tuple, since an error may be the value.
+        """Call a function with the scope at one stop, and return its result."""
+        statement = max(1, self.stops[at].statement)  # Before the start, use the first statement.
+        # Wrap the result in a tuple, because the result may itself be an error.
         visited = self.visit([statement], lambda scope: (look(scope),))
         found = visited.get(statement, UsageError("no code runs here"))
         if isinstance(found, RaftoralError):
@@ -191,7 +189,7 @@ class Trace:
         return found[0]
 
     def texts(self, expression: str) -> dict[int, str]:
-        """Return the value of an expression at each statement where it has one; `UsageError` if at none."""
+        """Format an expression at every statement where it is defined. Raises `UsageError` if there is none."""
         if expression not in self._texts:
             statements = (at for at, stop in enumerate(self.stops) if stop.kind == "statement")
             found = self.visit(
@@ -208,13 +206,13 @@ class Trace:
 
 
 def path_of(event: Event) -> str:
-    """Return the path of an event; empty for one of the whole run."""
+    """Return the path of an event; empty for events that concern the whole run."""
     path: str = getattr(event, "path", "")
     return path
 
 
 class _Recorder(Replay):
-    """The replay that writes the stops of a trace; a `Listener`."""
+    """A replay and `Listener` that records the stops of a trace."""
 
     def __init__(self, trace: Trace) -> None:
         self.running: Frame | None = None
@@ -238,7 +236,7 @@ class _Recorder(Replay):
         return self._threads[branch]
 
     def _place(self, branch: Branch) -> int:
-        """Return the statement at which a branch stands; for a compensation, that of the step which it undoes."""
+        """Return a branch's current statement. For a compensation, return that of the step it compensates."""
         thread = self._threads.get(branch)
         if thread is not None and thread.stops:
             return thread.stops[-1]
@@ -296,7 +294,7 @@ class _Recorder(Replay):
             )
 
     def mark(self, kind: Literal["event", "end"], path: str) -> None:
-        """Add a stop at the statement where the branch of a path stands."""
+        """Add an event or end stop, located at the current statement of the branch that owns ``path``."""
         stops, code = self._trace.stops, self._trace.code
         at = self._place(self._owners.get(path, self.root))
         if at < 0:
@@ -316,7 +314,7 @@ class _Recorder(Replay):
             stops.append(stops[at]._replace(kind=kind, position=self.position))
 
     def cause(self) -> int | None:
-        """Return the stop at which the error was raised that has ended or parked the run."""
+        """Return the stop that raised the error that ended or parked the run."""
         last = self._trace.events[-1]
         error = (
             self._ended_with[1] if isinstance(last, RunEnded) and last.status == "failed" else None
@@ -355,7 +353,7 @@ class _Recorder(Replay):
 
 
 class _Visitor(Replay):
-    """A replay that finds the statements of a trace again; a `Listener`."""
+    """A replay and `Listener` that revisits selected statements of a trace."""
 
     def __init__(self, trace: Trace, wanted: set[int], look: Callable[[Any], Any]) -> None:
         self.running: Frame | None = None
@@ -366,7 +364,7 @@ class _Visitor(Replay):
         self._stops, self._wanted, self._final, self._look = trace.stops, wanted, max(wanted), look
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
-        # Not simply the next one: a function with a cache ran only in the first replay.
+        # Search instead of taking the next stop: a memoized function ran only in the first replay.
         for at in range(self.at + 1, len(self._stops)):
             stop = self._stops[at]
             if stop.kind in ("event", "end"):
@@ -384,7 +382,7 @@ class _Visitor(Replay):
             raise _Enough
 
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
-        # As the recorder does: the arguments of a compensation are evaluated outside, and have no stops.
+        # Mirror the recorder: a compensation's arguments are evaluated outside this method and have no stops.
         self.running = self.listens_in
         try:
             super()._advance(branch, error, value)
@@ -395,7 +393,7 @@ class _Visitor(Replay):
         return self.running
 
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
-        """Do nothing: the trace has all errors."""
+        """Do nothing: the trace already has the errors."""
 
     def stands_in(self, frame: Frame) -> None:
-        """Do nothing: the trace has all frames."""
+        """Do nothing: the trace already has the frames."""

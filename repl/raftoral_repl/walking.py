@@ -1,4 +1,4 @@
-"""The stops of a tree of runs in one order: those of a child follow the event that asked for it."""
+"""Traverses the stops of a tree of runs. A child's stops follow the event that requested the child."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
     from raftoral_repl.history import History, Route
 
 Enters: TypeAlias = "Callable[[Route, History, str], History | None]"
-"""Gives the child of a step if the walk goes through it."""
+"""Returns the child of a step if the walk should descend into it, else None."""
 Walk: TypeAlias = "Iterator[tuple[Route, History, int]]"
 
 
 def walk(top: History, route: Route, at: int, direction: int, enters: Enters) -> Walk:
-    """Yield the stops behind (1) or before (-1) one, up to the end or start of the top run."""
+    """Yield the stops after (1) or before (-1) ``at``, up to the end or start of the top-level run."""
     yield from _within(route, top.at(route), at, direction, enters)
     for depth in reversed(range(len(route))):
         above, path = top.at(route[:depth]), route[depth]
@@ -30,7 +30,7 @@ def walk(top: History, route: Route, at: int, direction: int, enters: Enters) ->
 def _within(
     route: Route, history: History, at: int, direction: int, enters: Enters, *, skips: bool = False
 ) -> Walk:
-    """Yield the stops of one run and of its children; ``skips`` the child behind the stop ``at``."""
+    """Yield the stops of one run and its children. With ``skips``, omit the child that starts at ``at``."""
     last = len(history.trace.stops) - 1
     doors = history.trace.doors
 

@@ -1,4 +1,4 @@
-"""Stops, events and source as lines of text. A style is a word for what a line is; terminals choose the colours."""
+"""Formats stops, events and source as lines of output. Each line has a style, which terminals map to a colour."""
 
 from __future__ import annotations
 
@@ -28,46 +28,46 @@ if TYPE_CHECKING:
 
 
 class Line(NamedTuple):
-    """A line of output: plain, or a ``place``, ``source``, ``note``, ``changed`` or ``error``."""
+    """A line of output. ``style`` is empty, ``place``, ``source``, ``note``, ``changed`` or ``error``."""
 
     text: str
     style: str = ""
 
 
 def printable(lines: Iterable[Line | str]) -> Iterator[Line]:
-    """Yield single lines in which no text of a history can control the terminal."""
+    """Split output into single lines and escape control characters, so a history cannot control the terminal."""
     for each in lines:
         text, style = (each, "") if isinstance(each, str) else each
         yield from (Line(visible(part.expandtabs(4)).rstrip(), style) for part in text.split("\n"))
 
 
 def place(stop: Stop) -> str:
-    """Return ``order.rwf:12 in pages[3]``."""
+    """Format a stop's location, such as ``order.rwf:12 in pages[3]``."""
     return f"{Path(stop.file).name}:{stop.line} in {stop.frame.name}"
 
 
 def statement(trace: Trace, stop: Stop) -> str:
-    """Return the line of source at which a stop is."""
+    """Return the source line of a stop."""
     return "".join(trace.code.lines(stop.file)[stop.line - 1 : stop.line]).strip()
 
 
 def instant(millis: int) -> str:
-    """Return a time in UTC."""
+    """Format a timestamp in UTC."""
     return text_of(instant_of(millis))
 
 
 def since_start(history: History, millis: int) -> str:
-    """Return a time as ``+1h4m`` after the start of the run."""
+    """Format a timestamp relative to the start of the run, such as ``+1h4m``."""
     return f"+{format_span(span_of(millis - history.times[0]))}"
 
 
 def event(history: History, number: int) -> str:
-    """Return an event with its number and time."""
+    """Format an event with its number and time."""
     return f"{number:>3} {since_start(history, history.times[number]):>9}  {describe(history.trace.events[number])}"
 
 
 def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Line]:
-    """Yield the variables that are new, or have another value."""
+    """Yield a line for each variable that is new or has changed."""
     for name, text in after.items():
         if before.get(name) != text:
             yield Line(
@@ -76,7 +76,7 @@ def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Lin
 
 
 def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
-    """Return whether a node would take ``code`` for that of the run; releases hash Python differently."""
+    """Return whether a node would accept ``code`` as the run's code. Releases hash Python differently."""
     if code.meaning_hash == view.meaning_hash:
         return True
     if not (code.kind == view.kind == "python" and view.ir):
@@ -85,7 +85,7 @@ def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
 
 
 def overview(draft: Draft) -> Iterator[Line | str]:
-    """Yield the workflows of a file, and how to start one."""
+    """Yield a summary of a draft's workflows, and a hint on starting a run."""
     calls = [each.call_text(each.definition.name, each.inputs()) for each in draft.codes]
     yield f"{draft.path}: {', '.join(dict.fromkeys(calls)) or 'no workflow yet'}"
     starts = "`new NAME(ARGUMENTS)` starts a run; " * bool(calls)
@@ -93,7 +93,7 @@ def overview(draft: Draft) -> Iterator[Line | str]:
 
 
 def opened(session: Session) -> Iterator[Line | str]:
-    """Yield what was opened, and where the user stands."""
+    """Yield a summary of the opened run or draft, and the current position."""
     if session.opened is None:
         yield from overview(session.draft)
         return
@@ -105,7 +105,7 @@ def opened(session: Session) -> Iterator[Line | str]:
 
 
 def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str]:
-    """Yield where the user stands and why, and what has changed since the stop ``before``."""
+    """Yield the current position, the reason for stopping, and the variables changed since ``before``."""
     trace, stop = session.trace, session.trace.stops[session.focus]
     for number, each in session.hit if session.focus == session.at else ():
         words = each.hits(trace)[session.at]
@@ -137,7 +137,7 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
 
 
 def ending(history: History) -> Iterator[Line]:
-    """Yield how a history ends."""
+    """Yield the final state of a history: its divergence, its pending steps with hints, or its outcome."""
     trace = history.trace
     if trace.problem:
         yield Line(

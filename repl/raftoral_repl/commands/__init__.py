@@ -1,4 +1,4 @@
-"""The commands of the debugger, a module for each group; `execute` runs one line."""
+"""The debugger's commands, one module per group. `execute` runs one input line."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ GROUPS: Final = [
 ]
 _NOT_IN_SCRIPTS: Final = ("script", "export", "record-test", "help", "follow", "runs", "deploy")
 _IN_FULL: Final = ("new", "update", "cancel", "deploy")
-"""These have no abbreviations."""
+"""Commands that cannot be abbreviated."""
 _OPERATOR: Final = re.compile(r"[=!<>]=|[<>*+%-] |(and|or|in|is) ")
 
 
 def execute(session: Session, line: str) -> Iterator[Line]:
-    """Run a command, or print an expression; an empty line repeats the last move.
+    """Run a command or print an expression. An empty line repeats the last move.
 
-    Raises `RaftoralError` for what cannot be done, and `EOFError` for `quit`.
+    Raises `RaftoralError` if the command fails, and `EOFError` for `quit`.
     """
     line = line.strip() or next(
         (each for each in reversed(session.typed) if move.is_move(each)), "step"
@@ -50,7 +50,7 @@ def execute(session: Session, line: str) -> Iterator[Line]:
 
 
 def named(word: str) -> list[Command]:
-    """Return the command with this name or alias, or else all that begin so."""
+    """Return the command with this name or alias, or else all commands with this prefix."""
     exact = [each for each in COMMANDS.values() if word == each.name or word in each.aliases]
     return exact or [
         each for name, each in COMMANDS.items() if name.startswith(word) and name not in _IN_FULL
@@ -91,7 +91,7 @@ def _parsed(session: Session, line: str) -> tuple[Command, str]:
 
 @command("help h", "[COMMAND|GROUP]")
 def _help(session: Session, word: str) -> Output:
-    """List the commands, or explain some."""
+    """List the commands, or explain a command or a group of commands."""
     if not word:
         for group in GROUPS:
             names = " ".join(name for name, each in COMMANDS.items() if each.group == group)
@@ -109,5 +109,5 @@ def _help(session: Session, word: str) -> Output:
 
 @command("quit q exit")
 def _quit(session: Session, _: str) -> Output:
-    """Leave the debugger."""
+    """Exit the debugger."""
     raise EOFError

@@ -1,4 +1,4 @@
-"""Calls a real activity in the debugger's process, for `real`."""
+"""Calls a real activity in the debugger's process, for the command `real`."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ if TYPE_CHECKING:
 
 
 def function_of(session: Session, wait: ComputeWait) -> Callable[..., Any]:
-    """Return the function of a step's activity; `UsageError` if the application has none."""
+    """Return the function of a step's activity. Raises `UsageError` if the application lacks it."""
     asked = wait.effect.call
     return (None if asked.unbound else asked.function) or session.sources.activity(asked.activity)
 
 
 def call(session: Session, step: Open) -> Generator[Line | str, None, Outcome]:
-    """Make one attempt, and return its outcome."""
+    """Run one attempt, yield its output, and return its result or error."""
     wait, run = step.wait, session.run
     assert isinstance(wait, ComputeWait)
     asked, function = wait.effect.call, function_of(session, wait)
     fork = run.root.name if run.root.parent or run.root.is_local else run.next_name
-    # Never the key of the real run, also not one that the step chooses itself.
+    # Never reuse the real run's idempotency key, not even a key that the step sets explicitly.
     own_id = run.ids.setdefault(fork, f"{run.view.run_id}-fork-{secrets.token_hex(4)}")
     context = ActivityContext(
         RunId("/".join((own_id, *step.route))), 0, wait.path, wait.attempt, Epoch(0)

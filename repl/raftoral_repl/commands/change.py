@@ -1,4 +1,4 @@
-"""Commands that make forks, and that answer their open steps."""
+"""Commands that create forks and supply results for their pending steps."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ _ANSWERS: Final = (
 def _change(
     session: Session, route: Route, cut: int, change: str, do: Callable[[Forking], object]
 ) -> bool:
-    """Change the run at ``route`` behind ``cut`` events and stand in the result; return whether that is a new fork.
+    """Apply a change to the run at ``route`` after ``cut`` events, and switch to the resulting history.
 
-    A change at the end of a fork or of a local run extends it.
+    A change at the end of a fork or a local run extends that history. Returns whether a new fork was created.
     """
     run, old = session.run, session.run.root
     trace = old.at(route).trace
@@ -69,7 +69,7 @@ def _change(
     if extends:
         new.name, new.parent = old.name, old.parent
         new.change = f"{old.change}; {change}" if old.parent else old.change
-        vars(old).update(vars(new))  # Marks and other forks refer to it.
+        vars(old).update(vars(new))  # Update in place: marks and other forks refer to it.
         new = old
     if new.is_local:
         to_end(session, new, run.route if extends else route)
@@ -81,7 +81,7 @@ def _change(
 
 
 def to_end(session: Session, top: History, route: Route = ()) -> None:
-    """Stand at the end of a run; if it is over, at that of its next generation or its parent."""
+    """Go to the end of the run at ``route``, in its latest generation. If that run has finished, use its parent."""
     tree = dict(top.tree())
     while route and (route not in tree or tree[route].newest.is_over):
         route = route[:-1]
@@ -105,7 +105,7 @@ def _changed(
 
 
 def _event(session: Session, which: str | None) -> int:
-    """Return an event by its number, or the last one of a key; without a name, the one here."""
+    """Return the number of the event that ``which`` names: a number, a key (its last event), or the current one."""
     trace = session.trace
     if not which:
         return min(session.stop.position - (session.stop.kind == "raise"), len(trace.events) - 1)
@@ -122,7 +122,7 @@ def _event(session: Session, which: str | None) -> int:
 
 
 def _split(name: str, rest: str) -> tuple[str | None, bool, str]:
-    """Return what is answered, whether it fails, and the expression."""
+    """Parse ``[KEY] result = EXPR`` or ``[KEY] fails EXPR`` into the key, whether it fails, and the expression."""
     found = _OUTCOME.fullmatch(rest)
     if found is None:
         raise UsageError(f'write `{name} result = VALUE` or `{name} fails Error(message: "...")`')
@@ -130,7 +130,7 @@ def _split(name: str, rest: str) -> tuple[str | None, bool, str]:
 
 
 def _outcome(trace: Trace, wait: Wait, fails: bool, text: str) -> Outcome:
-    """Return the value or error of an expression, which sees the variables of the step."""
+    """Evaluate an expression in the scope of a step, as its result or (with ``fails``) its error."""
     code = trace.code
     return trace.look(
         trace.asked[wait.path][0],
@@ -139,7 +139,7 @@ def _outcome(trace: Trace, wait: Wait, fails: bool, text: str) -> Outcome:
 
 
 def _error(code: Code, text: str, scope: Any) -> Exception:
-    """Return an error. A bare name that is not declared stands for an exception of the activity."""
+    """Evaluate an expression as an error. An undeclared bare name denotes an exception of the activity."""
     if re.fullmatch(r"[A-Z]\w*", text):
         declared = (
             code.inspector.workflow.definitions.known.errors if isinstance(code, RwfCode) else {}
@@ -157,7 +157,7 @@ def _error(code: Code, text: str, scope: Any) -> Exception:
 
 @command("edit", "[N|KEY] result = EXPR | fails ERROR")
 def _edit(session: Session, rest: str) -> Output:
-    """Fork with another answer in an event. If the step fails, its retries fail too."""
+    """Fork the run with a different result for an event. If the step fails, its retries fail too."""
     which, fails, text = _split("edit KEY", rest)
     at = _event(session, which)
     event = session.trace.events[at]
@@ -179,7 +179,7 @@ def _edit(session: Session, rest: str) -> Output:
 
 @command("drop", "[N|KEY]")
 def _drop(session: Session, which: str) -> Output:
-    """Fork without an event: the signal or the cancellation never comes, the step has no answer."""
+    """Fork the run without an event: a signal or cancellation never arrives, or a step stays pending."""
     at = _event(session, which)
     event = session.trace.events[at]
     if isinstance(event, h.Yielded | h.RunStarted | h.TimerStarted):
@@ -190,7 +190,11 @@ def _drop(session: Session, which: str) -> Output:
 
 
 def _now(session: Session) -> tuple[Route, int]:
-    """Return where a change takes place: here, or in a run that is still open if this is the end of one that is over."""
+    """Return the route and position at which a change applies.
+
+    This is the current position, unless the user is at the end of a finished run and another run of the tree is
+    still waiting. Then it is the end of that run.
+    """
     run, cut = session.run, session.stop.position
     if cut == len(run.current.times) and run.current.is_over:
         for step in _open_steps(session):
@@ -199,7 +203,7 @@ def _now(session: Session) -> tuple[Route, int]:
 
 
 def _send(session: Session, noun: str, rest: str) -> Output:
-    """Send to this run; at the end of the tree, to the run that waits for it."""
+    """Send a signal or update to the current run or, at the end of its history, to the run that waits for it."""
     found = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?", rest, re.DOTALL)
     if found is None:
         raise UsageError(f"write it like a call: {noun} approved(...)")
@@ -242,20 +246,23 @@ def _signal(session: Session, rest: str) -> Output:
 
 @command("update", "NAME(ARGUMENTS)")
 def _update(session: Session, rest: str) -> Output:
-    """Send an update now, and show its answer."""
+    """Send an update now, and show its response."""
     return _send(session, "update", rest)
 
 
 @command("cancel")
 def _cancel(session: Session, _: str) -> Output:
-    """Cancel this run now: its code meets `Cancelled`, and its steps are compensated."""
+    """Cancel this run now. `Cancelled` is raised in its code, and its steps are compensated."""
     event = h.CancelRequested(BY_USER)
     return _changed(session, *_now(session), "cancel", lambda forking: forking.run.add(event))
 
 
 @command("advance", "[SPAN]")
 def _advance(session: Session, span: str) -> Output:
-    """Let time pass (`3d`, `90m`) without answers and signals, so that timers fire; alone, up to the next timer."""
+    """Advance the clock by a duration (`3d`, `90m`), or to the next timer if you give none.
+
+    Timers fire, but no results or signals arrive during that time.
+    """
     try:
         millis = millis_of(parse_span(span)) if span else None
     except (ValueError, OverflowError):
@@ -265,7 +272,7 @@ def _advance(session: Session, span: str) -> Output:
 
 @command("crash")
 def _crash(session: Session, _: str) -> Output:
-    """Let the owner die now: running attempts are lost, and another node replays."""
+    """Crash the run's owner now. Attempts in flight are lost, and another node replays the run."""
     lost: list[str] = []
     lines = [*_changed(session, *_now(session), "crash", lambda f: lost.extend(f.run.crash()))]
     yield f"attempts that are lost: {', '.join(lost) or 'none'}"
@@ -274,7 +281,7 @@ def _crash(session: Session, _: str) -> Output:
 
 # ------------------------------------------------------------------ past the recorded end
 def _open_steps(session: Session) -> list[Open]:
-    """Return what the tree waits for; first what this run and its children wait for."""
+    """Return the pending steps of the whole tree, those of the current run and its children first."""
     run = session.run
     return sorted(open_steps(run.root), key=lambda each: each.route[: len(run.route)] != run.route)
 
@@ -313,7 +320,7 @@ def _end_of(step: Open) -> tuple[Route, int]:
 
 @command("answer", "[KEY] result = EXPR | fails ERROR")
 def _answer(session: Session, rest: str) -> Output:
-    """Answer one attempt of a step that is open at the end; without a key, the first."""
+    """Give a result or an error to one attempt of a pending step. The default is the first pending step."""
     which, fails, text = _split("answer KEY", rest)
     step = _open_step(session, which)
     outcome = _outcome(step.history.trace, step.wait, fails, text)
@@ -322,7 +329,10 @@ def _answer(session: Session, rest: str) -> Output:
 
 @command("mock", "ACTIVITY returns EXPR | fails ERROR | real")
 def _mock(session: Session, rest: str) -> Output:
-    """Answer each call of an activity or child that has no recorded answer. `real` asks once, and then calls it."""
+    """Set the outcome of all calls of an activity or child that have no recorded result.
+
+    With `real`, the activity itself is called each time, after you confirm once.
+    """
     if found := re.fullmatch(r"(\S+)\s+real", rest):
         return _ask_for_all(session, found[1])
     which, fails, text = _split("mock ACTIVITY", rest)
@@ -348,7 +358,7 @@ def _last(session: Session) -> tuple[Route, int]:
 
 
 def _caller_of(session: Session, name: str) -> Code:
-    """Return a workflow that can call an activity or child which no open step asks for."""
+    """Return a workflow that can call ``name``, an activity or child that no pending step is calling."""
     draft = session.sources.draft
     codes = [
         *(each.trace.code for _, each in session.run.root.tree()),
@@ -366,7 +376,10 @@ def _caller_of(session: Session, name: str) -> Code:
 
 @command("real", "[KEY]")
 def _real(session: Session, which: str) -> Output:
-    """Call the activity of an open step in this process, once you say `yes`. Its idempotency key is the fork's own."""
+    """Call the activity of a pending step in this process, after you confirm with `yes`.
+
+    The call has an idempotency key that is unique to the fork.
+    """
     step = _open_step(session, which)
     if not isinstance(step.wait, ComputeWait):
         raise UsageError(f"`{step.wait.path}` is no activity; give it an `answer`")
@@ -400,7 +413,7 @@ def _ask_for_all(session: Session, name: str) -> Output:
 
 
 def call_allowed(session: Session) -> Output:
-    """Call the open activities that `mock ... real` has allowed."""
+    """Call the pending activities that `mock ... real` has allowed."""
     while step := next(
         (
             each
@@ -417,7 +430,7 @@ def call_allowed(session: Session) -> Output:
 
 @command("yes")
 def _yes(session: Session, _: str) -> Output:
-    """Confirm the `real` or `deploy` just before."""
+    """Confirm the preceding `real` or `deploy`."""
     confirmed, session.unconfirmed = session.unconfirmed, None
     if confirmed is None:
         raise UsageError("there is nothing to confirm")
@@ -449,7 +462,7 @@ def _forks(session: Session, _: str) -> Output:
 
 @command("fork", "NAME")
 def _fork(session: Session, name: str) -> Output:
-    """Go to another fork; `fork recorded` goes back to what really happened."""
+    """Switch to another fork. `fork recorded` returns to the recorded history."""
     known = {each.name: each for each in session.run.histories}
     if name not in known:
         raise UsageError(f"there is no fork `{name}`{near(name, known) or '; `forks` lists them'}")

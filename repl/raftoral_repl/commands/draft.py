@@ -1,4 +1,4 @@
-"""Commands for the file that is being written: run it, reload it, test it, deploy it."""
+"""Commands that run, reload, test and deploy the file that the user is editing."""
 
 from __future__ import annotations
 
@@ -39,14 +39,17 @@ _TAKEN: Final = re.compile(r"([\w.-]+) version (\d+) is deployed with other code
 
 @command("new", "[NAME(ARGUMENTS) | NAME @FILE.json]")
 def _new(session: Session, rest: str) -> Output:
-    """Start a local run of a workflow of the file, up to its first wait. Alone it repeats the last one, with its mocks."""
+    """Start a local run of a workflow in the open file, and run it to its first wait.
+
+    Without arguments, repeat the last input and keep the mocks.
+    """
     draft, old = session.draft, session.opened
     if draft.problem and not draft.codes:
         raise UsageError(draft.problem)
     if rest or session.last_new:
         code, given = _input(session, rest or session.last_new)
         stored = code.stored_input(given)
-    elif old is not None:  # The input of the test or run that is open.
+    elif old is not None:  # Reuse the input of the open test or run.
         started = old.root.started
         code = draft.workflow(started.name, started.version)
         stored = code.checked_start(started)
@@ -87,13 +90,13 @@ def _input(session: Session, text: str) -> tuple[Code, object]:
 
 @command("reload")
 def _reload(session: Session, _: str) -> Output:
-    """Read the file again, and go on at the same position. On a terminal, saving it does that."""
+    """Reload the file and continue at the same position. In a terminal, saving the file does this for you."""
     return reload(session)
 
 
 @command("tests")
 def _tests(session: Session, _: str) -> Output:
-    """Run the tests of the `.rwf` file and list them; `open "TITLE"` steps through one."""
+    """Run the tests of the `.rwf` file and list their results. `open "TITLE"` steps through a test."""
     path = session.draft.path
     if not path.endswith(".rwf"):
         raise UsageError("pytest runs the tests of Python workflows; `record-test` writes one")
@@ -108,14 +111,14 @@ def _tests(session: Session, _: str) -> Output:
 # ------------------------------------------------------------------ deploy
 @dataclass
 class _Deploy:
-    """`raftoral deploy` on the saved file. It has its own process, which imports the file as the command does."""
+    """Runs `raftoral deploy` on the saved file, in a subprocess so that the file is imported as usual."""
 
     is_deploy: ClassVar[bool] = True
 
     session: Session
     options: list[str]
     renumber: tuple[str, int, int] | None = None
-    """The workflow whose version is taken, that version, and the next free one."""
+    """If the version is already deployed: the workflow's name, that version, and the next free one."""
 
     def option(self, name: str, default: str) -> str:
         found = [part for word in self.options for part in word.split("=", 1)]
@@ -126,7 +129,7 @@ class _Deploy:
         return self.option("--node", self.session.sources.cluster.url)
 
     def _run(self, *more: str) -> Generator[Line | str, None, str | None]:
-        """Yield the command's output; return None if it has worked, else that output."""
+        """Run the command and yield its output. Return its stderr if it failed, else None."""
         node = [] if self.option("--node", "") else ["--node", self.node]
         arguments = ["deploy", self.session.draft.spec, *self.options, *node, *more]
         done = subprocess.run(  # noqa: S603 - no shell; the user's own options
@@ -144,7 +147,7 @@ class _Deploy:
         return done.stderr if done.returncode else None
 
     def check(self) -> Output:
-        """Run all checks, and ask."""
+        """Do a dry run, then prompt for confirmation."""
         session, draft = self.session, self.session.draft
         if session.is_saved:
             yield from reload(session)
@@ -170,7 +173,7 @@ class _Deploy:
                 )
 
     def __call__(self) -> Output:
-        """Do what was asked about."""
+        """Carry out the confirmed action: deploy, or write the new version number and check again."""
         path = Path(self.session.draft.path)
         if self.session.is_saved:
             raise UsageError(f"{path} has changed since it was checked; type `deploy` again")
@@ -188,7 +191,7 @@ class _Deploy:
 
 @command("deploy", "[OPTIONS]")
 def _deploy(session: Session, rest: str) -> Output:
-    """Check the saved file as `raftoral deploy` does, with its options, and deploy it once you say `yes`."""
+    """Check the saved file as `raftoral deploy` does, with the same options. Deploy after you confirm with `yes`."""
     if not session.may_deploy:
         raise UsageError("`deploy` works only in `raftoral repl`; a script uses `raftoral deploy`")
     try:

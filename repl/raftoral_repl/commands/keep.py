@@ -1,4 +1,4 @@
-"""Commands that write files, and the expectations of scripts."""
+"""Commands that write files, and the `expect` commands for scripts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _write(name: str, data: bytes, mode: str = "xb") -> None:
 
 @command("record-test", '"TITLE" [FILE]')
 def _record_test(session: Session, rest: str) -> Output:
-    """Write this history as a `test` block or a pytest function, and add it to a file. The test is run first."""
+    """Turn this history into a `test` block or a pytest function, check that it passes, and append it to FILE."""
     try:
         title, *files = system.split_words(rest)
     except ValueError:
@@ -51,7 +51,7 @@ def _record_test(session: Session, rest: str) -> Output:
         draft, was_saved = session.sources.draft, session.is_saved
         _write(files[0], text.encode(), "ab")
         if draft and session.is_saved and not was_saved and draft.path.endswith(".rwf"):
-            draft.load()  # Only a test is new, so the run stays as it is.
+            draft.load()  # Only a test was added, so the open run needs no reload.
     yield words.Line(text.strip(), "source")
     yield words.Line(
         f"this test passes{''.join(f'; it is added to {each}' for each in files)}", "note"
@@ -65,7 +65,8 @@ def _record_test(session: Session, rest: str) -> Output:
 def _export(session: Session, rest: str) -> Output:
     """Write this history and those of its children to a file.
 
-    Redacted fields, inputs and steps get made-up values, and it still replays; children are left out then.
+    With --redact, the named fields, inputs and steps are replaced by dummy values and children are omitted. The
+    history still replays.
     """
     file, option, names = (part.strip() for part in rest.partition("--redact"))
     if not file.endswith(".rhx") or (option and not names):
@@ -87,7 +88,11 @@ def _export(session: Session, rest: str) -> Output:
 
 
 def _exported_child(session: Session, run_id: str) -> HistoryView | None:
-    """Return a child as the cluster or the export has it, so that an encrypted one stays so; of a fork, its own."""
+    """Return the history of a child for an export.
+
+    For a recorded run it comes from the cluster or the opened export, so that an encrypted child stays encrypted.
+    For a fork or a local run it is built from the session.
+    """
     run = session.run
     if run.root.parent is None and not run.root.is_local:
         with suppress(UnknownRun, ResultExpired):
@@ -124,7 +129,7 @@ def _expect(session: Session, text: str) -> Output:
 
 @command("expect-stop", "break:N|LINE|KEY|raise|end")
 def _expect_stop(session: Session, where: str) -> Output:
-    """Fail the script unless the last move has ended there."""
+    """Fail the script unless the last move stopped at this location."""
     if found := re.fullmatch(r"(?:break|watch|catch):(\d+)", where):
         holds = found[1] in (str(which) for which, _ in session.hit)
     elif where in ("raise", "end"):
@@ -142,7 +147,7 @@ def _expect_stop(session: Session, where: str) -> Output:
 
 @command("expect-diverge", "[at N]")
 def _expect_diverge(session: Session, rest: str) -> Output:
-    """Fail the script unless the code does not follow this history, at that event."""
+    """Fail the script unless the code diverges from this history (at event N, if given)."""
     at = session.trace.stops[-1].position
     wanted = number(rest.removeprefix("at").strip(), "an event") if rest else at
     if not session.trace.diverges:

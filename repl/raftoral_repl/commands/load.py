@@ -25,7 +25,7 @@ FOLLOW_EVERY_S: Final = 0.3
 
 @command("open", 'FILE|RUN [on CODE] | KEY | "TITLE"')
 def _open(session: Session, rest: str) -> Output:
-    """Open a `.rwf` or `.py` file, an export, a run of the cluster, the child of a step, or a test by its title."""
+    """Open a `.rwf` or `.py` file, an export, a run on the cluster, a step's child, or a test by its title."""
     if len(rest) > 1 and rest[0] == rest[-1] == '"':
         if not session.draft.path.endswith(".rwf"):
             raise UsageError("only a `.rwf` file has tests that can be opened")
@@ -42,7 +42,7 @@ def _open(session: Session, rest: str) -> Output:
 
 
 def _child_named(session: Session, name: str) -> tuple[Route, str] | None:
-    """Return the parent and step of a child, by its key, path or id; those of the current run come first."""
+    """Find a child by key, path or id, and return its parent's route and its step. Searches the current run first."""
     if session.opened is None:
         return None
     run = session.run
@@ -56,7 +56,7 @@ def _child_named(session: Session, name: str) -> tuple[Route, str] | None:
 
 @command("attach", "URL [RUN]")
 def _attach(session: Session, rest: str) -> Output:
-    """Ask another node from now on."""
+    """Connect to another node, and optionally open a run there."""
     url, _, run = rest.partition(" ")
     cluster = Cluster(url)
     try:
@@ -92,7 +92,7 @@ def _runs(session: Session, rest: str) -> Output:
 
 @command("follow")
 def _follow(session: Session, _: str) -> Output:
-    """Print the events of a live run as they come, until it ends or you press Ctrl-C."""
+    """Print the events of a live run as they arrive, until the run ends or you press Ctrl-C."""
     if not session.run.attached or session.run.root.parent or session.run.route:
         raise UsageError("only the recorded history of a run on a cluster can grow")
     while session.is_live:
@@ -109,7 +109,7 @@ def _follow(session: Session, _: str) -> Output:
 
 @command("replay", "vN|FILE")
 def _replay(session: Session, on: str) -> Output:
-    """Replay this history on another version or file, in a fork. It stops where the code does not follow."""
+    """Replay this history on another version or file, in a fork. The replay stops where the code diverges."""
     old = session.run.root
     trace = Trace(session.sources.code(session.run.view, on), old.trace.run_id, old.trace.history)
     new = replace(old, name=session.run.next_name, trace=trace, parent=old, change=f"replay {on}")

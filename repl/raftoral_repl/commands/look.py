@@ -1,4 +1,4 @@
-"""Commands that show the run and compare; they change nothing."""
+"""Read-only commands that inspect and compare runs."""
 
 from __future__ import annotations
 
@@ -32,27 +32,27 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 AROUND: Final = 20
-"""How many events or steps are listed on each side of the current one."""
+"""Number of events or steps to list on each side of the current one."""
 BAR: Final = 30
 
 
 @command("vars v a args locals")
 def _vars(session: Session, _: str) -> Output:
-    """Show the variables of this frame. Long values are cut; `print` shows them."""
+    """Show the variables of this frame. Long values are truncated; `print` shows more."""
     variables = session.trace.stops[session.focus].variables
     yield from [f"{name} = {text}" for name, text in variables.items()] or ["no variables here"]
 
 
 @command("print p", "EXPR")
 def _print(session: Session, text: str) -> Output:
-    """Show the value of an expression, in the language of the run."""
+    """Show the value of an expression, written in the workflow's language."""
     code = session.code
     yield session.look(lambda scope: code.text(code.evaluate(text, scope)))
 
 
 @command("pp", "EXPR")
 def _pp(session: Session, text: str) -> Output:
-    """Show a large value with a line for each of its parts."""
+    """Pretty-print a large value, with one line per field or item."""
     code = session.code
     yield from session.look(lambda scope: [*_tree(code, text, code.evaluate(text, scope), "")])
 
@@ -82,7 +82,7 @@ def _display(session: Session, text: str) -> Output:
 
 @command("undisplay", "[EXPR]")
 def _undisplay(session: Session, text: str) -> Output:
-    """End one `display`, or all."""
+    """Stop displaying an expression, or all expressions."""
     session.displays = [each for each in session.displays if text not in ("", each)]
     return _display(session, "")
 
@@ -102,7 +102,7 @@ def _list(session: Session, rest: str) -> Output:
 
 @command("where w bt")
 def _where(session: Session, _: str) -> Output:
-    """List the frames: this one, those around it, and those of the other branches."""
+    """List the frames: the current one, the enclosing ones, and those of other branches."""
     for count, at in enumerate(session.frames()):
         stop = session.trace.stops[at]
         yield f"{'>' if at == session.focus else ' '} {count} {words.place(stop)}: {words.statement(session.trace, stop)}"
@@ -116,7 +116,7 @@ def _where(session: Session, _: str) -> Output:
 
 @command("children")
 def _children(session: Session, _: str) -> Output:
-    """Show the run and its children as a tree; `open` takes the name of a step."""
+    """Show the run and its children as a tree. `open STEP` enters a child."""
     run = session.run
 
     def below(route: Route, history: History, label: str, indent: str) -> Output:
@@ -141,7 +141,7 @@ def _children(session: Session, _: str) -> Output:
 
 @command("history", "[all|/TEXT|KEY|event:KIND]")
 def _history(session: Session, rest: str) -> Output:
-    """List the events around this one with their times, or all, or those that match."""
+    """List events with their times: those around the current one, all of them, or those that match."""
     trace, here = session.trace, session.stop.position
     chosen: Sequence[int] = range(len(trace.events))
     if not rest:
@@ -173,7 +173,7 @@ def _show(session: Session, which: str) -> Output:
 
 @command("timeline")
 def _timeline(session: Session, _: str) -> Output:
-    """Draw when the steps around this one began, and how long they took."""
+    """Draw the start and duration of the steps around the current one."""
     history = session.run.current
     spans = history.spans()
     behind = sum(at < session.at for at, _ in history.trace.asked.values())
@@ -190,7 +190,10 @@ def _timeline(session: Session, _: str) -> Output:
 
 @command("mailbox")
 def _mailbox(session: Session, _: str) -> Output:
-    """List the signals and updates that the code has not taken yet. A history knows only those that it takes later."""
+    """List the signals and updates that the code has not received yet.
+
+    A recorded history contains only those that the code receives later.
+    """
     history = session.run.current
     found = [
         f"taken later: {words.event(history, at).strip()}"
@@ -206,7 +209,7 @@ def _mailbox(session: Session, _: str) -> Output:
 
 @command("timers")
 def _timers(session: Session, _: str) -> Output:
-    """List the timers, deadlines and pauses before a retry that run now."""
+    """List the active timers, deadlines and retry delays."""
     history = session.run.current
     with closing(session.trace.replay(session.stop.position)) as replay:
         found = [
@@ -220,7 +223,7 @@ def _timers(session: Session, _: str) -> Output:
 
 @command("retries", "[KEY]")
 def _retries(session: Session, key: str) -> Output:
-    """List failed attempts: when, with which error, and where the activity raised it."""
+    """List the failed attempts, each with its time, its error, and the line of the activity that raised it."""
     history, trace, count = session.run.current, session.trace, 0
     for stop in stops_at(trace, key) if key else trace.event_stops:
         at = min(trace.stops[stop].position, len(trace.events) - 1)
@@ -243,9 +246,10 @@ def _retries(session: Session, key: str) -> Output:
 
 @command("diff", "[A [B]]")
 def _diff(session: Session, rest: str) -> Output:
-    """Compare two targets of `goto`, two histories, or two versions (`v2`, a file).
+    """Compare two positions (any target of `goto`), two histories, or two versions (`v2` or a file).
 
-    With one name it compares with the current one; with none, a fork with its parent.
+    One argument is compared with the current position, history or version. Without arguments, a fork is compared
+    with its parent.
     """
     run, names = session.run, rest.split()
     histories = {each.name: each for each in run.histories}

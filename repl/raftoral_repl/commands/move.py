@@ -1,4 +1,4 @@
-"""Commands that move through the run, and between its frames."""
+"""Commands that move through a run and between its frames."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _MOVES: Final[dict[Move, tuple[str, str, str, str]]] = {
 
 
 def is_move(line: str) -> bool:
-    """Return whether an empty line repeats this one."""
+    """Return whether a line is a move, which an empty line repeats."""
     return line.split()[0].removeprefix("reverse-") in _MOVES
 
 
@@ -90,7 +90,7 @@ def _reverse_run(session: Session, _: str) -> Output:
 
 @command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
 def _goto(session: Session, target: str) -> Output:
-    """Go to an event by its number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of the failure."""
+    """Go to an event by number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of a failure."""
     before, inside = session.stop, session.run.current
     if target[0] == "'" and target[1:] in session.run.marks:
         history, route, at = session.run.marks[target[1:]]
@@ -103,7 +103,7 @@ def _goto(session: Session, target: str) -> Output:
 
 
 def _to_cause(session: Session) -> Output:
-    """Go to the error that ended the run, and down through the children that it came from."""
+    """Go to the error that ended the run, descending into the children that it propagated from."""
     run = session.run
     if not session.failed_child():
         parked = (route for route, each in run.current.tree(run.route) if each.trace.bugs)
@@ -122,7 +122,7 @@ def _to_cause(session: Session) -> Output:
 
 
 def stop_of(session: Session, target: str) -> int:
-    """Return the stop of the current history that a target of `goto` names; of several, the next one."""
+    """Resolve a `goto` target to a stop of the current history. If several stops match, return the next."""
     history, trace = session.run.current, session.trace
     by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
     if target == "cause":
@@ -159,14 +159,14 @@ def _moment(text: str, start: int) -> int | None:
 
 @command("mark", "NAME")
 def _mark(session: Session, name: str) -> Output:
-    """Give this stop a name, for `goto 'NAME` and `diff`."""
+    """Name the current position, for `goto 'NAME` and `diff`."""
     session.run.marks[name] = session.run.root, session.run.route, session.at
     yield f"`goto '{name}` comes back here"
 
 
 @command("frame f", "[N|BRANCH]")
 def _frame(session: Session, which: str) -> Output:
-    """Look at one of the frames that `where` lists."""
+    """Select one of the frames that `where` lists."""
     frames = session.frames()
     named = [at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{which}")]
     if which:
@@ -176,7 +176,7 @@ def _frame(session: Session, which: str) -> Output:
 
 @command("up u")
 def _up(session: Session, _: str) -> Output:
-    """Look at the frame around this one, or go to the call of this child."""
+    """Select the enclosing frame, or go to the statement that called this child."""
     route = session.run.route
     while route[-1:] == (NEXT,):
         route = route[:-1]
@@ -192,7 +192,7 @@ def _up(session: Session, _: str) -> Output:
 
 @command("down d")
 def _down(session: Session, _: str) -> Output:
-    """Look at the frame inside of this one, or go to the child of this statement."""
+    """Select the inner frame, or enter the child that this statement calls."""
     stops = session.trace.stops
     inner = [at for at in session.frames() if stops[at].frame.parent is stops[session.focus].frame]
     if inner:

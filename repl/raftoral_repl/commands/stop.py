@@ -1,4 +1,4 @@
-"""Commands that say where moves stop."""
+"""Commands that manage breakpoints."""
 
 from __future__ import annotations
 
@@ -33,25 +33,28 @@ def _add(session: Session, rest: str, *, once: bool) -> Output:
 
 @command("break b", "[[FILE:]LINE|FUNCTION|KEY|ACTIVITY|event:KIND [if EXPR]]")
 def _break(session: Session, rest: str) -> Output:
-    """Stop at a line, in a function, or at the events of a step, an activity or a kind. Alone it lists the breakpoints."""
+    """Stop at a line, in a function, or at the events of a step, an activity or an event kind.
+
+    Without arguments, list the breakpoints.
+    """
     return _add(session, rest, once=False) if rest else _info(session, "")
 
 
 @command("tbreak", "LINE|KEY|ACTIVITY|event:KIND [if EXPR]")
 def _tbreak(session: Session, rest: str) -> Output:
-    """Like `break`, for one stop."""
+    """Like `break`, but remove the breakpoint after its first hit."""
     return _add(session, rest, once=True)
 
 
 @command("watch", "EXPR")
 def _watch(session: Session, expression: str) -> Output:
-    """Stop at each statement that changes a value. Who last changed it? `watch status`, then `rc`."""
+    """Stop at each statement that changes a value. To find the last change: `watch status`, then `rc`."""
     yield _listed(session, session.add(Breakpoint("watch", expression)))
 
 
 @command("catch", "[ERROR]")
 def _catch(session: Session, name: str) -> Output:
-    """Stop where an error is raised, also one that the code handles."""
+    """Stop where an error is raised, even if the code handles it."""
     yield _listed(session, session.add(Breakpoint("catch", name)))
 
 
@@ -72,14 +75,14 @@ def _chosen(session: Session, rest: str) -> list[int]:
 
 @command("delete clear", "[N...]")
 def _delete(session: Session, rest: str) -> Output:
-    """Remove some breakpoints, or all."""
+    """Remove the given breakpoints, or all."""
     for each in _chosen(session, rest):
         yield f"{session.breakpoints.pop(each).kind} {each} is removed"
 
 
 @command("disable", "[N...]")
 def _disable(session: Session, rest: str) -> Output:
-    """Pass some breakpoints, or all, until `enable`."""
+    """Disable the given breakpoints, or all, until you `enable` them."""
     for each in _chosen(session, rest):
         session.breakpoints[each].enabled = False
         yield _listed(session, each)
@@ -87,7 +90,7 @@ def _disable(session: Session, rest: str) -> Output:
 
 @command("enable", "[N...]")
 def _enable(session: Session, rest: str) -> Output:
-    """Stop at disabled breakpoints again."""
+    """Enable the given breakpoints, or all."""
     for each in _chosen(session, rest):
         session.breakpoints[each].enabled = True
         yield _listed(session, each)

@@ -1,4 +1,4 @@
-"""The table of commands. A command is a generator of output; its docstring is its help."""
+"""The command table. A command's handler yields its output, and the handler's docstring is its help text."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Handler: TypeAlias = "Callable[[Session, str], Output]"
 
 
 class Command(NamedTuple):
-    """``usage`` shows its arguments; those in brackets may be left out."""
+    """A debugger command. ``usage`` shows its arguments, with optional ones in brackets."""
 
     name: str
     aliases: list[str]
@@ -28,14 +28,14 @@ class Command(NamedTuple):
 
 
 class Unexpected(RaftoralError):
-    """An expectation of a script does not hold."""
+    """An `expect` command failed."""
 
 
 COMMANDS: dict[str, Command] = {}
 
 
 def command(names: str, usage: str = "", help: str = "") -> Callable[[Handler], Handler]:
-    """Return a decorator that enters a command under its name and aliases."""
+    """Return a decorator that registers a command. ``names`` is its name, followed by its aliases."""
 
     def enter(run: Handler) -> Handler:
         name, *aliases = names.split()
@@ -47,7 +47,7 @@ def command(names: str, usage: str = "", help: str = "") -> Callable[[Handler], 
 
 
 def number(text: str, what: str, below: int = 10**9) -> int:
-    """Return a whole number from 0 that the user typed; `UsageError` for anything else."""
+    """Parse a non-negative integer less than ``below``. Raises `UsageError` for anything else."""
     if not (text.isascii() and text.isdecimal() and len(text) < 10 and int(text) < below):
         bounds = f" from 0 to {below - 1}" if below < 10**9 else ""
         raise UsageError(f"{what} is a number{bounds}, not `{text}`")

@@ -1,1 +1,1 @@
-"""The debugger on a real terminal; the only package that imports prompt-toolkit."""
+"""The debugger's interactive terminals. This is the only package that imports prompt-toolkit."""

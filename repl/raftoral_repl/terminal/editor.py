@@ -1,4 +1,4 @@
-"""The line mode, and what the full screen shares with it: colours, completion, the history of typed lines."""
+"""The line-mode terminal, and the parts it shares with the full screen: colours, completion, input history."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from raftoral_repl.words import Line
 
 WATCH_S: Final = 0.1
-"""How often a prompt looks whether the file was saved."""
+"""Interval at which a prompt polls the draft for changes."""
 
-# The terminal's own sixteen colours, so that light and dark themes both work. No meaning is in a colour alone.
+# Use only the 16 ANSI colours, so that light and dark themes both work. Colour is never the only cue.
 STYLE: Final = Style.from_dict(
     {
         "place": "bold", "note": "ansiyellow", "changed": "ansigreen", "error": "ansired", "faint": "ansibrightblack",
@@ -48,7 +48,7 @@ STYLE: Final = Style.from_dict(
 
 
 def lexer_of(session: Session) -> Lexer:
-    """Return what paints the language of the open run."""
+    """Return the syntax highlighter for the language of the open run or draft."""
     if session.opened is None:
         draft = session.sources.draft
         return _lexer(draft is not None and draft.path.endswith(".py"))
@@ -68,7 +68,7 @@ def painted(session: Session, line: Line) -> StyleAndTextTuples:
 
 
 class Suggestions(Completer):
-    """Offers what `suggest` returns."""
+    """Adapts `suggest` to prompt-toolkit."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -81,7 +81,7 @@ class Suggestions(Completer):
 
 
 def entering() -> KeyBindings:
-    """Return the key Enter: it runs a complete line, and else begins the next one."""
+    """Return the binding for Enter: submit complete input, otherwise insert a newline."""
     keys = KeyBindings()
 
     @keys.add("enter", filter=has_focus("DEFAULT_BUFFER"))
@@ -95,7 +95,7 @@ def entering() -> KeyBindings:
 
 
 def typed_lines() -> History:
-    """Return the history that is kept between sessions, or one for this session if none can be kept."""
+    """Return the persistent input history, or an in-memory one if its file cannot be created."""
     base = os.environ.get("XDG_STATE_HOME")
     try:
         folder = (Path(base) if base else Path.home() / ".local" / "state") / "raftoral"
@@ -108,7 +108,7 @@ def typed_lines() -> History:
 
 
 class LineMode:
-    """A `Terminal` like that of pdb: output scrolls by."""
+    """A pdb-style `Terminal` with scrolling output."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -133,8 +133,8 @@ class LineMode:
         self._prompt.app.create_background_task(self._watch())
 
     async def _watch(self) -> None:
-        """Answer the prompt with `reload` at a save; what is typed comes back in the next one."""
-        while not self._session.is_saved:  # noqa: ASYNC110 - a file has no event
+        """Submit `reload` when the draft is saved. The next prompt restores any partial input."""
+        while not self._session.is_saved:  # noqa: ASYNC110 - no event to await
             await asyncio.sleep(WATCH_S)
         if not self._prompt.app.is_done:
             buffer = self._prompt.default_buffer

@@ -1,7 +1,7 @@
-"""The full screen: source, state, history and output around the prompt.
+"""The full-screen terminal: panes for source, state, history and output, above a prompt.
 
-It is a `Terminal` like the others, and its keys type commands. It draws in a thread of its own. So commands run in
-the main thread, where Ctrl-C interrupts them and an activity can have its own event loop.
+It is an ordinary `Terminal` whose keys submit commands. It draws in a separate thread, so that commands run in
+the main thread, where Ctrl-C interrupts them and an activity can run its own event loop.
 """
 
 from __future__ import annotations
@@ -71,11 +71,11 @@ HINTS: Final = (
     " F1 help  F5 continue  F6 reverse  F7 forks  F9 break  F10 next  F11 step  Tab panes"
 )
 NARROW: Final = 100
-"""With fewer columns the source has a row of its own."""
+"""Below this many columns, the source pane takes the full width."""
 
 
 class Rows(NamedTuple):
-    """What a pane shows. Only rows that are in sight are made, so a long history costs nothing."""
+    """The content of a pane. Only visible rows are rendered, so a long history costs nothing extra."""
 
     size: int = 0
     row: Callable[[int], StyleAndTextTuples] = lambda _at: []
@@ -83,7 +83,7 @@ class Rows(NamedTuple):
 
 
 class Pane(UIControl):
-    """Rows around a cursor, which follows the run until the user moves it."""
+    """A scrollable list of rows. Its cursor follows the run until the user moves it."""
 
     def __init__(self, title: str) -> None:
         self.rows = Rows()
@@ -120,7 +120,7 @@ class Pane(UIControl):
         )
 
     def find(self, text: str) -> None:
-        """Move the cursor to the next row with this text."""
+        """Move the cursor to the next row that contains ``text``."""
         size, row, current = self.rows
         order = (*range(current + 1, size), *range(current))
         found = (at for at in order if text.lower() in "".join(part[1] for part in row(at)).lower())
@@ -128,7 +128,7 @@ class Pane(UIControl):
 
 
 class FullScreen:
-    """A `Terminal` that is on the screen inside of its ``with``."""
+    """A full-screen `Terminal`. It is displayed for the duration of its ``with`` block."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -197,7 +197,7 @@ class FullScreen:
             try:
                 self._app.run(pre_run=running.set, handle_sigint=False)
             except EOFError:
-                pass  # The terminal is gone.
+                pass  # The terminal was closed.
             finally:
                 running.set()
                 self._typed.put("quit")
@@ -241,7 +241,7 @@ class FullScreen:
         self._app.invalidate()
 
     def _follow(self) -> None:
-        """Take the new events of a live run. A user who stands at its end stays at its end."""
+        """Load the new events of a live run. If the user is at the end of the run, move to the new end."""
         session = self._session
         try:
             if session.is_live and (view := session.news()) is not None:
@@ -257,7 +257,7 @@ class FullScreen:
                 self.write(Line(self._silence, "error"))
 
     def _revisit(self, by: int) -> None:
-        """Go to where the user was before, or after."""
+        """Go back or forward in the list of visited positions."""
         if (
             0 <= self._visit + by < len(self._visited)
             and self._visited[self._visit + by][0] in self._session.run.histories
@@ -288,7 +288,7 @@ class FullScreen:
 
             self._events.rows = Rows(total, event, min(here, total - 1))
             source, shown = _source(session), session.trace.stops[session.focus]
-            if shown is self._shown:  # The cursor stays where the user has set a breakpoint.
+            if shown is self._shown:  # Keep the cursor where the user set a breakpoint.
                 source = source._replace(current=self._source.rows.current)
             self._source.rows, self._state.rows, self._shown = source, _state(session), shown
         elif (draft := session.sources.draft) is not None:
@@ -305,7 +305,7 @@ class FullScreen:
             known = _breakpoints(self._session).get(line)
             self._typed.put(f"delete {known}" if known else f"break {place}")
 
-    # -------------------------------------------------------------- the screen's thread
+    # -------------------------------------------------------------- the drawing thread
     def _accept(self, buffer: Buffer) -> bool:
         if buffer.text.startswith("/"):
             self._searched.find(buffer.text[1:])
@@ -315,7 +315,7 @@ class FullScreen:
         return False
 
     def _pane(self) -> Pane:
-        """Return the pane that has the focus; at the prompt, the output."""
+        """Return the focused pane, or the output pane if the prompt has the focus."""
         return next(
             (each for each in self._panes if self._app.layout.has_focus(each.window)), self._log
         )
@@ -372,7 +372,7 @@ class FullScreen:
 
 
 def _breakpoints(session: Session) -> dict[int, int]:
-    """Return the numbers of the breakpoints in the file that is shown, by their lines."""
+    """Return the numbers of the breakpoints in the displayed file, by line."""
     file = session.trace.stops[session.focus].file
     places = (
         (number, line_of(each.what))
@@ -407,7 +407,7 @@ def _source(session: Session) -> Rows:
 
 
 def _text(session: Session) -> Rows:
-    """Return the file that is open without a run."""
+    """Return the rows of the draft, for when no run is open."""
     try:
         text = source_of(session.draft.path).text
     except RaftoralError:
