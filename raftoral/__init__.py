@@ -188,7 +188,7 @@ __all__ += ["Call", "Receive", "Restart", "Start"]
 
 
 # The modules that define the public names, from the cheapest import to the one that loads the whole engine.
-_HOMES: Final = (
+_MODULES: Final = (
     "raftoral.errors",
     "raftoral.values",
     "raftoral.convert",
@@ -203,7 +203,7 @@ _HOMES: Final = (
 )
 # Looked up separately, so that nodes do not import the clients and clients do not import the engine.
 _CLIENTS: Final = ("AsyncClient", "Client")
-_ELSEWHERE: Final = {"current_attempt": "current"}
+_DEFINED_AS: Final = {"current_attempt": "current"}
 
 
 def __getattr__(name: str) -> Any:
@@ -211,10 +211,10 @@ def __getattr__(name: str) -> Any:
     if name in _DEPRECATED:
         return __getattr__(import_module("raftoral.deprecated").renamed(name))
     if name in __all__:
-        for home in ("raftoral.client.clients",) if name in _CLIENTS else _HOMES:
-            module = import_module(home)
-            if hasattr(module, _ELSEWHERE.get(name, name)):
-                found = globals()[name] = getattr(module, _ELSEWHERE.get(name, name))
+        for module_name in ("raftoral.client.clients",) if name in _CLIENTS else _MODULES:
+            module = import_module(module_name)
+            if hasattr(module, _DEFINED_AS.get(name, name)):
+                found = globals()[name] = getattr(module, _DEFINED_AS.get(name, name))
                 return found
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

@@ -11,13 +11,13 @@ from contextlib import suppress
 
 from raftoral.system import after_fork
 
-_not_for_forks: dict[int, tuple[int, int]] = {}
+_registered: dict[int, tuple[int, int]] = {}
 """The device and inode of each registered descriptor, to detect one that was closed or reused since."""
 
 
 def close_in_forks(file: int) -> None:
     """Close the descriptor ``file`` in every process that is forked from this one while it is open."""
-    _not_for_forks[file] = _identity(file)
+    _registered[file] = _identity(file)
 
 
 def _identity(file: int) -> tuple[int, int]:
@@ -26,17 +26,17 @@ def _identity(file: int) -> tuple[int, int]:
 
 
 def _close() -> None:
-    if not _not_for_forks:
+    if not _registered:
         return
-    nothing = os.open(os.devnull, os.O_RDWR)
-    for file, identity in _not_for_forks.items():
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for file, identity in _registered.items():
         with suppress(OSError):
             if _identity(file) == identity:
                 # Redirect instead of closing, because the object that owns the descriptor will close it again. Do
                 # not unlock it: parent and child share the lock.
-                os.dup2(nothing, file, inheritable=False)
-    os.close(nothing)
-    _not_for_forks.clear()
+                os.dup2(devnull, file, inheritable=False)
+    os.close(devnull)
+    _registered.clear()
 
 
 after_fork(_close)

@@ -98,15 +98,15 @@ def bare(data: bytes) -> bytes:
     """Normalize packed bytes for comparison: remove tags, and reduce each `Sealed` to its digest."""
     if data.startswith(_UNSORTED) and (flat_map := _unpack_flat(data)) is not None:
         return _pack_sorted(flat_map)
-    data = _changed(data, essence)
+    data = _transform(data, essence)
     if _SEAL not in data:
         return data
 
-    def cut(code: int, inside: bytes) -> msgpack.ExtType:
+    def keep_digest(code: int, inside: bytes) -> msgpack.ExtType:
         return msgpack.ExtType(code, inside[:_SEAL_HEAD] if code == _SEALED else inside)
 
     try:
-        return cast("bytes", msgpack.packb(msgpack.unpackb(data, ext_hook=cut)))
+        return cast("bytes", msgpack.packb(msgpack.unpackb(data, ext_hook=keep_digest)))
     except (ValueError, msgpack.UnpackException):
         return data  # Undecodable bytes compare equal only to themselves.
 
@@ -118,10 +118,10 @@ def is_tagged(data: bytes) -> bool:
 
 def untagged(data: bytes) -> bytes:
     """Convert packed bytes to the form that releases before format 3 can read. See `raftoral.tagged.flat`."""
-    return _changed(data, partial(flat, packable=True))
+    return _transform(data, partial(flat, packable=True))
 
 
-def _changed(data: bytes, change: Callable[[Any], Any]) -> bytes:
+def _transform(data: bytes, change: Callable[[Any], Any]) -> bytes:
     """Apply ``change`` to the value of packed bytes and repack it. Bytes without tags are returned as is."""
     if _MARK_BYTES not in data:
         return data
@@ -132,15 +132,15 @@ def _changed(data: bytes, change: Callable[[Any], Any]) -> bytes:
 
 
 # ------------------------------------------------------------------ values
-class _Unfit(Exception):
-    """A value cannot be stored. ``place`` is the path to the offending part, innermost first. Internal only."""
+class _Unstorable(Exception):
+    """A value cannot be stored. ``path`` leads to the offending part, innermost first. Internal only."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
-        self.place: list[str | int] = []
+        self.path: list[str | int] = []
 
 
-class _TooDeep(_Unfit):
+class _TooDeep(_Unstorable):
     """A value is nested too deeply. The outermost call appends the limit to the message."""
 
 
@@ -161,10 +161,12 @@ def pack(
     """
     try:
         data: bytes = _pack(_canonical(value, DEPTH_MAX - depth_max, floats))
-    except _TooDeep as unfit:
-        raise InvalidInput(f"{_at(unfit.place, names)} {unfit} {depth_max} levels") from None
-    except _Unfit as unfit:
-        raise InvalidInput(f"{_at(unfit.place, names)} {unfit}") from None
+    except _TooDeep as problem:
+        raise InvalidInput(
+            f"{_format_path(problem.path, names)} {problem} {depth_max} levels"
+        ) from None
+    except _Unstorable as problem:
+        raise InvalidInput(f"{_format_path(problem.path, names)} {problem}") from None
     except UnicodeEncodeError as error:
         raise InvalidInput(
             f"a text holds {error.object[error.start]!a}, half a character"
@@ -240,36 +242,36 @@ def _is_canonical(value: Any, data: bytes, depth_max: int) -> bool:
     if type(value) is Sealed:
         return data == pack_sealed(value.digest, value.data)
     try:
-        if _MANY_FORMS.search(data) or (
+        if _NEEDS_CANONICAL_CHECK.search(data) or (
             len(data) > depth_max and len(data.translate(None, _NO_CONTAINER)) > depth_max
         ):
             value = _canonical(value, DEPTH_MAX - depth_max, floats=True)
         # Without such bytes, the value has nothing to sort and nothing that cannot be stored.
         return bool(data == _pack(value))
-    except (_Unfit, UnicodeEncodeError):
+    except (_Unstorable, UnicodeEncodeError):
         return False
 
 
-_MANY_FORMS: Final = re.compile(rb"[\x81-\x8f\xc7-\xcb\xcf\xd4-\xd8\xde\xdf]")
+_NEEDS_CANONICAL_CHECK: Final = re.compile(rb"[\x81-\x8f\xc7-\xcb\xcf\xd4-\xd8\xde\xdf]")
 """Matches any byte that can start a non-empty map, an extension, a float or an integer above 63 bits."""
 _NO_CONTAINER: Final = bytes({*range(256)} - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
 """All bytes that cannot start a list or a map."""
 
 
 def _canonical(value: Any, depth: int, floats: bool) -> Any:
-    """Return ``value`` in a form that packs canonically. Raises `_Unfit` if it cannot be stored."""
+    """Return ``value`` in a form that packs canonically. Raises `_Unstorable` if it cannot be stored."""
     kind = type(value)
     if kind in _PLAIN:
         return value
     if kind is int:
         if not INT_MIN <= value <= INT_MAX:
-            raise _Unfit("is an integer beyond 64 bit")
+            raise _Unstorable("is an integer beyond 64 bit")
         return value
     if kind is list or kind is tuple or kind is dict:
         if depth >= DEPTH_MAX:
             raise _TooDeep("is nested deeper than")
         if len(value) > ITEMS_MAX:
-            raise _Unfit(f"has {len(value):,} items; one list or map may have {ITEMS_MAX:,}")
+            raise _Unstorable(f"has {len(value):,} items; one list or map may have {ITEMS_MAX:,}")
         if not value:
             return value
         inside = _canonical_map if kind is dict else _canonical_list
@@ -294,7 +296,7 @@ def _canonical_tagged(value: Any, depth: int) -> list[Any]:
     if type(extra) not in _PLAIN:
         has_keys = kind is TaggedMap and type(extra) is list
         if not has_keys and (type(extra) not in (list, int) or not _is_flat(extra)):
-            raise _Unfit("has a damaged tag")
+            raise _Unstorable("has a damaged tag")
         # A map's keys count at the same depth as its values. No other `extra` is nested.
         extra = _canonical(extra, depth if has_keys else 0, floats=True)
     return [_MARK, value.tag, payload, extra]
@@ -325,8 +327,8 @@ def _canonical_list(value: Sequence[Any], depth: int, floats: bool) -> list[Any]
             kind = type(item)
             if kind not in _PLAIN and (kind is not int or not INT_MIN <= item <= INT_MAX):
                 items[at] = _canonical(item, depth, floats)
-    except _Unfit as unfit:
-        unfit.place.append(at)
+    except _Unstorable as problem:
+        problem.path.append(at)
         raise
     return items
 
@@ -336,7 +338,7 @@ def _canonical_map(
 ) -> dict[str, Any]:
     for key in value:
         if type(key) is not str:
-            raise _Unfit(f"has a map key that is no text: {key!r:.40}")
+            raise _Unstorable(f"has a map key that is no text: {key!r:.40}")
     items: dict[str, Any] = {}
     key = ""
     try:
@@ -345,8 +347,8 @@ def _canonical_map(
             kind = type(item)
             if kind not in _PLAIN and (kind is not int or not INT_MIN <= item <= INT_MAX):
                 items[key] = _canonical(item, depth, floats)
-    except _Unfit as unfit:
-        unfit.place.append(key)
+    except _Unstorable as problem:
+        problem.path.append(key)
         raise
     return items
 
@@ -361,18 +363,18 @@ def _to_ext(value: object) -> msgpack.ExtType:
         return msgpack.ExtType(_DURATION, millis_of(value).to_bytes(8, "big", signed=True))
     if isinstance(value, datetime):
         if value.tzinfo is None:
-            raise _Unfit("is a time without a zone; use datetime.now(UTC)")
+            raise _Unstorable("is a time without a zone; use datetime.now(UTC)")
         millis = millis_since_epoch(value)
         return msgpack.ExtType(_TIMESTAMP, millis.to_bytes(8, "big", signed=True))
     if isinstance(value, Sealed):
         return msgpack.ExtType(_SEALED, _SEAL + value.digest + value.data)
     if isinstance(value, float):
-        raise _Unfit(
+        raise _Unstorable(
             "is a float, which is not exact on every node; use Decimal or int, or declare a float"
         )
     kind = type(value).__name__
     article = "an" if kind[0] in "AEIOUaeiou" else "a"
-    raise _Unfit(
+    raise _Unstorable(
         f"is {article} {kind}, which cannot be stored; use a dataclass, a model or the like, or say once how "
         "it is stored: `register_type`"
     )
@@ -380,10 +382,10 @@ def _to_ext(value: object) -> msgpack.ExtType:
 
 def _decimal_text(number: Decimal) -> str:
     if not number.is_finite():
-        raise _Unfit(f"is {number}, which is no number to store")
+        raise _Unstorable(f"is {number}, which is no number to store")
     text = str(number)
     if len(text) > EXACT.prec and len(number.as_tuple().digits) > EXACT.prec:
-        raise _Unfit(f"has more than {EXACT.prec} significant digits")
+        raise _Unstorable(f"has more than {EXACT.prec} significant digits")
     return text
 
 
@@ -413,10 +415,10 @@ def _finite(text: str) -> Decimal:
     return number
 
 
-def _at(place: list[str | int], names: Sequence[str]) -> str:
-    """Format the path to a part of a value for an error message. ``place`` lists it innermost first."""
+def _format_path(path: list[str | int], names: Sequence[str]) -> str:
+    """Format the path to a part of a value for an error message. ``path`` lists it innermost first."""
     text = ""
-    for depth, part in enumerate(reversed(place)):
+    for depth, part in enumerate(reversed(path)):
         if depth == 0 and type(part) is int and part < len(names):
             part = names[part]
         text += f"[{part}]" if type(part) is int else f".{part}"
@@ -426,7 +428,7 @@ def _at(place: list[str | int], names: Sequence[str]) -> str:
 # ------------------------------------------------------------------ flat maps
 # A map of scalars is the most common activity result, and every member validates every result. This fast path
 # lets msgspec check types and ranges while decoding, so no Python code visits the items.
-_ATOMS: Final = frozenset({type(None), bool, int, float, str})
+_SCALARS: Final = frozenset({type(None), bool, int, float, str})
 _Int: TypeAlias = Annotated[int, msgspec.Meta(ge=INT_MIN, le=INT_MAX)]
 _Finite: TypeAlias = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 _read_flat: Final = msgspec.msgpack.Decoder(dict[str, bool | _Int | _Finite | str | None]).decode
@@ -458,7 +460,7 @@ def pack_flat(value: dict[Any, Any]) -> tuple[Value, bytes] | None:
 
     Returns None if the map is not flat or cannot be stored as is.
     """
-    if not (_ATOMS.issuperset(map(type, value.values())) and {*map(type, value)} == {str}):
+    if not (_SCALARS.issuperset(map(type, value.values())) and {*map(type, value)} == {str}):
         return None
     try:
         data = _pack(value)

@@ -28,12 +28,12 @@ RENAMED: Final = {
 def warn(what: str, advice: str) -> None:
     """Issue a `DeprecationWarning` at the first caller outside the library."""
     frame, level = sys._getframe(), 1  # noqa: SLF001
-    while frame.f_back is not None and _is_ours(frame):
+    while frame.f_back is not None and _is_library_frame(frame):
         frame, level = frame.f_back, level + 1
     warnings.warn(f"{what} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
 
 
-def _is_ours(frame: FrameType) -> bool:
+def _is_library_frame(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).partition(".")[0] == "raftoral"
 
 

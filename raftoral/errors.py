@@ -376,11 +376,11 @@ class NonDeterminismError(RaftoralError):
 # ------------------------------------------------------------------ serialization
 def plain_kinds(root: type[RaftoralError] = RaftoralError) -> dict[str, type[RaftoralError]]:
     """Return ``root`` and its subclasses whose constructor takes only a message, by code."""
-    found = {root.code: root} if root.__init__ is Exception.__init__ else {}
+    result = {root.code: root} if root.__init__ is Exception.__init__ else {}
     for child in root.__subclasses__():
         if child.__module__ == __name__:
-            found |= plain_kinds(child)
-    return found
+            result |= plain_kinds(child)
+    return result
 
 
 _FIELDS: dict[type[RaftoralError], tuple[str, ...]] = {
@@ -393,29 +393,31 @@ _FIELDS: dict[type[RaftoralError], tuple[str, ...]] = {
 
 def to_fields(error: RaftoralError) -> dict[str, Any]:
     """Serialize an error as plain fields, for clients and other nodes. Empty fields are omitted."""
-    found: dict[str, Any] = {"code": error.code, "message": str(error)}
+    result: dict[str, Any] = {"code": error.code, "message": str(error)}
     explanation, quoted = error._parts or ("", "")  # noqa: SLF001
     if isinstance(error, WorkflowFailed):
-        found |= {"name": error.name, "details": error.details}
+        result |= {"name": error.name, "details": error.details}
     elif quoted or error._fallback:  # noqa: SLF001
-        found |= {"explanation": explanation} if explanation else {}
+        result |= {"explanation": explanation} if explanation else {}
     values = {name: getattr(error, name) for name in _field_names(type(error))} | {"quoted": quoted}
-    return found | {name: value for name, value in values.items() if value or name == "position"}
+    return result | {name: value for name, value in values.items() if value or name == "position"}
 
 
 def from_fields(fields: Mapping[str, Any]) -> RaftoralError:
     """Rebuild an error from the output of `to_fields`. An unknown code gives a plain `RaftoralError`."""
     kind = _kinds(RaftoralError).get(str(fields.get("code")), RaftoralError)
     message, quoted = str(fields.get("message")), str(fields.get("quoted", ""))
-    known = {name: fields[name] for name in _field_names(kind) if name in fields}
+    attributes = {name: fields[name] for name in _field_names(kind) if name in fields}
     if issubclass(kind, WorkflowFailed):
-        if "name" not in known:  # Releases up to 0.3 send ``name: message`` as one string.
-            known["name"], _, quoted = message.partition(": ")
-        return kind(message=quoted, **known)
+        if "name" not in attributes:  # Releases up to 0.3 send ``name: message`` as one string.
+            attributes["name"], _, quoted = message.partition(": ")
+        return kind(message=quoted, **attributes)
     error = kind.__new__(
         kind, message
     )  # Skip the constructor, which would format the message again.
-    vars(error).update(dict.fromkeys(_field_names(kind), None if kind is NotLeader else "") | known)
+    vars(error).update(
+        dict.fromkeys(_field_names(kind), None if kind is NotLeader else "") | attributes
+    )
     if "explanation" in fields:
         error._parts = str(fields["explanation"]), quoted  # noqa: SLF001
     return error
@@ -427,8 +429,8 @@ def _field_names(kind: type[RaftoralError]) -> tuple[str, ...]:
 
 def _kinds(root: type[RaftoralError]) -> dict[str, type[RaftoralError]]:
     """Return the library's errors by code. If a subclass inherits its code, the base class is used."""
-    found: dict[str, type[RaftoralError]] = {}
+    result: dict[str, type[RaftoralError]] = {}
     for child in root.__subclasses__():
         if child.__module__.startswith("raftoral."):
-            found |= _kinds(child)
-    return found | {root.code: root}
+            result |= _kinds(child)
+    return result | {root.code: root}

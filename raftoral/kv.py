@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-_INSERTED_MAX: Final = 16
+_INSORT_MAX: Final = 16
 """Up to this many new keys are inserted into a sorted list one by one. For more, the list is re-sorted."""
 
 
@@ -127,7 +127,7 @@ class Overlay:
         order = self._order
         if new := len(self.writes) - len(order):
             keys = islice(reversed(self.writes), new)
-            if new > _INSERTED_MAX:
+            if new > _INSORT_MAX:
                 order += keys
                 order.sort()
             else:
@@ -136,14 +136,14 @@ class Overlay:
         first = bisect_left(order, prefix)
         if first == len(order) or not order[first].startswith(prefix):
             return stored
-        mine = _slice(order, *_bounds(prefix, start, reverse=reverse))
+        written_keys = _slice(order, *_bounds(prefix, start, reverse=reverse))
         if reverse:
-            mine.reverse()
-        return self._merged(mine, self.writes, stored, reverse=reverse)
+            written_keys.reverse()
+        return self._merged(written_keys, self.writes, stored, reverse=reverse)
 
     @staticmethod
     def _merged(
-        mine: list[bytes],
+        written_keys: list[bytes],
         writes: dict[bytes, bytes | None],
         stored: Iterator[tuple[bytes, bytes]],
         *,
@@ -152,20 +152,20 @@ class Overlay:
         """Merge buffered and stored pairs. Takes ``writes`` as an argument because a scan can outlive `clear`."""
         position = 0
         for key, value in stored:
-            while position < len(mine) and (
-                mine[position] > key if reverse else mine[position] < key
+            while position < len(written_keys) and (
+                written_keys[position] > key if reverse else written_keys[position] < key
             ):
-                written = writes[mine[position]]
+                written = writes[written_keys[position]]
                 if written is not None:
-                    yield mine[position], written
+                    yield written_keys[position], written
                 position += 1
-            if position < len(mine) and mine[position] == key:
+            if position < len(written_keys) and written_keys[position] == key:
                 continue
             yield key, value
-        for own in mine[position:]:
-            written = writes[own]
+        for written_key in written_keys[position:]:
+            written = writes[written_key]
             if written is not None:
-                yield own, written
+                yield written_key, written
 
     def absorb(self, newer: Overlay) -> None:
         """Move the writes of ``newer`` into this overlay, leaving ``newer`` empty."""
@@ -199,8 +199,8 @@ def _bounds(prefix: bytes, start: bytes, *, reverse: bool) -> tuple[bytes, bytes
         return prefix, end
     if not reverse:
         return max(prefix, start), end
-    behind = start + b"\0"
-    return prefix, behind if end is None else min(end, behind)
+    after_start = start + b"\0"
+    return prefix, after_start if end is None else min(end, after_start)
 
 
 def _slice(keys: list[bytes], low: bytes, high: bytes | None) -> list[bytes]:

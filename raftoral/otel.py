@@ -87,8 +87,8 @@ class Tracing(Interceptor):
         """Make the attempt the parent of the spans that the activity writes."""
         if self._disabled:
             return nullcontext()
-        own = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
-        return trace.use_span(trace.NonRecordingSpan(self._sampled(own)))
+        ids = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
+        return trace.use_span(trace.NonRecordingSpan(self._sampled(ids)))
 
     def ended(self, history: HistoryView) -> None:
         """Write the spans of the run, its steps and their attempts."""
@@ -127,20 +127,18 @@ class _Spans:
         return context_of(self._history.run_id, self._started.generation, step, attempt)
 
     def all(self) -> Iterator[ReadableSpan]:
-        (began, _), (ended, last) = self._events[0], self._events[-1]
+        (start, _), (end, last) = self._events[0], self._events[-1]
         failure = (
             last.value if isinstance(last, h.RunEnded) and last.status != "completed" else None
         )
-        yield self._span(self._history.name, "", 0, self._caller(), began, ended, failure)
-        for path, (group, began, events) in self._steps().items():
-            ended, last = events[-1]
+        yield self._span(self._history.name, "", 0, self._parent_span(), start, end, failure)
+        for path, (group, start, events) in self._steps().items():
+            end, last = events[-1]
             failure = None if getattr(last, "ok", True) else getattr(last, "answer", last.value)
-            yield self._span(
-                path.rpartition("/")[2], path, 0, self._id(group), began, ended, failure
-            )
-            yield from self._attempts(path, began, events)
+            yield self._span(path.rpartition("/")[2], path, 0, self._id(group), start, end, failure)
+            yield from self._attempts(path, start, events)
 
-    def _caller(self) -> trace.SpanContext | None:
+    def _parent_span(self) -> trace.SpanContext | None:
         """Return the parent span: this run's first generation, or else the step that started the run."""
         run, parent = self._history.run_id, self._started.parent
         if self._started.generation:
@@ -172,9 +170,9 @@ class _Spans:
         return steps
 
     def _attempts(
-        self, path: str, began: int, events: list[tuple[int, Any]]
+        self, path: str, start: int, events: list[tuple[int, Any]]
     ) -> Iterator[ReadableSpan]:
-        last, known = events[-1][1], 0
+        last, last_number = events[-1][1], 0
         name = (
             describe_call(last.call).partition("(")[0]
             if isinstance(last, h.ActivityEnded)
@@ -187,11 +185,11 @@ class _Spans:
                 number, failure = event.attempts, None if event.ok else event.value  # type: ignore[assignment]
             else:
                 continue
-            for lost in range(known + 1, min(number, ATTEMPTS_MAX)):
+            for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
                 unknown = ["Interrupted", "the history has no end of this attempt", {}]
-                yield self._span(name, path, lost, self._id(path), began, at, unknown)
-            yield self._span(name, path, number, self._id(path), began, at, failure)
-            known, began = number, getattr(event, "next_at", at)
+                yield self._span(name, path, lost, self._id(path), start, at, unknown)
+            yield self._span(name, path, number, self._id(path), start, at, failure)
+            last_number, start = number, getattr(event, "next_at", at)
 
     def _span(
         self,
@@ -199,28 +197,28 @@ class _Spans:
         step: str,
         attempt: int,
         parent: trace.SpanContext | None,
-        began: int,
-        ended: int,
+        start: int,
+        end: int,
         failure: Any,
     ) -> ReadableSpan:
         run, limits = self._history, self._limits
-        facts: dict[str, str | int] = {
+        fields: dict[str, str | int] = {
             "run": run.run_id, "workflow": run.name, "version": run.version, "step": step, "attempt": attempt,
         }  # fmt: skip
         status, events = trace.Status(), []
         if failure is not None:
             error = as_error([failure[0], "encrypted", {}] if run.stored else failure)
             status = trace.Status(trace.StatusCode.ERROR, str(error))
-            about = {
+            details = {
                 "exception.type": error.name,
                 "exception.message": error.message,
                 "exception.stacktrace": error.traceback or error.where,
             }
             bounded = BoundedAttributes(
-                limits.max_event_attributes, about, max_value_len=limits.max_attribute_length
+                limits.max_event_attributes, details, max_value_len=limits.max_attribute_length
             )
-            events.append(Event("exception", bounded, ended * _NANOS))
-        attributes = {f"raftoral.{key}": value for key, value in facts.items() if value}
+            events.append(Event("exception", bounded, end * _NANOS))
+        attributes = {f"raftoral.{key}": value for key, value in fields.items() if value}
         return ReadableSpan(
             name,
             self._id(step, attempt),
@@ -233,7 +231,7 @@ class _Spans:
             ),
             events[: limits.max_events],
             status=status,
-            start_time=min(began, ended) * _NANOS,
-            end_time=ended * _NANOS,
+            start_time=min(start, end) * _NANOS,
+            end_time=end * _NANOS,
             instrumentation_scope=_SCOPE,
         )

@@ -74,13 +74,13 @@ class Transactions:
         """
         transactions.check_function(function)
         if inspect.iscoroutinefunction(function) != self._is_async:
-            wanted = "`async def`" if self._is_async else "a plain function"
-            raise UsageError(f"{function.__qualname__} must be {wanted}, to match its engine")
-        place = int([*signature_of(function).parameters][:1] in (["self"], ["cls"]))
+            expected = "`async def`" if self._is_async else "a plain function"
+            raise UsageError(f"{function.__qualname__} must be {expected}, to match its engine")
+        position = int([*signature_of(function).parameters][:1] in (["self"], ["cls"]))
 
         def plain(*args: Any, **kwargs: Any) -> Any:
             def call(handle: Any) -> Any:
-                result: Any = function(*args[:place], handle, *args[place:], **kwargs)
+                result: Any = function(*args[:position], handle, *args[position:], **kwargs)
                 return await_only(result) if self._is_async else result
 
             return transactions.run_once(self._database(), function, call)
@@ -89,7 +89,7 @@ class Transactions:
             return await greenlet_spawn(plain, *args, **kwargs)
 
         wrapper: Callable[..., Any] = on_loop if self._is_async else plain
-        return transactions.wrapping(function, wrapper, injected=place)
+        return transactions.wrapping(function, wrapper, injected=position)
 
     def create_table(self) -> Any:
         """Create the table for results unless it exists. With an async engine, await this."""
@@ -102,7 +102,7 @@ class Transactions:
         are kept regardless of their age.
         """
 
-        def ask(method: str, run_id: str) -> Any:
+        def call_node(method: str, run_id: str) -> Any:
             response = getattr(node, method)(run_id)
             if not inspect.iscoroutine(response):
                 return response
@@ -111,7 +111,7 @@ class Transactions:
                 raise UsageError("with a sync engine, purge needs a `BlockingNode` or a `Client`")
             return await_only(response)
 
-        return self._run(lambda: transactions.purge(self._database(), ask, older_than))
+        return self._run(lambda: transactions.purge(self._database(), call_node, older_than))
 
     def _run(self, work: Callable[[], Any]) -> Any:
         return greenlet_spawn(work) if self._is_async else work()

@@ -187,7 +187,7 @@ def without(value: Any, mark: int) -> Any:
     if not marks:
         return value.items()
     pairs = zip_longest(value.items(), marks[: len(value)], fillvalue=0)
-    return [pair for pair, its in pairs if not its & mark]
+    return [pair for pair, flags in pairs if not flags & mark]
 
 
 # ------------------------------------------------------------------ without tags
@@ -211,20 +211,20 @@ def flat(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | Non
     if kind is Span:
         return span_of(millis_of(cast("timedelta", value)))
     if kind is Moment:
-        return _flat_moment(value, packable)
+        return _flat_timestamp(value, packable)
     if value.tag in SPELLED and not packable:
         return SPELLED[value.tag](value)
     return payload_of(value)
 
 
-def _flat_moment(value: Any, packable: bool) -> datetime | str:
-    moment = datetime.fromisoformat(value.isoformat())
-    if moment.tzinfo is None:
-        return moment.isoformat() if packable else moment
+def _flat_timestamp(value: Any, packable: bool) -> datetime | str:
+    timestamp = datetime.fromisoformat(value.isoformat())
+    if timestamp.tzinfo is None:
+        return timestamp.isoformat() if packable else timestamp
     try:
-        return moment.astimezone(UTC).replace(microsecond=moment.microsecond // 1000 * 1000)
+        return timestamp.astimezone(UTC).replace(microsecond=timestamp.microsecond // 1000 * 1000)
     except OverflowError:
-        return moment.isoformat()
+        return timestamp.isoformat()
 
 
 def essence(
@@ -241,7 +241,7 @@ def essence(
             left_out.append(value)
         return {
             key: item
-            if type(item) in _ATOMS
+            if type(item) in _SCALARS
             else essence(item, mark, whole=whole, left_out=left_out)
             for key, item in items
         }
@@ -253,7 +253,7 @@ def essence(
         if left_out is not None and end < len(value):
             left_out.append(value)
         return [
-            item if type(item) in _ATOMS else essence(item, mark, whole=whole, left_out=left_out)
+            item if type(item) in _SCALARS else essence(item, mark, whole=whole, left_out=left_out)
             for item in value[:end]
         ]
     if kind is float:
@@ -261,13 +261,13 @@ def essence(
     if not isinstance(value, Tagged):
         return value
     if kind is Moment:
-        moment = _flat_moment(value, packable=True)
+        timestamp = _flat_timestamp(value, packable=True)
         micros = value.microsecond % 1000  # type: ignore[attr-defined]
-        return [moment, micros] if micros else moment
+        return [timestamp, micros] if micros else timestamp
     return payload_of(value)
 
 
-_ATOMS: Final = frozenset({type(None), bool, int, str, bytes})
+_SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 
 
 def agree(one: Any, other: Any) -> bool:

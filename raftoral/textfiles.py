@@ -36,8 +36,8 @@ def encoding_of(data: bytes) -> str:
     for mark, encoding in _MARKS:
         if data.startswith(mark):
             return encoding
-    if found := _UNMARKED_UTF16.match(data):
-        return "utf-16-le" if found[1] else "utf-16-be"
+    if match := _UNMARKED_UTF16.match(data):
+        return "utf-16-le" if match[1] else "utf-16-be"
     return "utf-8"
 
 

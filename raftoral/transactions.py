@@ -99,10 +99,10 @@ class Database(Protocol):
         """Return the result of a future, within `CODEC_WAIT_S`."""
 
 
-_open: ContextVar[Mapping[Hashable, Any]] = ContextVar("transactions")
+_open_transactions: ContextVar[Mapping[Hashable, Any]] = ContextVar("transactions")
 """The open transactions of the current context, by database."""
 
-_used: WeakKeyDictionary[ResultAccess, set[Hashable]] = WeakKeyDictionary()
+_used_keys: WeakKeyDictionary[ResultAccess, set[Hashable]] = WeakKeyDictionary()
 """The keys that each attempt has used."""
 
 
@@ -112,12 +112,12 @@ def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None =
     signature = signature_of(function, follow_wrapped=False)
     parameters = [*signature.parameters.values()]
     if injected is not None:
-        given = parameters[injected] if injected < len(parameters) else None
-        if given is None or given.kind > given.VAR_POSITIONAL:
+        parameter = parameters[injected] if injected < len(parameters) else None
+        if parameter is None or parameter.kind > parameter.VAR_POSITIONAL:
             raise UsageError(
                 f"{function.__qualname__} needs a first parameter for the session or connection"
             )
-        if given.kind is not given.VAR_POSITIONAL:
+        if parameter.kind is not parameter.VAR_POSITIONAL:
             del parameters[injected]
         name = [*signature_of(function).parameters][injected]
         hints = written(function)
@@ -144,16 +144,16 @@ def run_once(database: Database, function: Callable[..., Any], call: Callable[[A
     ``function`` declares the result type. Inside another transactional function of the same database, the call
     joins that transaction. Outside an attempt, it runs in a transaction but writes no row.
     """
-    around = _open.get({})
-    if database.identity in around:
-        return call(around[database.identity])
+    enclosing = _open_transactions.get({})
+    if database.identity in enclosing:
+        return call(enclosing[database.identity])
     context = attempt_context.get(None)
     results = None if context is None else context.pulse.results
     if context is None or results is None:
         with _transaction(database) as handle:
             return _not_awaitable(function, call(handle))
     step = _Step(database, function, context, results)
-    used, claim = _used.setdefault(results, set()), (database.identity, step.row.key)
+    used, claim = _used_keys.setdefault(results, set()), (database.identity, step.row.key)
     if claim in used:
         raise UsageError(
             f"{function.__qualname__} would be the second transaction of step `{context.path}`, and a repeated "
@@ -171,11 +171,11 @@ def run_once(database: Database, function: Callable[..., Any], call: Callable[[A
 @contextmanager
 def _transaction(database: Database) -> Iterator[Any]:
     with database.transaction() as handle:
-        token = _open.set({**_open.get({}), database.identity: handle})
+        token = _open_transactions.set({**_open_transactions.get({}), database.identity: handle})
         try:
             yield handle
         finally:
-            _open.reset(token)
+            _open_transactions.reset(token)
 
 
 def _not_awaitable(function: Callable[..., Any], result: Any) -> Any:
@@ -198,7 +198,7 @@ def key_of(context: ActivityContext, incarnation: str) -> str:
     return sha256(pack_record(parts)).hexdigest()[:32]
 
 
-class _Absent(Exception):
+class _RowAbsent(Exception):
     """Rolls back an insert that only tested whether the row exists."""
 
 
@@ -233,9 +233,9 @@ class _Step:
             if inserted:
                 raise
             if isinstance(error, Duplicate):
-                return self._stored()
+                return self._stored_result()
             self._explain_missing_table()
-            _mark(error, UNREACHED)
+            _set_outcome(error, UNREACHED)
             raise
         return result
 
@@ -266,7 +266,7 @@ class _Step:
             raise Cancelled("the step ended before this attempt could commit")
         return result
 
-    def _stored(self) -> Any:
+    def _stored_result(self) -> Any:
         """Return the result that is committed under the key."""
         try:
             stored = self._database.select(self.row.key)
@@ -274,7 +274,7 @@ class _Step:
                 data = self._database.wait(self._results.open(stored))
                 return result_of(data, self._function, self._context.rules)
         except Exception as error:
-            _mark(error, UNKNOWN)
+            _set_outcome(error, UNKNOWN)
             raise
         raise ended_early(self._function.__qualname__)
 
@@ -284,9 +284,9 @@ class _Step:
             # Unlike a query, an insert waits for a commit that is still in progress.
             with self._database.transaction():
                 self._database.insert(self.row)
-                raise _Absent  # noqa: TRY301
-        except _Absent:
-            _mark(error, FAILED)
+                raise _RowAbsent  # noqa: TRY301
+        except _RowAbsent:
+            _set_outcome(error, FAILED)
         except Duplicate:
             log.error(  # noqa: TRY400 - the traceback is that of `error`
                 "run %s, step %s is committed and counts as done, despite this error",
@@ -294,9 +294,9 @@ class _Step:
                 self.row.step,
                 exc_info=error,
             )
-            return self._stored()
+            return self._stored_result()
         except Exception:
-            _mark(error, UNKNOWN)
+            _set_outcome(error, UNKNOWN)
         raise error
 
     def _explain_missing_table(self) -> None:
@@ -315,7 +315,7 @@ def ended_early(name: str) -> UsageError:
     )
 
 
-def _mark(error: Exception, outcome: str) -> None:
+def _set_outcome(error: Exception, outcome: str) -> None:
     """Record on an error whether the step may have committed, so a saga can decide to check the outcome."""
     vars(error)["outcome"] = outcome
 
@@ -324,26 +324,26 @@ def _now() -> int:
     return time.time_ns() // 1_000_000
 
 
-def purge(database: Database, ask: Callable[..., Any], older_than: Span) -> int:
+def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -> int:
     """Delete the rows older than ``older_than`` that no run can need again, and return their number.
 
-    ``ask(method, run_id)`` calls a method of the cluster's node or client.
+    ``call_node(method, run_id)`` calls a method of the cluster's node or client.
     """
     before = _now() - millis_of(as_span(older_than))
     database.check_table()
     deleted, after = 0, "0" * 32
     while rows := database.rows(before + 1, after, PURGE_BATCH):
-        needed = functools.cache(functools.partial(_oldest_needed, ask))
+        needed = functools.cache(functools.partial(_oldest_needed, call_node))
         keys = [row.key for row in rows if row.generation < needed(row.run_id)]
         deleted += database.delete(keys) if keys else 0
         after = rows[-1].key
     return deleted
 
 
-def _oldest_needed(ask: Callable[..., Any], run_id: str) -> float:
+def _oldest_needed(call_node: Callable[..., Any], run_id: str) -> float:
     """Return the oldest generation of a run whose steps may be attempted again, or infinity if there is none."""
     try:
-        run = ask("show", run_id)
+        run = call_node("show", run_id)
     except (UnknownRun, ResultExpired):
         return float("inf")
     if run.status == "completed":
@@ -351,7 +351,7 @@ def _oldest_needed(ask: Callable[..., Any], run_id: str) -> float:
     if run.generation > 0:
         # A retry keeps the first event and the keys, whereas `ContinueAsNew` replaces both.
         with suppress(RaftoralError):
-            first = history.decode(ask("history", run_id).events[0])
+            first = history.decode(call_node("history", run_id).events[0])
             if isinstance(first, history.RunStarted):
                 return first.generation
     return 0

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     Choose = Callable[[str, Callable[..., Any] | None], Callable[..., Any]]
 
 _RUN: Final = "test"
-_STAND_IN: Final = "stand-in for "
+_STUB_PREFIX: Final = "stand-in for "
 EVENTS_MAX: Final = 50_000
 """Limit on the events of all runs in one test, so that a workflow that restarts forever still ends the test."""
 
@@ -106,36 +106,36 @@ def run_trial(
     attempt fail; a callback that the test then completes too early is completed as soon as it opens. ``coverage``
     records the statements and branches that are reached.
     """
-    trying = _Trying(trial, compiled, crash_behind, fault)
+    runner = _Trying(trial, compiled, crash_behind, fault)
     if coverage is not None:
-        trying.note_in(coverage)
-    return trying.verdict()
+        runner.instrument(coverage)
+    return runner.verdict()
 
 
 def _definitions(compiled: Compiled, trial: Trial) -> list[Definition]:
     """Return the workflows of the file, plus a stub for each child that is mocked or defined elsewhere."""
     mocked = {mock.name for mock in trial.mocks}
-    found = {
+    definitions = {
         (unit.name, unit.version): rwf_definition(unit)
         for unit in compiled.units
         if unit.name not in mocked
     }
     for unit in compiled.units:
         for name, version, params, result in load(unit.ir).unit.children:
-            if (name, version) not in found:
-                found[name, version] = _stand_in(unit, name, version, params, result)
-    return list(found.values())
+            if (name, version) not in definitions:
+                definitions[name, version] = _stub_workflow(unit, name, version, params, result)
+    return list(definitions.values())
 
 
-def _stand_in(
+def _stub_workflow(
     unit: WorkflowUnit, name: str, version: int, params: Node, result: Node
 ) -> Definition:
     """Return a stub workflow that calls one activity, through which the test's mock supplies its result."""
     around = load(unit.ir).unit
-    activity = _STAND_IN + name
-    bare = [None, None, None, None, None, False]
+    activity = _STUB_PREFIX + name
+    no_options = [None, None, None, None, None, False]
     slot = len(params) + 1
-    made = Unit(
+    stub = Unit(
         name=name,
         version=version,
         inputs=params,
@@ -159,7 +159,7 @@ def _stand_in(
                 "result",
                 activity,
                 [["local", n] for n in range(1, slot)],
-                bare,
+                no_options,
                 None,
             ],
             ["return", ["local", slot]],
@@ -168,8 +168,8 @@ def _stand_in(
         spans=(1, 1, 1, 1),
         variables=[],
     )
-    ir = made.encode()
-    return Definition(name, version, "rwf", made.meaning_hash(), "", "", ir)
+    ir = stub.encode()
+    return Definition(name, version, "rwf", stub.meaning_hash(), "", "", ir)
 
 
 class _Trying:
@@ -183,11 +183,11 @@ class _Trying:
         self.trial = trial
         self.crash_behind = crash_behind
         self.fault = fault
-        self.early: list[TestEvent] = []
+        self.deferred_events: list[TestEvent] = []
         unit = next(
-            one
-            for one in compiled.units
-            if (one.name, one.version) == (trial.workflow, trial.version)
+            each
+            for each in compiled.units
+            if (each.name, each.version) == (trial.workflow, trial.version)
         )
         self.ir = unit.ir
         program = load(unit.ir).unit
@@ -196,9 +196,9 @@ class _Trying:
         self.around = Around(Decoder(dict(program.records), dict(program.enums), strict=False))
         compiler.around = self.around
         compiler.functions_of(trial.functions)
-        units = [load(one.ir).unit for one in compiled.units]
-        results = {name: result for one in units for name, _, result, _, _ in one.activities}
-        results |= {name: result for one in units for name, _, _, result in one.children}
+        units = [load(each.ir).unit for each in compiled.units]
+        results = {name: result for each in units for name, _, result, _, _ in each.activities}
+        results |= {name: result for each in units for name, _, _, result in each.children}
         self.compiled = compiled
         self.world = self.world_of(self.mocks(results))
         self.ended_at = 0
@@ -210,12 +210,12 @@ class _Trying:
     def world_of(self, mocks: dict[str, Callable[..., Any]]) -> World:
         return World(definitions=_definitions(self.compiled, self.trial), mocks=mocks)
 
-    def note_in(self, coverage: Coverage) -> None:
-        usual = self.world.begin
+    def instrument(self, coverage: Coverage) -> None:
+        default = self.world.begin
 
         def begin(definition: Definition) -> Begin:
-            known = coverage.knows(definition)
-            return coverage.begin(definition) if known else usual(definition)
+            is_covered = coverage.knows(definition)
+            return coverage.begin(definition) if is_covered else default(definition)
 
         self.world.begin = begin
 
@@ -224,71 +224,78 @@ class _Trying:
         """Evaluate an expression of the test block."""
         run = expression(numbered(node, self.numbers), self.around)
         meter = Meter(FUEL, Shared({}))
-        known = [meter, *(frame or ())]
+        slots = [meter, *(frame or ())]
         with Sound(meter):
-            return run(known + [None] * (self.trial.slots + 1 - len(known)))
+            return run(slots + [None] * (self.trial.slots + 1 - len(slots)))
 
     # -------------------------------------------------------------- mocks
     def mocks(self, results: Mapping[str, Node]) -> dict[str, Callable[..., Any]]:
         queues: dict[str, list[Mocked]] = {}
         for mock in self.trial.mocks:
             queues.setdefault(mock.name, []).append(mock)
-        silent = {name for name, result in results.items() if result == ["none"]}
-        found: dict[str, Callable[..., Any]] = {}
-        for name in {*queues, *(name for name, _, _ in self.trial.takes), *silent}:
+        void = {name for name, result in results.items() if result == ["none"]}
+        functions: dict[str, Callable[..., Any]] = {}
+        for name in {*queues, *(name for name, _, _ in self.trial.takes), *void}:
             queue = sorted(queues.get(name, []), key=lambda mock: not mock.wanted)
-            found[name] = found[_STAND_IN + name] = self.mock(name, queue, silent=name in silent)
-        return found
+            functions[name] = functions[_STUB_PREFIX + name] = self.mock(
+                name, queue, void=name in void
+            )
+        return functions
 
-    def selects(self, wanted: Wanted, given: Any) -> bool:
+    def matches(self, wanted: Wanted, arguments: Any) -> bool:
         """Return whether a call's arguments, positional or named, match a mock's selector."""
         return all(
-            same(given.get(name) if isinstance(given, dict) else given[place], self.value(node))
+            same(
+                arguments.get(name) if isinstance(arguments, dict) else arguments[place],
+                self.value(node),
+            )
             for place, name, node in wanted
         )
 
     def takes(self, name: str, args: Sequence[Any]) -> Any:
         """Return an attempt's duration from the last matching `takes` line. Lines with arguments take priority."""
-        lines = [one for one in self.trial.takes if one[0] == name and self.selects(one[2], args)]
-        lines.sort(key=lambda one: bool(one[2]))
+        lines = [
+            each for each in self.trial.takes if each[0] == name and self.matches(each[2], args)
+        ]
+        lines.sort(key=lambda each: bool(each[2]))
         return self.value(lines[-1][1]) if lines else None
 
-    def mock(self, name: str, queue: list[Mocked], *, silent: bool) -> Callable[..., Any]:
-        left = [mock.times for mock in queue]
+    def mock(self, name: str, queue: list[Mocked], *, void: bool) -> Callable[..., Any]:
+        remaining = [mock.times for mock in queue]
         # An attempt that is repeated after a crash must have the same outcome as the lost one.
-        known: dict[tuple[str, int, str, int], Mocked | None] = {}
+        chosen: dict[tuple[str, int, str, int], Mocked | None] = {}
 
-        def take(args: Sequence[Any]) -> Mocked | None:
-            places = [at for at, mock in enumerate(queue) if self.selects(mock.wanted, args)]
-            if queue and not places and not silent:
+        def next_mock(args: Sequence[Any]) -> Mocked | None:
+            indexes = [at for at, mock in enumerate(queue) if self.matches(mock.wanted, args)]
+            if queue and not indexes and not void:
                 shown = ", ".join(map(text, args))
                 raise WorkflowFailed("UnknownActivity", f"no mock is for {name}({shown:.200})")
-            for place in places:
-                if left[place] == 0:
+            for index in indexes:
+                if remaining[index] == 0:
                     continue
-                if left[place] is not None:
-                    left[place] -= 1  # type: ignore[operator]
-                return queue[place]
+                if remaining[index] is not None:
+                    remaining[index] -= 1  # type: ignore[operator]
+                return queue[index]
             return None
 
-        def answer(*args: Any, **_named: Any) -> Any:
-            one = current()
-            attempt = (one.run_id, one.generation, one.path, self.world.ended_before)
-            if attempt not in known:
-                known[attempt] = take(args)
-            mock, takes = known[attempt], self.takes(name, args)
+        def mocked_activity(*args: Any, **_named: Any) -> Any:
+            context = current()
+            attempt = (context.run_id, context.generation, context.path, self.world.ended_before)
+            if attempt not in chosen:
+                chosen[attempt] = next_mock(args)
+            mock, duration = chosen[attempt], self.takes(name, args)
             if mock is not None:
-                return self.answered(mock, takes)
-            return None if takes is None else Takes(takes)
+                return self.outcome_of_mock(mock, duration)
+            return None if duration is None else Takes(duration)
 
-        return answer
+        return mocked_activity
 
-    def answered(self, mock: Mocked, takes: Any) -> Any:
+    def outcome_of_mock(self, mock: Mocked, duration: Any) -> Any:
         value = self.value(mock.value)
         if mock.fails:
             value = _as_failure(value)
-        if takes is not None:
-            return Takes(takes, value)
+        if duration is not None:
+            return Takes(duration, value)
         if mock.fails:
             raise value
         return value
@@ -297,32 +304,32 @@ class _Trying:
     def verdict(self) -> Verdict:
         """Run the test and check its expectations."""
         trial, world = self.trial, self.world
-        begun = self.ended_at = world.clock
+        started_at = self.ended_at = world.clock
         history: list[bytes] = []
         world.settled = self.note
         world.choose = partial(self.choose, world.choose)
         try:
-            for one in trial.expectations:
-                if one.when is not None:
+            for expectation in trial.expectations:
+                if expectation.when is not None:
                     # Check at the start of the next millisecond, after everything in this one has happened.
-                    when = self.value(one.when)
+                    when = self.value(expectation.when)
                     world.at(
                         when + timedelta(milliseconds=1),
-                        partial(self.check, one, [None, None, when]),
+                        partial(self.check, expectation, [None, None, when]),
                     )
-            for happening in trial.happenings:
-                world.at(self.value(happening.when), partial(self.happen, happening))
-            given = {name: self.value(node) for name, node in trial.given}
-            world.start(trial.workflow, given, run_id=_RUN, version=trial.version)
+            for event in trial.happenings:
+                world.at(self.value(event.when), partial(self.send_event, event))
+            arguments = {name: self.value(node) for name, node in trial.given}
+            world.start(trial.workflow, arguments, run_id=_RUN, version=trial.version)
             world.run()
             history = world.history(_RUN)
             self.events = [decode(data) for data in history]
-            self.compare(self.ended_at - begun)
+            self.compare(self.ended_at - started_at)
         except RaftoralError as error:
             self.wrong.append((trial.span, f"{type(error).__name__}: {error}"))
         finally:
             world.close()
-        elapsed = self.ended_at - begun
+        elapsed = self.ended_at - started_at
         attempts = tuple(name for name, _ in world.attempts_made)
         return Verdict(
             trial,
@@ -334,12 +341,12 @@ class _Trying:
             world.exported(_RUN),
         )
 
-    def choose(self, usual: Choose, name: str, real: Callable[..., Any] | None) -> Any:
+    def choose(self, default: Choose, name: str, real: Callable[..., Any] | None) -> Any:
         """Return the function to call for an activity: its mock, or the injected fault."""
         fault = self.fault
         if fault is not None and fault.attempt == len(self.world.attempts_made) - 1:
             return outcome_of(fault.failure)
-        return usual(name, real)
+        return default(name, real)
 
     def note(self, run_id: RunId, event: Event) -> None:
         self.settled.append((run_id, event))
@@ -351,53 +358,53 @@ class _Trying:
             self.children[run_id] = self.world.definition_of(run_id).name
         if run_id != _RUN and isinstance(event, RunEnded):
             self.children.pop(run_id, None)
-        if self.early and isinstance(event, CallbackOpened | RunStarted):
-            early, self.early = self.early, []
-            for one in early:
-                self.world.at("0s", partial(self.happen, one))
+        if self.deferred_events and isinstance(event, CallbackOpened | RunStarted):
+            deferred, self.deferred_events = self.deferred_events, []
+            for deferred_event in deferred:
+                self.world.at("0s", partial(self.send_event, deferred_event))
         if run_id == _RUN and isinstance(event, RunEnded):
             self.ended_at = self.world.clock
 
-    def happen(self, one: TestEvent) -> None:
+    def send_event(self, event: TestEvent) -> None:
         world = self.world
         run_id: str | None = _RUN
-        if one.child:
-            run_id = next((key for key, name in self.children.items() if name == one.child), None)
+        if event.child:
+            run_id = next((key for key, name in self.children.items() if name == event.child), None)
         elif world.status(_RUN) not in ("running", "paused"):
             return
         if run_id is None:
             if self.fault is None:
-                raise UsageError(f"no child {one.child} runs when the test sends it {one.name}")
-            self.early.append(one)
+                raise UsageError(f"no child {event.child} runs when the test sends it {event.name}")
+            self.deferred_events.append(event)
             return
-        match one.what:
+        match event.what:
             case "crash":
                 world.crash()
             case "cancel":
                 world.cancel(_RUN, "the test says so")
             case "signal":
-                world.signal(run_id, one.name, self.payload(one))
+                world.signal(run_id, event.name, self.payload(event))
             case "update":
-                world.update(run_id, one.name, self.payload(one))
+                world.update(run_id, event.name, self.payload(event))
             case _:
-                self.complete(one, run_id)
+                self.complete(event, run_id)
 
-    def payload(self, one: TestEvent) -> dict[str, Any]:
-        return {name: self.value(node) for name, node in one.given}
+    def payload(self, event: TestEvent) -> dict[str, Any]:
+        return {name: self.value(node) for name, node in event.given}
 
-    def complete(self, one: TestEvent, run_id: str) -> None:
+    def complete(self, test_event: TestEvent, run_id: str) -> None:
         tokens = [
             event.token
             for event in self.world.events(run_id)
-            if isinstance(event, CallbackOpened) and event.path.split("/")[-1] == one.name
+            if isinstance(event, CallbackOpened) and event.path.split("/")[-1] == test_event.name
         ]
         if not tokens and self.fault is not None:
-            self.early.append(one)
+            self.deferred_events.append(test_event)
             return
         if not tokens:
-            raise UsageError(f"callback {one.name} is not open when the test completes it")
-        value = self.value(one.given[0][1])
-        if one.fails:
+            raise UsageError(f"callback {test_event.name} is not open when the test completes it")
+        value = self.value(test_event.given[0][1])
+        if test_event.fails:
             failure = _as_failure(value)
             self.world.fail(tokens[-1], failure.name, failure.message, failure.details)
         else:
@@ -413,58 +420,62 @@ class _Trying:
         failure = None
         if last.status != "completed":
             failure = error_line(as_error(last.value))
-            wanted = any(one.failure for one in self.trial.expectations)
-            if not wanted:
+            expects_failure = any(expectation.failure for expectation in self.trial.expectations)
+            if not expects_failure:
                 self.wrong.append((self.trial.span, f"the run ends with {failure}"))
         result = last.value if failure is None else None
         outcome = [result, failure and str(as_error(last.value)), span_of(elapsed)]
-        for one in self.trial.expectations:
-            if one.test is None:
-                self.check_failure(one, last, failure)
-            elif one.when is None:
-                self.check(one, outcome, failure)
+        for expectation in self.trial.expectations:
+            if expectation.test is None:
+                self.check_failure(expectation, last, failure)
+            elif expectation.when is None:
+                self.check(expectation, outcome, failure)
 
-    def frame(self, one: Expectation, outcome: list[Any]) -> list[Any]:
+    def frame(self, expectation: Expectation, outcome: list[Any]) -> list[Any]:
         """Build the variable frame in which an expectation is evaluated, from the current state."""
         events = self.world.events(_RUN)
-        cells = {event.path: event.value for event in events if isinstance(event, CellSet)}
+        checkpoints = {event.path: event.value for event in events if isinstance(event, CellSet)}
         calls: list[tuple[str, Any]] = [*self.world.attempts_made]
         calls += [
             (event.name, event.input) for event in events if isinstance(event, ChildRequested)
         ]
-        frame = [*outcome, *(cells.get(name) for name in self.trial.cells)]
+        frame = [*outcome, *(checkpoints.get(name) for name in self.trial.cells)]
         frame += [None] * (self.trial.slots - len(frame))
-        for count in one.counted:
-            made = (given for name, given in calls if name == count.name)
-            frame[count.slot - 1] = sum(self.selects(count.wanted, given) for given in made)
-        for slot, name in one.queries:
+        for count in expectation.counted:
+            inputs = (arguments for name, arguments in calls if name == count.name)
+            frame[count.slot - 1] = sum(
+                self.matches(count.wanted, arguments) for arguments in inputs
+            )
+        for slot, name in expectation.queries:
             frame[slot - 1] = queries_of(self.ir)[name](
-                cells | {INPUT: cast("RunStarted", events[0]).input}
+                checkpoints | {INPUT: cast("RunStarted", events[0]).input}
             )
         return frame
 
-    def check_failure(self, one: Expectation, last: RunEnded, failure: str | None) -> None:
-        ended = last.value[0] if failure is not None and isinstance(last.value, list) else None
-        if ended != one.failure or any(
-            as_error(last.value).details.get(name) != self.value(wanted)
-            for name, wanted in one.fields
+    def check_failure(self, expectation: Expectation, last: RunEnded, failure: str | None) -> None:
+        error_name = last.value[0] if failure is not None and isinstance(last.value, list) else None
+        if error_name != expectation.failure or any(
+            as_error(last.value).details.get(name) != self.value(expected)
+            for name, expected in expectation.fields
         ):
-            shown = "completes" if failure is None else f"ends with {failure}"
-            self.wrong.append((one.span, f"the run {shown}"))
+            message = "completes" if failure is None else f"ends with {failure}"
+            self.wrong.append((expectation.span, f"the run {message}"))
 
-    def check(self, one: Expectation, outcome: list[Any], failure: str | None = None) -> None:
-        assert one.test is not None
+    def check(
+        self, expectation: Expectation, outcome: list[Any], failure: str | None = None
+    ) -> None:
+        assert expectation.test is not None
         try:
-            frame = self.frame(one, outcome)
-            if self.value(one.test, frame):
+            frame = self.frame(expectation, outcome)
+            if self.value(expectation.test, frame):
                 return
-            shown = self.sides(one.test, frame)
+            message = self.describe_mismatch(expectation.test, frame)
         except (WorkflowFailed, InvalidInput, TypeError, LookupError, AttributeError) as error:
             # A failed run has no result to inspect, so report its failure instead.
-            shown = failure or f"{type(error).__name__}: {error}"
-        self.wrong.append((one.span, shown))
+            message = failure or f"{type(error).__name__}: {error}"
+        self.wrong.append((expectation.span, message))
 
-    def sides(self, test: Node, frame: list[Any]) -> str:
+    def describe_mismatch(self, test: Node, frame: list[Any]) -> str:
         """Describe a failed expectation, showing both operands if it is a comparison."""
         if test[0] == "do" and len(test[2]) == 2:
             left, right = (text(self.value(side, frame)) for side in test[2])

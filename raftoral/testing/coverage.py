@@ -68,15 +68,15 @@ class Coverage:
         tree = parse(source, Diagnostics())
         assert tree is not None, "it was compiled"
         bodies = {
-            (one.name.text, one.version): statements(one.block)
-            for one in tree.items
-            if isinstance(one, ast.WorkflowDef) and one.block is not None
+            (item.name.text, item.version): statements(item.block)
+            for item in tree.items
+            if isinstance(item, ast.WorkflowDef) and item.block is not None
         }
-        found = []
+        results = []
         for ir, notes in self.notes.items():
             unit = load(ir).unit
-            found.append(_covered(unit, bodies[unit.name, unit.version], notes, source))
-        return found
+            results.append(_covered(unit, bodies[unit.name, unit.version], notes, source))
+        return results
 
 
 def _covered(unit: Unit, body: list[ast.Stmt], notes: Notes, source: Source) -> Covered:
@@ -86,10 +86,10 @@ def _covered(unit: Unit, body: list[ast.Stmt], notes: Notes, source: Source) -> 
     for number, statement in enumerate(body):
         if number not in notes.reached:
             missed.add(source.place(statement.span.start)[0])
-        for way, (word, start) in enumerate(ways(statement)):
+        for branch, (label, start) in enumerate(ways(statement)):
             branches += 1
-            if (number, way) not in notes.taken:
-                skipped.append((source.place(start)[0], word))
+            if (number, branch) not in notes.taken:
+                skipped.append((source.place(start)[0], label))
     return Covered(
         unit.name,
         unit.version,

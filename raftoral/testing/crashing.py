@@ -60,18 +60,18 @@ def crash_at_every_event(
     plan: Plan[R] = plan_of(workflow, args, options)
     settled: list[tuple[str, Event]] = []
 
-    def listening(world: World, _mocks: Mocks) -> None:
+    def record_events(world: World, _mocks: Mocks) -> None:
         _listen(world, lambda run, event: settled.append((run, event)))
 
-    whole = plan.run(listening)
+    baseline = plan.run(record_events)
     for number, (run, event) in enumerate(settled, 1):
         if not isinstance(event, AttemptClaimed):
             where = f"behind event {number} ({describe(event)} of {run})"
-            _require_same(whole, _crashed(plan, where, behind=number), where)
-    for number, (name, _) in enumerate(whole.calls):
+            _require_same(baseline, _run_with_crash(plan, where, after_event=number), where)
+    for number, (name, _) in enumerate(baseline.calls):
         where = f"in attempt {number + 1} of an activity ({name})"
-        _require_same(whole, _crashed(plan, where, attempt=number), where)
-    return whole
+        _require_same(baseline, _run_with_crash(plan, where, attempt=number), where)
+    return baseline
 
 
 def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[str]:
@@ -82,23 +82,25 @@ def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[st
     which is allowed.
     """
     for number, (run, event) in enumerate(whole.settled, 1):
-        told = _apart(whole, run_trial(trial, compiled, crash_behind=number))
+        report = _compare_verdicts(whole, run_trial(trial, compiled, crash_behind=number))
         where = f"after a crash behind event {number} ({describe(event)} of {run})"
-        yield f"{where}\n{told}" if told else ""
+        yield f"{where}\n{report}" if report else ""
 
 
-def _apart(whole: Verdict, other: Verdict) -> str:
-    if not other.history:
-        return "\n".join(f"  {words}" for _, words in other.wrong)
-    if comparable(other.events) == comparable(whole.events):
-        times = [text(span_of(one.elapsed)) for one in (whole, other)]
+def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
+    if not crashed.history:
+        return "\n".join(f"  {message}" for _, message in crashed.wrong)
+    if comparable(crashed.events) == comparable(baseline.events):
+        times = [text(span_of(verdict.elapsed)) for verdict in (baseline, crashed)]
         return "" if times[0] == times[1] else "  it takes {} without it, {} with it".format(*times)
-    if _is_excused(whole.events, other.events):
+    if _is_expected_difference(baseline.events, crashed.events):
         return ""
-    return _told(whole.events, other.events)
+    return _describe_difference(baseline.events, crashed.events)
 
 
-def _crashed(plan: Plan[R], where: str, *, behind: int = 0, attempt: int = -1) -> Tested[R]:
+def _run_with_crash(
+    plan: Plan[R], where: str, *, after_event: int = 0, attempt: int = -1
+) -> Tested[R]:
     """Run the plan with one crash. Raises `AssertionError` if the rebuilt run diverges from its history."""
     worlds: list[World] = []
 
@@ -109,36 +111,36 @@ def _crashed(plan: Plan[R], where: str, *, behind: int = 0, attempt: int = -1) -
         def settled(_run: str, _event: Event) -> None:
             nonlocal count
             count += 1
-            if count == behind:
+            if count == after_event:
                 world.crash_soon(rejoin=True)
 
         lost = False
 
-        def attempting(number: int) -> None:
+        def on_attempt(number: int) -> None:
             nonlocal lost
             if number == attempt and not lost:
                 lost = True
                 world.die()
 
         _listen(world, settled)
-        mocks.attempting = attempting
+        mocks.on_attempt = on_attempt
 
     try:
         return plan.run(prepare)
     except NonDeterminismError as error:
-        found = explain(error.run_id, begin_of(plan.workflow), worlds[0].history(RUN))
-        told = str(error) if found is None else "\n".join(render(found))
+        divergence = explain(error.run_id, begin_of(plan.workflow), worlds[0].history(RUN))
+        report = str(error) if divergence is None else "\n".join(render(divergence))
         raise AssertionError(
-            f"after a crash {where}, the code does not repeat what it had done\n{told}"
+            f"after a crash {where}, the code does not repeat what it had done\n{report}"
         ) from None
 
 
-def _listen(world: World, hear: Any) -> None:
+def _listen(world: World, callback: Any) -> None:
     before = world.settled
 
     def settled(run: RunId, event: Event) -> None:
         before(run, event)
-        hear(run, event)
+        callback(run, event)
 
     world.settled = settled
 
@@ -162,76 +164,84 @@ def uncounted(event: Event) -> Event:
         case ActivityEnded(ok=True):
             return event._replace(attempts=0)
         case ActivityEnded():
-            return event._replace(attempts=0, value=_unmarked(_untraced(event.value)))
+            return event._replace(
+                attempts=0, value=_without_unknown_marks(_without_origin(event.value))
+            )
         case AttemptFailed():
-            error = [_unmarked(each) for each in _untraced(event.error)]
+            error = [_without_unknown_marks(each) for each in _without_origin(event.error)]
             return event._replace(attempt=0, lost=0, next_at=Millis(0), error=error)
         case ChildEnded(ok=False):
-            return event._replace(value=_unmarked(_untraced(event.value)))
+            return event._replace(value=_without_unknown_marks(_without_origin(event.value)))
         case RunEnded() if event.status != "completed":
-            return event._replace(value=_unmarked(_untraced(event.value)))
+            return event._replace(value=_without_unknown_marks(_without_origin(event.value)))
         case _:
             return event
 
 
-def _untraced(failure: Any) -> list[Value]:
+def _without_origin(failure: Any) -> list[Value]:
     """Return a failure without its origin. A mock that raises the same exception twice extends its traceback."""
     return [*failure[:3]]
 
 
-def _unmarked(part: Value) -> Value:
+def _without_unknown_marks(part: Value) -> Value:
     """Recursively remove the unknown-outcome marks from a failure and its causes."""
     if isinstance(part, list):
-        return [_unmarked(each) for each in part]
+        return [_without_unknown_marks(each) for each in part]
     if isinstance(part, dict):
-        return {k: _unmarked(v) for k, v in part.items() if (k, v) != ("outcome", "unknown")}
+        return {
+            k: _without_unknown_marks(v)
+            for k, v in part.items()
+            if (k, v) != ("outcome", "unknown")
+        }
     return part
 
 
-def _is_excused(whole: Sequence[Event], other: Sequence[Event]) -> bool:
+def _is_expected_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether the histories differ in a way that the engine documents for a crash."""
-    return _was_interrupted(whole, other) or _resolved_a_doubt(whole, other)
+    return _was_interrupted(baseline, crashed) or _checked_lost_outcome(baseline, crashed)
 
 
-def _resolved_a_doubt(whole: Sequence[Event], other: Sequence[Event]) -> bool:
+def _checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same way."""
 
     def checked(events: Sequence[Event]) -> set[str]:
         return {e.path for e in events if isinstance(e, ActivityEnded) and e.path.endswith(OUTCOME)}
 
-    more = checked(other) - checked(whole)
-    return bool(more) and comparable(whole[-1:]) == comparable(other[-1:])
+    extra = checked(crashed) - checked(baseline)
+    return bool(extra) and comparable(baseline[-1:]) == comparable(crashed[-1:])
 
 
-def _was_interrupted(whole: Sequence[Event], other: Sequence[Event]) -> bool:
+def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether the crash interrupted an at-most-once step."""
-    once = {event.path for event in whole if isinstance(event, AttemptClaimed)}
+    once = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
         isinstance(event, ActivityEnded)
         and event.path in once
         and not event.ok
         and isinstance(event.value, list)
         and event.value[0] == "Interrupted"
-        for event in other
+        for event in crashed
     )
 
 
-def _require_same(whole: Tested[Any], other: Tested[Any], where: str) -> None:
-    same = comparable(whole.events) == comparable(other.events)
-    if same or _is_excused(whole.events, other.events):
+def _require_same(baseline: Tested[Any], crashed: Tested[Any], where: str) -> None:
+    same = comparable(baseline.events) == comparable(crashed.events)
+    if same or _is_expected_difference(baseline.events, crashed.events):
         return
-    found = _told(whole.events, other.events)
-    raise AssertionError(f"after a crash {where}, run {RUN} had another history\n{found}")
+    difference = _describe_difference(baseline.events, crashed.events)
+    raise AssertionError(f"after a crash {where}, run {RUN} had another history\n{difference}")
 
 
-def _told(whole: Sequence[Event], other: Sequence[Event]) -> str:
+def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> str:
     """Describe the first significant difference between two histories."""
-    found = compare(recorded_steps(whole), recorded_steps(other))
-    if found is not None:
-        return "\n".join(render(found))
-    mine, theirs = ([e for e in each if not isinstance(e, Remembered)] for each in (whole, other))
-    for one, two in zip(mine, theirs, strict=False):
-        if comparable([one]) != comparable([two]):
-            shown = describe if describe(uncounted(one)) != describe(uncounted(two)) else repr
-            return f"  without it: {shown(one)}\n  with it:    {shown(two)}"
-    return f"  {len(mine)} events without the crash, {len(theirs)} with it"
+    divergence = compare(recorded_steps(baseline), recorded_steps(crashed))
+    if divergence is not None:
+        return "\n".join(render(divergence))
+    expected, actual = (
+        [e for e in each if not isinstance(e, Remembered)] for each in (baseline, crashed)
+    )
+    for left, right in zip(expected, actual, strict=False):
+        if comparable([left]) != comparable([right]):
+            show = describe if describe(uncounted(left)) != describe(uncounted(right)) else repr
+            return f"  without it: {show(left)}\n  with it:    {show(right)}"
+    return f"  {len(expected)} events without the crash, {len(actual)} with it"

@@ -40,12 +40,12 @@ def keep(title: str, history: HistoryView, code: object) -> str:
         function = code.function
         if "<locals>" in function.__qualname__:
             return f"{file} has the history; to open it, define {code.name} at the top of a module"
-        home = (
+        module = (
             function.__module__
             if "." in function.__module__
             else relative(function.__code__.co_filename)
         )
-        words += ["--app", f"{home}:{function.__name__}"]
+        words += ["--app", f"{module}:{function.__name__}"]
     elif isinstance(code, str) and code.endswith(".rwf"):
         words += ["--on", code]
     return join_words(words)

@@ -58,16 +58,16 @@ def fault_trial(
     )
     for number, name in enumerate(whole.attempts):
         for failure in failures.get(name, ()):
-            other = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)
-            told = _undeclared(other, {*declared, *ERRORS})
+            verdict = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)
+            problem = _undeclared_failure(verdict, {*declared, *ERRORS})
             where = f"when attempt {number + 1} ({name}) fails with {failure.name}"
-            yield f"{where}\n  {told}" if told else ""
+            yield f"{where}\n  {problem}" if problem else ""
 
 
-def _undeclared(verdict: Verdict, declared: set[str]) -> str:
+def _undeclared_failure(verdict: Verdict, declared: set[str]) -> str:
     last = verdict.events[-1] if verdict.events else None
     if not isinstance(last, RunEnded):
-        return "\n  ".join(words for _, words in verdict.wrong)
+        return "\n  ".join(message for _, message in verdict.wrong)
     if last.status == "completed":
         return ""
     failure = as_error(last.value)
@@ -79,21 +79,21 @@ def _undeclared(verdict: Verdict, declared: set[str]) -> str:
 
 def _failures(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:
     """Return the failures to inject, by activity name."""
-    found: dict[str, list[WorkflowFailed]] = {}
+    failures: dict[str, list[WorkflowFailed]] = {}
     for unit in units:
         shapes = dict(unit.errors)
-        simplest = Simplest(unit)
+        simplest = SimplestValues(unit)
         for name, _, _, raises, _ in unit.activities:
-            found[name] = [
+            failures[name] = [
                 WorkflowFailed(error, UNAVAILABLE.message, simplest.fields(shapes.get(error, [])))
                 for error in raises
             ]
-            found[name] += [] if "Unavailable" in raises else [UNAVAILABLE]
-    return found
+            failures[name] += [] if "Unavailable" in raises else [UNAVAILABLE]
+    return failures
 
 
 @dataclass(frozen=True, slots=True)
-class Simplest:
+class SimplestValues:
     """Builds the simplest value of each type in a program: zero, empty, none, or the first enum case."""
 
     unit: Unit

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 from raftoral.errors import UsageError
 from raftoral.replay.effects import Workflow
 from raftoral.testing.mocks import Takes
-from raftoral.testing.replay_process import DIFFERS, Where
+from raftoral.testing.replay_process import DIVERGED, Where
 from raftoral.testing.running import Options, Plan, Tested, plan_of
 
 if TYPE_CHECKING:
@@ -45,37 +45,37 @@ def run_twice(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> 
     by another run. A Python workflow must be defined at module level.
     """
     plan: Plan[R] = plan_of(workflow, args, options)
-    where = where_of(workflow)
-    first, second = plan.run(), plan.run(_slower)
+    where = locate(workflow)
+    first, second = plan.run(), plan.run(_add_latencies)
     with TemporaryDirectory() as folder:
         paths = [Path(folder) / name for name in ("first.rhx", "other-latencies.rhx")]
         for path, tested in zip(paths, (first, second), strict=True):
             tested.save(path)
-        found = replayed_elsewhere(paths, where)
-    if found:
-        raise AssertionError(found)
+        report = replayed_elsewhere(paths, where)
+    if report:
+        raise AssertionError(report)
     return first
 
 
-def _slower(world: World, mocks: Mocks) -> None:
+def _add_latencies(world: World, mocks: Mocks) -> None:
     """Give each attempt a reproducible random duration of a few milliseconds."""
-    chance = Random(1)  # noqa: S311 - tests must be reproducible
+    rng = Random(1)  # noqa: S311 - tests must be reproducible
 
     def choose(name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         function = mocks.choose(name, real)
 
-        def slower(*args: Any, **kwargs: Any) -> Any:
+        def delayed(*args: Any, **kwargs: Any) -> Any:
             outcome = function(*args, **kwargs)
-            span = f"{chance.randrange(1, 50)}ms"
-            waits = isinstance(outcome, Takes) or inspect.iscoroutine(outcome)
-            return outcome if waits else Takes(span, outcome)
+            span = f"{rng.randrange(1, 50)}ms"
+            has_duration = isinstance(outcome, Takes) or inspect.iscoroutine(outcome)
+            return outcome if has_duration else Takes(span, outcome)
 
-        return slower
+        return delayed
 
     world.choose = choose
 
 
-def where_of(workflow: Tests[Any]) -> Where:
+def locate(workflow: Tests[Any]) -> Where:
     """Return the location from which a subprocess can load a workflow. Raises `UsageError` if it cannot."""
     if not isinstance(workflow, Workflow):
         return Where()
@@ -95,9 +95,9 @@ def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
 
     Raises `UsageError` with the output of a subprocess that could not load the code or crashed.
     """
-    found = ""
+    report = ""
     for seed in HASH_SEEDS:
-        done = subprocess.run(  # noqa: S603 - this interpreter, on this library
+        process = subprocess.run(  # noqa: S603 - this interpreter, on this library
             [
                 sys.executable,
                 "-m",
@@ -117,10 +117,10 @@ def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
             timeout=SECONDS_MAX,
             check=False,
         )
-        if done.returncode == DIFFERS:
-            found += f"with PYTHONHASHSEED={seed}, {done.stdout}"
-        elif done.returncode:
+        if process.returncode == DIVERGED:
+            report += f"with PYTHONHASHSEED={seed}, {process.stdout}"
+        elif process.returncode:
             raise UsageError(
-                f"the process that replays with PYTHONHASHSEED={seed} failed\n{done.stderr.strip()}"
+                f"the process that replays with PYTHONHASHSEED={seed} failed\n{process.stderr.strip()}"
             )
-    return found
+    return report

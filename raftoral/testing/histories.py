@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
     from raftoral.security.keys import Codec
 
-_UNWATCHED: Final = nullcontext()
+_NO_WATCHDOG: Final = nullcontext()
 
 Code: TypeAlias = "Workflow[..., Any] | Registry | Definition | None"
 """The code to replay a history on. None means the `.rwf` code stored in the history."""
@@ -45,10 +45,10 @@ def replay(path: str | Path, code: Code = None) -> None:
     a table of both sides and the source lines. Raises `UsageError` if the file is not a history, or if the code
     is for another workflow.
     """
-    found = departure(load(path), code)
-    if found is not None:
-        told = "\n".join(render(found))
-        raise AssertionError(f"the history in {path} does not fit the code\n{told}")
+    difference = departure(load(path), code)
+    if difference is not None:
+        report = "\n".join(render(difference))
+        raise AssertionError(f"the history in {path} does not fit the code\n{report}")
 
 
 def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
@@ -73,30 +73,30 @@ def departure(view: HistoryView, code: Code = None) -> Divergence | None:
 
 
 def misfit(
-    view: HistoryView, code: Code = None, watchdog: AbstractContextManager[None] = _UNWATCHED
+    view: HistoryView, code: Code = None, watchdog: AbstractContextManager[None] = _NO_WATCHDOG
 ) -> list[str]:
     """Return lines that explain why a node could not continue a run on ``code``; empty if it could.
 
     This replays as a node does, and analyses the difference only if that fails. A started ``watchdog`` interrupts
     infinite loops, as on a node.
     """
-    found_code = chosen(view, code)
-    run_id, begin = RunId(view.run_id), begin_of(found_code)
+    selected = chosen(view, code)
+    run_id, begin = RunId(view.run_id), begin_of(selected)
     replay = Replay(run_id, begin, known=view.events)
     try:
-        _check_input(found_code, decode(view.events[0]))
+        _check_input(selected, decode(view.events[0]))
         with watchdog:
             replay.feed_all(view.events)
     except NonDeterminismError as error:
         try:
             with watchdog:
-                found = explain(run_id, begin, view.events)
+                difference = explain(run_id, begin, view.events)
         except StepTooLong:
-            found = None
-        if found is None:
+            difference = None
+        if difference is None:
             return str(error).splitlines()
-        first, *more = render(found)
-        return [f"{first} ({found.line})" if found.line else first, *more]
+        first, *more = render(difference)
+        return [f"{first} ({difference.line})" if difference.line else first, *more]
     except StepTooLong:
         return ["the code computes without end between two steps"]
     except Exception as error:
@@ -155,10 +155,10 @@ def chosen(view: HistoryView, code: Code) -> Workflow[..., Any] | Definition:
     if isinstance(code, Registry):
         found = code.workflows.get((view.name, view.version))
         if found is None and not carries_code:
-            known = ", ".join(f"{name} version {number}" for name, number in code.workflows)
+            available = ", ".join(f"{name} version {number}" for name, number in code.workflows)
             raise UnknownDefinition(
                 f"the application registers no workflow {view.name} version {view.version}; "
-                f"it has {known or 'none'}"
+                f"it has {available or 'none'}"
             )
         code = None if carries_code else found
     if code is not None:
@@ -170,5 +170,5 @@ def chosen(view: HistoryView, code: Code) -> Workflow[..., Any] | Definition:
             f"run {view.run_id} is one of the Python workflow {view.name} version {view.version}; "
             "give its workflow, or the registry that has it"
         )
-    kept = (view.meaning_hash, "", view.source, view.ir)
-    return Definition(view.name, view.version, "rwf", *kept)
+    stored = (view.meaning_hash, "", view.source, view.ir)
+    return Definition(view.name, view.version, "rwf", *stored)

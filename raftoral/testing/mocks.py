@@ -34,12 +34,12 @@ def outcome_of(mock: Any) -> Callable[..., Any]:
         function: Callable[..., Any] = mock
         return function
 
-    def give(*_args: Any, **_kwargs: Any) -> Any:
+    def mock_function(*_args: Any, **_kwargs: Any) -> Any:
         if isinstance(mock, BaseException):
             raise mock
         return mock
 
-    return give
+    return mock_function
 
 
 def limits_of(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int, Failure]]:
@@ -48,10 +48,10 @@ def limits_of(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int,
     if options.within is not None:
         yield millis_of(options.within), late("Timeout", options.within)
     if options.heartbeat is not None:
-        silence = millis_of(options.heartbeat)
+        heartbeat_timeout = millis_of(options.heartbeat)
         last = 0
         for beat in (*(millis_of(as_span(each)) for each in takes.beats), span):
-            if beat - last > silence:
-                yield last + silence, late("HeartbeatTimeout", options.heartbeat)
+            if beat - last > heartbeat_timeout:
+                yield last + heartbeat_timeout, late("HeartbeatTimeout", options.heartbeat)
                 return
             last = beat

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import ComputeWait
 
 
-class Ticket(NamedTuple):
+class QueuedAttempt(NamedTuple):
     """An attempt that waits in a queue."""
 
     run_id: RunId
@@ -25,19 +25,19 @@ class Ticket(NamedTuple):
     limits: Limits
 
 
-class Queueing:
+class AttemptQueue:
     """The queued attempts, ordered by priority and then by age."""
 
     def __init__(self) -> None:
-        self._waiting: list[Ticket] = []
+        self._waiting: list[QueuedAttempt] = []
         self._started: defaultdict[str, deque[Millis]] = defaultdict(deque)
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
-    def add(self, ticket: Ticket) -> None:
+    def add(self, queued: QueuedAttempt) -> None:
         """Queue an attempt."""
-        insort(self._waiting, ticket, key=lambda each: each.place.priority)
+        insort(self._waiting, queued, key=lambda each: each.place.priority)
 
     def remove(self, run_id: RunId, path: str | None = None) -> None:
         """Remove the attempt of one step, or all attempts of a run."""
@@ -47,27 +47,27 @@ class Queueing:
             if each.run_id != run_id or path not in (None, each.wait.path)
         ]
 
-    def take(self, running: Iterable[Place], now: Millis) -> Ticket | None:
+    def take(self, running: Iterable[Place], now: Millis) -> QueuedAttempt | None:
         """Pop the first attempt that the limits allow to start alongside the ``running`` ones, if any."""
         by_queue, by_key = Counter[str](), Counter[tuple[str, str]]()
         for place in running:
             by_queue[place.queue] += 1
             by_key[place.queue, place.key] += 1
-        for at, ticket in enumerate(self._waiting):
-            (queue, key, *_), limits = ticket.place, ticket.limits
+        for at, queued in enumerate(self._waiting):
+            (queue, key, *_), limits = queued.place, queued.limits
             if (
                 by_queue[queue] < limits.concurrency
                 and (not key or by_key[queue, key] < limits.per_key)
-                and self._free_at(ticket) <= now
+                and self._allowed_at(queued) <= now
             ):
                 self._started[queue].append(now)
                 return self._waiting.pop(at)
         return None
 
-    def moments(self, now: Millis) -> set[Millis]:
+    def wake_times(self, now: Millis) -> set[Millis]:
         """Return the future timestamps at which a rate limit allows a queued attempt to start."""
-        return {at for at in map(self._free_at, self._waiting) if at > now}
+        return {at for at in map(self._allowed_at, self._waiting) if at > now}
 
-    def _free_at(self, ticket: Ticket) -> Millis:
-        started, limits = self._started[ticket.place.queue], ticket.limits
+    def _allowed_at(self, queued: QueuedAttempt) -> Millis:
+        started, limits = self._started[queued.place.queue], queued.limits
         return Millis(started[-limits.rate] + limits.per if len(started) >= limits.rate else 0)

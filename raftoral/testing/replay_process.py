@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from raftoral.testing.histories import Code
 
-DIFFERS: Final = 3
+DIVERGED: Final = 3
 """The exit code if the code diverges from a history."""
 
 
@@ -39,18 +39,18 @@ class Where:
 
 def main(argv: Sequence[str]) -> int:
     """Replay histories and return the exit code. ``argv`` is the code's location as JSON, then the files."""
-    code = _code(Where(**json.loads(argv[0])))
-    differs = False
+    code = _load_code(Where(**json.loads(argv[0])))
+    diverged = False
     for path in argv[1:]:
-        found = departure(load(path), code)
-        if found is not None:
-            differs = True
-            told = "\n".join(render(found))
-            print(f"the history {Path(path).stem} does not fit the code\n{told}\n")  # noqa: T201
-    return DIFFERS if differs else 0
+        difference = departure(load(path), code)
+        if difference is not None:
+            diverged = True
+            report = "\n".join(render(difference))
+            print(f"the history {Path(path).stem} does not fit the code\n{report}\n")  # noqa: T201
+    return DIVERGED if diverged else 0
 
 
-def _code(where: Where) -> Code:
+def _load_code(where: Where) -> Code:
     from raftoral.registry.apps import load_app, load_file
 
     if where.app:
@@ -61,9 +61,12 @@ def _code(where: Where) -> Code:
         module = importlib.import_module(where.module)
     except ModuleNotFoundError:
         module = load_file(Path(where.file))
-    for one in vars(module).values():
-        if isinstance(one, Workflow) and (one.name, one.version) == (where.name, where.version):
-            return one
+    for each in vars(module).values():
+        if isinstance(each, Workflow) and (each.name, each.version) == (
+            where.name,
+            where.version,
+        ):
+            return each
     raise UsageError(
         f"{where.file} has no workflow {where.name} version {where.version} at its top"
     )

@@ -150,11 +150,11 @@ def rwf(path: str | Path, name: str = "") -> Definition:
     if compiled.has_errors:
         report = render_all(compiled.diagnostics, compiled.source).rstrip()
         raise UsageError(f"{path} does not compile\n{report}")
-    found = [unit for unit in compiled.units if name in ("", unit.name)]
-    if len({unit.name for unit in found}) != 1:
-        known = ", ".join(sorted({unit.name for unit in compiled.units})) or "none"
-        raise UsageError(f"say which workflow of {path} is meant; it has {known}")
-    return rwf_definition(max(found, key=lambda unit: unit.version))
+    units = [unit for unit in compiled.units if name in ("", unit.name)]
+    if len({unit.name for unit in units}) != 1:
+        names = ", ".join(sorted({unit.name for unit in compiled.units})) or "none"
+        raise UsageError(f"say which workflow of {path} is meant; it has {names}")
+    return rwf_definition(max(units, key=lambda unit: unit.version))
 
 
 class Options(TypedDict, total=False):
@@ -215,19 +215,21 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
         options.get("cancel_after"),
         BEGINNING if clock is None else Millis(millis_since_epoch(clock)),
         options.get("seed", 0),
-        *_everything(workflow, options),
+        *_collect_workflows(workflow, options),
     )
 
 
-def _everything(workflow: Tests[Any], options: Options) -> tuple[Registry, tuple[Definition, ...]]:
+def _collect_workflows(
+    workflow: Tests[Any], options: Options
+) -> tuple[Registry, tuple[Definition, ...]]:
     """Return a registry with all Python workflows of a test, and the test's `.rwf` definitions."""
     tested = [workflow, *options.get("children", ())]
     registry = options.get("registry") or Registry()
-    for one in tested:
-        known = isinstance(one, Workflow) and registry.workflows.get((one.name, one.version))
-        if isinstance(one, Workflow) and known is not one:
-            registry.add_workflow(one)
-    return registry, tuple(one for one in tested if isinstance(one, Definition))
+    for each in tested:
+        known = isinstance(each, Workflow) and registry.workflows.get((each.name, each.version))
+        if isinstance(each, Workflow) and known is not each:
+            registry.add_workflow(each)
+    return registry, tuple(each for each in tested if isinstance(each, Definition))
 
 
 # ------------------------------------------------------------------ repeatable runs
@@ -236,7 +238,7 @@ class Plan(Generic[R]):
     """The complete configuration of a test run, which can be run any number of times."""
 
     workflow: Tests[R]
-    given: object
+    input: object
     mocks: Mapping[Any, Any]
     real: bool
     signals: tuple[Signal, ...]
@@ -253,12 +255,12 @@ class Plan(Generic[R]):
         mocks = Mocks(self.mocks, real=self.real)
         world = World(self.registry, definitions=self.definitions, seed=self.seed, start=self.start)
         world.choose = mocks.choose
-        world.settled = self._completing(world)
+        world.settled = self._callback_hook(world)
         if prepare is not None:
             prepare(world, mocks)
         try:
-            world.start(self.workflow.name, self.given, version=self.workflow.version, run_id=RUN)
-            self._plan(world)
+            world.start(self.workflow.name, self.input, version=self.workflow.version, run_id=RUN)
+            self._schedule(world)
             world.run()
             return Tested(
                 world.status(RUN),
@@ -268,7 +270,7 @@ class Plan(Generic[R]):
                 tuple(world.waits(RUN)),
                 instant_of(world.clock),
                 world.definition_of(RUN),
-                self._kind(),
+                self._result_type(),
             )
         except NotMocked as missing:
             raise UsageError(str(missing)) from None
@@ -277,21 +279,23 @@ class Plan(Generic[R]):
                 RECENT.append((history, self.workflow))
             world.close()
 
-    def _kind(self) -> Any:
+    def _result_type(self) -> Any:
         return flow_result(self.workflow.function) if isinstance(self.workflow, Workflow) else Any
 
-    def _plan(self, world: World) -> None:
+    def _schedule(self, world: World) -> None:
         for signal in self.signals:
             send = partial(world.signal, RUN, signal.name, signal.payload)
-            world.at(signal.after, _told(f"signal {signal.name}", signal.after, send))
+            world.at(signal.after, _with_context(f"signal {signal.name}", signal.after, send))
         for request in self.updates:
-            ask = partial(world.update, RUN, request.name, request.payload)
-            world.at(request.after, _told(f"update {request.name}", request.after, ask))
+            send_update = partial(world.update, RUN, request.name, request.payload)
+            world.at(
+                request.after, _with_context(f"update {request.name}", request.after, send_update)
+            )
         if self.cancel_after is not None:
             cancel = partial(world.cancel, RUN, "the test cancels it")
-            world.at(self.cancel_after, _told("cancellation", self.cancel_after, cancel))
+            world.at(self.cancel_after, _with_context("cancellation", self.cancel_after, cancel))
 
-    def _completing(self, world: World) -> Callable[[str, Event], None]:
+    def _callback_hook(self, world: World) -> Callable[[str, Event], None]:
         """Return a `World.settled` hook that completes each callback for which the test gives an outcome."""
 
         def settled(run_id: str, event: Event) -> None:
@@ -304,17 +308,17 @@ class Plan(Generic[R]):
         return settled
 
 
-def _told(what: str, after: Span, do: Callable[[], object]) -> Callable[[], object]:
-    """Wrap ``do`` so that a `UsageError` names the scheduled action and its time."""
+def _with_context(what: str, after: Span, action: Callable[[], object]) -> Callable[[], object]:
+    """Wrap ``action`` so that a `UsageError` names the scheduled action and its time."""
 
-    def told() -> object:
+    def wrapper() -> object:
         try:
-            return do()
+            return action()
         except UsageError as error:
             at = format_span(as_span(after))
             raise UsageError(f"the {what} that the test has at {at}: {error}") from None
 
-    return told
+    return wrapper
 
 
 def _complete(world: World, token: str, value: Any) -> None:
@@ -331,22 +335,22 @@ class NotMocked(BaseException):
 class Mocks:
     """The mocks of one run by activity name, and the current position of each `InTurn`.
 
-    ``attempting`` is called with the number of each attempt before it starts.
+    ``on_attempt`` is called with the number of each attempt before it starts.
     """
 
-    def __init__(self, given: Mapping[Any, Any], *, real: bool) -> None:
-        self._given = {_name(key): mock for key, mock in given.items()}
+    def __init__(self, mocks: Mapping[Any, Any], *, real: bool) -> None:
+        self._mocks = {_name(key): mock for key, mock in mocks.items()}
         self._real = real
-        self._turns: dict[str, int] = {}
+        self._positions: dict[str, int] = {}
         self._count = 0
-        self.attempting: Callable[[int], None] = lambda _number: None
+        self.on_attempt: Callable[[int], None] = lambda _number: None
 
     def choose(self, name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         """Return the function to call for the activity ``name``. See `World.choose`."""
         self._count += 1
-        self.attempting(self._count - 1)
-        if name in self._given:
-            return outcome_of(self._in_turn(name, self._given[name]))
+        self.on_attempt(self._count - 1)
+        if name in self._mocks:
+            return outcome_of(self._next_outcome(name, self._mocks[name]))
         if self._real and real is not None:
             return real
         raise NotMocked(
@@ -354,12 +358,12 @@ class Mocks:
             f"mocks={{{name!r}: ...}}" + ("" if self._real else ", or real=True to run it")
         )
 
-    def _in_turn(self, name: str, mock: Any) -> Any:
+    def _next_outcome(self, name: str, mock: Any) -> Any:
         if not isinstance(mock, InTurn):
             return mock
-        turn = self._turns.get(name, 0)
-        self._turns[name] = turn + 1
-        return mock.outcomes[min(turn, len(mock.outcomes) - 1)]
+        position = self._positions.get(name, 0)
+        self._positions[name] = position + 1
+        return mock.outcomes[min(position, len(mock.outcomes) - 1)]
 
 
 def _name(key: Any) -> str:

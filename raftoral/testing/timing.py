@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import ComputeWait
 
 
-def limited(
+def with_timeouts(
     function: Callable[..., Any], wait: ComputeWait, pulse: Pulse, now: Millis
 ) -> Callable[..., Any]:
     """Wrap an activity's function to enforce the timeout, heartbeat timeout and deadline of its step."""
@@ -32,69 +32,69 @@ def limited(
     if options.within is None and options.heartbeat is None and wait.due is None:
         return function
     within = math.inf if options.within is None else millis_of(options.within)
-    silence = math.inf if options.heartbeat is None else millis_of(options.heartbeat)
+    heartbeat_timeout = math.inf if options.heartbeat is None else millis_of(options.heartbeat)
     total = min(within, math.inf if wait.due is None else wait.due - now)
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        with _Watch(pulse, total, silence) as watch:
+        with _Watchdog(pulse, total, heartbeat_timeout) as watchdog:
             try:
                 outcome = function(*args, **kwargs)
                 if inspect.iscoroutine(outcome):
-                    outcome = asyncio.run(watch.awaited(outcome))
+                    outcome = asyncio.run(watchdog.run_cancellable(outcome))
             except (Exception, asyncio.CancelledError):
-                if not watch.is_late():
+                if not watchdog.has_expired():
                     raise
                 outcome = None
-            return watch.taken() if watch.is_late() else outcome
+            return watchdog.as_mock() if watchdog.has_expired() else outcome
 
     return call
 
 
-class _Watch:
+class _Watchdog:
     """Times one call in milliseconds, and cancels it from a background thread if it exceeds a limit."""
 
-    def __init__(self, pulse: Pulse, total: float, silence: float) -> None:
+    def __init__(self, pulse: Pulse, total: float, heartbeat_timeout: float) -> None:
         self._pulse = pulse
         self._total = total
-        self._silence = silence
+        self._heartbeat_timeout = heartbeat_timeout
         self._started = time.monotonic()
         self._beats = [0]
-        self._over = threading.Event()
+        self._finished = threading.Event()
         self._cancel: Callable[[], object] = lambda: None
         self._thread = threading.Thread(
             target=self._watch, name="raftoral-test-limits", daemon=True
         )
 
-    def __enter__(self) -> _Watch:
+    def __enter__(self) -> _Watchdog:
         self._pulse.clock = self._beat  # Each heartbeat calls this clock.
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._finished.set()
         self._thread.join()
 
     def _now(self) -> int:
         return int((time.monotonic() - self._started) * 1_000)
 
     def _beat(self) -> float:
-        if not self.is_late():
+        if not self.has_expired():
             self._beats.append(self._now())
         return 0.0
 
     def _limit(self) -> float:
-        return min(self._total, self._beats[-1] + self._silence)
+        return min(self._total, self._beats[-1] + self._heartbeat_timeout)
 
-    def is_late(self) -> bool:
+    def has_expired(self) -> bool:
         return self._now() > self._limit()
 
-    def taken(self) -> Takes:
+    def as_mock(self) -> Takes:
         """Describe a timed-out call as a mock that exceeds the same limit."""
         return Takes(f"{int(self._limit()) + 1}ms", beats=tuple(f"{at}ms" for at in self._beats))
 
     def _watch(self) -> None:
-        while not self.is_late():
-            if self._over.wait(min(60, (self._limit() + 1 - self._now()) / 1_000)):
+        while not self.has_expired():
+            if self._finished.wait(min(60, (self._limit() + 1 - self._now()) / 1_000)):
                 return
         self._pulse.cancelled = True
         try:
@@ -102,9 +102,9 @@ class _Watch:
         except RuntimeError:
             return  # The call's event loop has already closed.
 
-    async def awaited(self, work: Coroutine[Any, Any, Any]) -> Any:
+    async def run_cancellable(self, work: Coroutine[Any, Any, Any]) -> Any:
         task = asyncio.ensure_future(work)
         self._cancel = lambda: task.get_loop().call_soon_threadsafe(task.cancel)
-        if self.is_late():
+        if self.has_expired():
             task.cancel()
         return await task

@@ -67,8 +67,8 @@ from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.execution.results import PlainResults
 from raftoral.runtime.history.rhx import exported, with_children
 from raftoral.testing.mocks import Takes, limits_of, outcome_of
-from raftoral.testing.queueing import Queueing, Ticket
-from raftoral.testing.timing import limited
+from raftoral.testing.queueing import AttemptQueue, QueuedAttempt
+from raftoral.testing.timing import with_timeouts
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -109,22 +109,22 @@ class Attempt:
 
     effect: Compute[Any]
     attempt: int
-    began_at: Millis
+    started_at: Millis
     ends_at: Millis
     outcome: Any
     context: ActivityContext
 
 
 @dataclass(slots=True)
-class Live:
+class LiveRun:
     """A live run: its owner's state machine, its attempts in flight, and the attempts that are ready to start."""
 
     core: RunOwner
     attempts: dict[str, Attempt] = field(default_factory=dict)
-    to_begin: deque[ComputeWait] = field(default_factory=deque)
+    ready_attempts: deque[ComputeWait] = field(default_factory=deque)
 
 
-class _Died(BaseException):
+class _Crash(BaseException):
     """Simulates a process crash at the point where it is raised."""
 
 
@@ -166,22 +166,22 @@ class World:
         self._definitions: dict[str, dict[int, Definition]] = {}
         for definition in (*self._loader.python_definitions(), *definitions):
             self._definitions.setdefault(definition.name, {})[definition.version] = definition
-        self._chance = Random(seed)  # noqa: S311 - tests must be reproducible
+        self._rng = Random(seed)  # noqa: S311 - tests must be reproducible
         self._observe = observe
         self._machine = Execution()
         self._store = MemoryKeyValue()
         self._index = 0
         self._token = os.urandom(8).hex()
         """Keeps transaction keys unique: ids and times repeat across worlds, which may share a real database."""
-        self._live: dict[RunId, Live] = {}
+        self._live: dict[RunId, LiveRun] = {}
         self._pending: list[events.Event] = []
-        self._planned: list[tuple[Millis, int, Callable[[], object]]] = []
-        self._plans = 0
-        self._alarms: list[tuple[Millis, tuple[RunId, str]]] = []
-        self._crashing: bool | None = None
-        self._parts_told: list[tuple[str, str, RaftoralError | None]] = []
-        self._lost: dict[tuple[RunId, str], Millis] = {}
-        self._queueing = Queueing()
+        self._scheduled: list[tuple[Millis, int, Callable[[], object]]] = []
+        self._counter = 0
+        self._timers: list[tuple[Millis, tuple[RunId, str]]] = []
+        self._pending_crash: bool | None = None
+        self._settled_parts: list[tuple[str, str, RaftoralError | None]] = []
+        self._lost_attempts: dict[tuple[RunId, str], Millis] = {}
+        self._queue = AttemptQueue()
         self._rejoins = False
         self._crashes = 0
         self.propose(commands.OwnSlots(b"\xff" * (SLOTS // 8)))
@@ -198,16 +198,14 @@ class World:
     def _apply(self, command: Command) -> Result:
         self._index += 1
         txn = Overlay(self._store)
-        result, happened = self._machine.apply(
-            Index(self._index), self.clock, command.encode(), txn
-        )
+        result, emitted = self._machine.apply(Index(self._index), self.clock, command.encode(), txn)
         for key, value in txn.writes.items():
             if value is None:
                 self._store.delete(key)
             else:
                 self._store.put(key, value)
-        self._pending += happened
-        self._take_events()
+        self._pending += emitted
+        self._handle_events()
         return result
 
     def start(
@@ -225,32 +223,32 @@ class World:
         """
         if workflow is None or deprecated:
             workflow, args = start_arguments(workflow, args, deprecated)
-        given: object = args[0] if args else ()
+        input_value: object = args[0] if args else ()
         if isinstance(workflow, Workflow):
-            version, given, workflow = workflow.version, args, workflow.name
+            version, input_value, workflow = workflow.version, args, workflow.name
         definition = self._definition(workflow, version)
-        checked = self._loader.checked_input(definition, given)
+        checked = self._loader.checked_input(definition, input_value)
         chosen = runs.check_run_id(run_id)
         self.propose(self._start_command(definition, chosen, checked, policy, b""))
         return chosen
 
     def _definition(self, name: str, version: int = 0) -> Definition:
         versions = self._definitions.get(name, {})
-        found = versions.get(version or max(versions, default=0))
-        if found is None:
+        definition = versions.get(version or max(versions, default=0))
+        if definition is None:
             which = f" version {version}" if version else ""
             raise UnknownDefinition(f"no workflow {name}{which} is in this world")
-        return found
+        return definition
 
     def _start_command(
-        self, definition: Definition, run_id: RunId, given: Value, policy: str, parent: bytes
+        self, definition: Definition, run_id: RunId, input_value: Value, policy: str, parent: bytes
     ) -> commands.StartRun:
         return commands.StartRun(
             run_id,
             definition.name,
             Version(definition.version),
             definition.meaning_hash,
-            pack(given, floats=True),
+            pack(input_value, floats=True),
             Index(0),
             policy,
             parent,
@@ -263,20 +261,20 @@ class World:
         self, run_id: str, name: str, payload: object = None, *, signal_id: str = ""
     ) -> None:
         """Send a signal to a run."""
-        self._plans += 1
+        self._counter += 1
         data = self._payload(run_id, "signal", name, payload)
-        chosen = signal_id or f"signal-{self._plans}"
+        chosen = signal_id or f"signal-{self._counter}"
         self.propose(commands.Signal(RunId(run_id), name, chosen, data))
 
     def update(self, run_id: str, name: str, payload: object = None, *, update_id: str = "") -> str:
         """Send an update to a run. Return the update's id, for `answer`."""
-        self._plans += 1
+        self._counter += 1
         data = self._payload(run_id, "update", name, payload)
-        chosen = update_id or f"update-{self._plans}"
+        chosen = update_id or f"update-{self._counter}"
         self.propose(commands.Update(RunId(run_id), name, chosen, data))
         return chosen
 
-    def _payload(self, run_id: str, noun: str, name: str, payload: object) -> bytes:
+    def _payload(self, run_id: str, kind: str, name: str, payload: object) -> bytes:
         """Encode a payload as a node does. An invalid payload is passed on, for the run to reject."""
         stored = EXACT_VALUES.data(payload)
         if (run := runs.find(self._store, RunId(run_id))) is not None:
@@ -284,16 +282,16 @@ class World:
             if definition.kind == "rwf":
                 stored = EARLIER_VALUES.data(stored)
             else:
-                with suppress(InvalidInput) if noun != "callback" else nullcontext():
-                    stored = self._loader.checked_mail(definition, noun, name, stored)
+                with suppress(InvalidInput) if kind != "callback" else nullcontext():
+                    stored = self._loader.checked_mail(definition, kind, name, stored)
         return pack(stored, floats=True)
 
     def answer(self, run_id: str, update_id: str, returns: Any = Any) -> Any:
         """Return the response to an update. Raises `WorkflowFailed` if the update was rejected."""
-        found = mail.answer_of(self._store, RunId(run_id), update_id)
-        if found is None:
+        response = mail.answer_of(self._store, RunId(run_id), update_id)
+        if response is None:
             raise UsageError(f"run {run_id} has not answered update {update_id}")
-        ok, value = found
+        ok, value = response
         if not ok:
             raise as_error(value)
         return result_as(value, returns)
@@ -324,32 +322,32 @@ class World:
     # -------------------------------------------------------------- time
     def at(self, after: Span, do: Callable[[], object]) -> None:
         """Schedule a call of ``do`` for when the clock has advanced by ``after``."""
-        self._plans += 1
-        moment = Millis(self.clock + millis_of(as_span(after)))
-        heapq.heappush(self._planned, (moment, self._plans, do))
+        self._counter += 1
+        due = Millis(self.clock + millis_of(as_span(after)))
+        heapq.heappush(self._scheduled, (due, self._counter, do))
 
     def run(self, *, until: Callable[[], bool] | None = None) -> None:
         """Run until nothing is left to do, or until ``until`` returns true. The clock skips over waits."""
         for _ in range(STEPS_MAX):
             if until is not None and until():
                 return
-            if not self._step() and not self._jump():
+            if not self._step() and not self._advance_clock():
                 return
         raise UsageError(f"nothing came to rest within {STEPS_MAX:,} steps")
 
-    def _jump(self) -> bool:
+    def _advance_clock(self) -> bool:
         """Advance the clock to the next time at which something is due. Return False if nothing is."""
-        while self._alarms and not self._is_awaited(*self._alarms[0][1]):
-            heapq.heappop(self._alarms)
-        moments = [heap[0][0] for heap in (self._alarms, self._planned) if heap]
+        while self._timers and not self._is_awaited(*self._timers[0][1]):
+            heapq.heappop(self._timers)
+        due_times = [heap[0][0] for heap in (self._timers, self._scheduled) if heap]
         for live in self._live.values():
-            moments += [each.ends_at for each in live.attempts.values()]
-        moments += self._queueing.moments(self.clock)
-        if not moments:
+            due_times += [each.ends_at for each in live.attempts.values()]
+        due_times += self._queue.wake_times(self.clock)
+        if not due_times:
             return False
-        self.clock = max(self.clock, min(moments))
-        while self._alarms and self._alarms[0][0] <= self.clock:
-            _, (run_id, path) = heapq.heappop(self._alarms)
+        self.clock = max(self.clock, min(due_times))
+        while self._timers and self._timers[0][0] <= self.clock:
+            _, (run_id, path) = heapq.heappop(self._timers)
             if self._is_awaited(run_id, path):
                 self._live[run_id].core.step(TimeReached(path))
         return True
@@ -361,12 +359,12 @@ class World:
     # -------------------------------------------------------------- the event loop
     def _step(self) -> bool:
         """Perform one action that is due. Return False if there is none."""
-        if self._crashing is not None:
-            rejoin, self._crashing = self._crashing, None
+        if self._pending_crash is not None:
+            rejoin, self._pending_crash = self._pending_crash, None
             self.crash(rejoin=rejoin)
             return True
-        if self._planned and self._planned[0][0] <= self.clock:
-            heapq.heappop(self._planned)[2]()
+        if self._scheduled and self._scheduled[0][0] <= self.clock:
+            heapq.heappop(self._scheduled)[2]()
             return True
         if self._deliver():
             return True
@@ -374,50 +372,50 @@ class World:
 
     def _admit(self) -> bool:
         """Admit one queued attempt. Return False if the limits allow none."""
-        if not self._queueing:
+        if not self._queue:
             return False
         attempts = (each for live in self._live.values() for each in live.attempts.values())
         running = filter(None, (self._loader.place_of(each.effect) for each in attempts))
-        ticket = self._queueing.take(running, self.clock)
-        if ticket is not None:
-            self._live[ticket.run_id].to_begin.append(ticket.wait)
-        return ticket is not None
+        queued = self._queue.take(running, self.clock)
+        if queued is not None:
+            self._live[queued.run_id].ready_attempts.append(queued.wait)
+        return queued is not None
 
-    def _enqueue(self, live: Live, wait: ComputeWait) -> None:
+    def _enqueue(self, live: LiveRun, wait: ComputeWait) -> None:
         """Queue an attempt. If it has no queue with known limits, mark it as ready to start."""
         place = self._loader.place_of(wait.effect)
         queue = place and (place.declared or self.registry.queues.get(place.queue))
         if place and queue:
-            self._queueing.add(Ticket(live.core.run.id, wait, place, queue.limits))
+            self._queue.add(QueuedAttempt(live.core.run.id, wait, place, queue.limits))
         else:
-            live.to_begin.append(wait)
+            live.ready_attempts.append(wait)
 
-    def _advance(self, live: Live) -> bool:
+    def _advance(self, live: LiveRun) -> bool:
         """Make one unit of progress on a run: one event or one attempt. Return False if it is idle."""
-        for words, error in () if live.core.replay is None else live.core.replay.bugs.values():
-            error.add_note(f"{BUG_NOTE} {live.core.run.name}: {words}")
+        for message, error in () if live.core.replay is None else live.core.replay.bugs.values():
+            error.add_note(f"{BUG_NOTE} {live.core.run.name}: {message}")
             raise error
-        if live.to_begin:
-            wait = live.to_begin.popleft()
-            if (attempt := self._begin(live, wait)) is not None:
+        if live.ready_attempts:
+            wait = live.ready_attempts.popleft()
+            if (attempt := self._start_attempt(live, wait)) is not None:
                 live.attempts[wait.path] = attempt
             return True
-        return self._do_ready(live) or self._end_attempt(live)
+        return self._handle_ready(live) or self._end_attempt(live)
 
-    def _do_ready(self, live: Live) -> bool:
+    def _handle_ready(self, live: LiveRun) -> bool:
         """Carry out the owner's pending actions without starting an attempt. Return False if there are none."""
         ready = live.core.ready()
         if ready.hand_over:
             raise UsageError(f"run {live.core.run.id} cannot go on: {ready.hand_over}")
         for path, at in ready.wake:
-            heapq.heappush(self._alarms, (at, (live.core.run.id, path)))
+            heapq.heappush(self._timers, (at, (live.core.run.id, path)))
         for path in ready.drop:
             live.attempts.pop(path, None)
-            self._queueing.remove(live.core.run.id, path)
+            self._queue.remove(live.core.run.id, path)
         for path, cut in ready.stop:
             if cut or path not in live.attempts:
                 live.attempts.pop(path, None)
-                self._queueing.remove(live.core.run.id, path)
+                self._queue.remove(live.core.run.id, path)
                 live.core.step(AttemptEnded(path, as_error(STOPPED)))
         for wait in ready.begin:
             self._enqueue(live, wait)
@@ -430,11 +428,11 @@ class World:
             if result[0] == "refused":
                 refused = SettlementRefused(ready.settle, ready.round, result[1], result[2])
                 live.core.step(refused)
-        self._parts_told += ready.parts
+        self._settled_parts += ready.parts
         return ready != NOTHING
 
     # -------------------------------------------------------------- activities
-    def _begin(self, live: Live, wait: ComputeWait) -> Attempt | None:
+    def _start_attempt(self, live: LiveRun, wait: ComputeWait) -> Attempt | None:
         """Call the activity now; the outcome applies when its duration has passed. None if the run paused."""
         run = live.core.run
         if wait.attempt > ATTEMPTS_MAX:
@@ -446,7 +444,7 @@ class World:
             wait.unsure = outcome_unknown(wait.failure)  # This attempt replaces the lost one.
         pulse = Pulse(last_heartbeat=wait.last_heartbeat)
         pulse.results = PlainResults(f"{self._token}/{run.started_at}")
-        known = pulse.told
+        last_heartbeat = pulse.told
         context = live.core.context(wait, pulse)
         context.memory.settle = partial(self._settle_part, live, wait.path, context.memory)
         self.ended_before = wait.attempt - wait.lost - 1
@@ -455,8 +453,8 @@ class World:
             outcome = self._call(wait, context)
         except Exception as error:
             outcome = error
-        except _Died:
-            if self._crashing is None:
+        except _Crash:
+            if self._pending_crash is None:
                 self.crash_soon(rejoin=True)
             outcome = Takes("1s")
         except _Paused:
@@ -468,30 +466,32 @@ class World:
         for limit, failure in limits_of(wait, takes, span):
             if limit < span:
                 span, result = limit, as_error(failure)
-        if pulse.told != known:
+        if pulse.told != last_heartbeat:
             live.core.step(HeartbeatReported(wait.path, unpack(pulse.told)))
-        began_at = self._lost.pop((run.id, wait.path), self.clock)
-        ends_at = Millis(began_at + span)
-        return Attempt(wait.effect, wait.attempt, began_at, ends_at, result, context)
+        started_at = self._lost_attempts.pop((run.id, wait.path), self.clock)
+        ends_at = Millis(started_at + span)
+        return Attempt(wait.effect, wait.attempt, started_at, ends_at, result, context)
 
     def _settle_part(
-        self, live: Live, path: str, memory: Memory, part: str, value: Value
+        self, live: LiveRun, path: str, memory: Memory, part: str, value: Value
     ) -> Future[None]:
         """Settle the result of a remembered part while its attempt is running."""
         live.core.step(PartDone(path, part, value))
         future: Future[None] = Future()
         while not future.done():
-            going_on = self._do_ready(live)
-            for _, _, refusal in filter(lambda told: told[:2] == (path, part), self._parts_told):
+            progressed = self._handle_ready(live)
+            for _, _, refusal in filter(
+                lambda entry: entry[:2] == (path, part), self._settled_parts
+            ):
                 if refusal is None:
                     future.set_result(None)
                 else:
                     future.set_exception(refusal)
-            self._parts_told.clear()
-            if not going_on and not future.done():
+            self._settled_parts.clear()
+            if not progressed and not future.done():
                 raise _Paused
-        if self._crashing is not None:
-            raise _Died  # Crash after that event, in the middle of the attempt.
+        if self._pending_crash is not None:
+            raise _Crash  # Crash after that event, in the middle of the attempt.
         memory.refusal = live.core.no_room()
         return future
 
@@ -499,7 +499,7 @@ class World:
         call = wait.effect.call
         real = self.registry.implementation(call)[0]
         function = self.choose(
-            call.activity, real and limited(real, wait, context.pulse, self.clock)
+            call.activity, real and with_timeouts(real, wait, context.pulse, self.clock)
         )
         args, kwargs = deepcopy((call.args, dict(call.kwargs)))
         variables = copy_context()
@@ -517,7 +517,7 @@ class World:
             raise WorkflowFailed("UnknownActivity", f"no activity {name!r} here; mock it")
         return real
 
-    def _end_attempt(self, live: Live) -> bool:
+    def _end_attempt(self, live: LiveRun) -> bool:
         """End one attempt whose duration has passed. Return False if there is none."""
         path = next((p for p, each in live.attempts.items() if each.ends_at <= self.clock), None)
         if path is None:
@@ -526,7 +526,7 @@ class World:
         live.core.step(self._outcome(live, path, attempt))
         return True
 
-    def _outcome(self, live: Live, path: str, attempt: Attempt) -> AttemptEnded:
+    def _outcome(self, live: LiveRun, path: str, attempt: Attempt) -> AttemptEnded:
         if isinstance(attempt.outcome, BaseException):
             context = attempt.context
             failure = raised(
@@ -555,9 +555,9 @@ class World:
             if result[:2] == ["refused", "unavailable"]:
                 continue
             if result[0] == "refused" and isinstance(message, outbox.Begin):
-                news = children.refusal(message, failure_of(refusal_of(result)))
-                if news is not None:
-                    self._apply(news)
+                notification = children.refusal(message, failure_of(refusal_of(result)))
+                if notification is not None:
+                    self._apply(notification)
             self._apply(commands.OutboxDone([number]))
             return True
         return False
@@ -567,21 +567,21 @@ class World:
             return message.command
         try:
             definition = self._definition(message.name, message.version)
-            given = self._loader.checked_input(definition, unpack(message.input))
+            input_value = self._loader.checked_input(definition, unpack(message.input))
         except RaftoralError as error:
             refused = children.refusal(message, [type(error).__name__, str(error), {}])
             return None if refused is None else refused.encode()
         return self._start_command(
-            definition, message.run_id, given, message.policy, message.parent
+            definition, message.run_id, input_value, message.policy, message.parent
         ).encode()
 
     # -------------------------------------------------------------- events
-    def _take_events(self) -> None:
+    def _handle_events(self) -> None:
         while self._pending:
             event = self._pending.pop(0)
             match event:
                 case events.Regenerated(run) if run.newest:
-                    self._apply(self._on_newest(run))
+                    self._apply(self._migrate_to_newest(run))
                 case events.RunCreated(run) | events.Regenerated(run):
                     self._open(run)
                     for data in runs.history(self._store, run.id):
@@ -607,7 +607,7 @@ class World:
                 case _:
                     pass
 
-    def _on_newest(self, run: Run) -> commands.Migrate:
+    def _migrate_to_newest(self, run: Run) -> commands.Migrate:
         """Return the command that moves a new generation to the newest version, if that accepts its input."""
         started = decode(runs.history(self._store, run.id)[0])
         assert isinstance(started, RunStarted)
@@ -625,12 +625,12 @@ class World:
         self._close(run.id)
         events = runs.history(self._store, run.id)
         body = self.begin(self._definition(run.name, run.version))
-        live = self._live[run.id] = Live(RunOwner(_NODE, run, self, events_max=1))
+        live = self._live[run.id] = LiveRun(RunOwner(_NODE, run, self, events_max=1))
         live.core.begin(Replay(run.id, body, observe=self._observe, known=events), events)
 
     def _close(self, run_id: RunId) -> None:
         live = self._live.pop(run_id, None)
-        self._queueing.remove(run_id)
+        self._queue.remove(run_id)
         if live is not None and live.core.replay is not None:
             live.core.replay.close()
 
@@ -644,9 +644,12 @@ class World:
         """Return the time of the virtual clock."""
         return self.clock
 
-    def chance(self, below: int) -> int:
+    def random_below(self, below: int) -> int:
         """Return a random integer in ``range(below)``."""
-        return self._chance.randrange(below)
+        return self._rng.randrange(below)
+
+    chance = random_below
+    """An alias of `random_below`: its name in 0.4.0."""
 
     def is_limited(self, _wait: ComputeWait) -> bool:
         """Return False: the world enforces queue limits itself, so owners need no permits."""
@@ -662,11 +665,11 @@ class World:
 
     def die(self) -> None:
         """Crash in the middle of an attempt. Call this from within an activity."""
-        raise _Died
+        raise _Crash
 
     def crash_soon(self, *, rejoin: bool = False) -> None:
         """Schedule a `crash` as the next action. Call this from within `settled`."""
-        self._crashing = rejoin
+        self._pending_crash = rejoin
 
     def crash(self, *, rejoin: bool = False) -> None:
         """Simulate a killed process: discard the generators and the attempts in flight, and replay all live runs.
@@ -675,8 +678,8 @@ class World:
         that attempt's work, and its outcome counts for both. Otherwise it takes its full duration again.
         """
         self._rejoins = rejoin
-        self._lost = {
-            (run_id, path): each.began_at
+        self._lost_attempts = {
+            (run_id, path): each.started_at
             for run_id, live in self._live.items()
             for path, each in live.attempts.items()
             if rejoin

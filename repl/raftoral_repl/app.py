@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from raftoral.errors import RaftoralError
 from raftoral_repl import words
 from raftoral_repl.commands import execute
-from raftoral_repl.commands.table import Unexpected
+from raftoral_repl.commands.table import ExpectationFailed
 from raftoral_repl.suggest import is_complete
 from raftoral_repl.words import Line, printable
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from raftoral_repl.session import Session
 
-UNEXPECTED, DIVERGED, BAD_SCRIPT = 1, 2, 3
+EXPECTATION_FAILED, DIVERGED, BAD_SCRIPT = 1, 2, 3
 """The exit codes of a script. If several apply, the highest wins."""
 
 
@@ -41,30 +41,30 @@ class Pipe:
     def read(self) -> str:
         if not self._echo:
             print(self._session.prompt, end="", flush=True)
-        _, text = next(commands_of(self._lines), (0, None))
+        _, text = next(read_commands(self._lines), (0, None))
         if text is None:
             raise EOFError
         if self._echo:
-            say(self, [self._session.prompt + text])
+            write_lines(self, [self._session.prompt + text])
         return text
 
     def write(self, line: Line) -> None:
         print(line.text, flush=True)
 
 
-def commands_of(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+def read_commands(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
     """Join continuation lines, and yield each command with the number of its last line."""
-    begun: list[str] = []
+    buffered: list[str] = []
     for number, line in enumerate(lines, 1):
-        begun.append(line.rstrip("\r\n"))
-        if is_complete("\n".join(begun)):
-            yield number, "\n".join(begun)
-            begun = []
-    if begun:
-        yield number, "\n".join(begun)
+        buffered.append(line.rstrip("\r\n"))
+        if is_complete("\n".join(buffered)):
+            yield number, "\n".join(buffered)
+            buffered = []
+    if buffered:
+        yield number, "\n".join(buffered)
 
 
-def say(terminal: Terminal, lines: Iterable[Line | str]) -> None:
+def write_lines(terminal: Terminal, lines: Iterable[Line | str]) -> None:
     """Write each line as soon as it is produced."""
     for line in printable(lines):
         terminal.write(line)
@@ -72,22 +72,22 @@ def say(terminal: Terminal, lines: Iterable[Line | str]) -> None:
 
 def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
     """Execute commands until the user quits. ``problem`` is the error, if no run could be opened."""
-    say(terminal, [Line(f"error: {problem}", "error")] if problem else [])
+    write_lines(terminal, [Line(f"error: {problem}", "error")] if problem else [])
     if session.opened or (session.sources.draft and not problem):
-        say(terminal, words.opened(session))
+        write_lines(terminal, words.opened(session))
     elif session.sources.draft:
-        say(terminal, [Line("correct it and save; in a pipe, type `reload`", "note")])
+        write_lines(terminal, [Line("correct it and save; in a pipe, type `reload`", "note")])
     else:
-        say(terminal, ["`open` opens a run, `runs` and `help` list more"])
+        write_lines(terminal, ["`open` opens a run, `runs` and `help` list more"])
     while True:
         try:
-            say(terminal, execute(session, terminal.read()))
+            write_lines(terminal, execute(session, terminal.read()))
         except EOFError:
             return
         except KeyboardInterrupt:
-            say(terminal, [Line("interrupted; `quit` or Ctrl-D leaves", "note")])
+            write_lines(terminal, [Line("interrupted; `quit` or Ctrl-D leaves", "note")])
         except RaftoralError as error:
-            say(terminal, [Line(f"error: {error}", "error")])
+            write_lines(terminal, [Line(f"error: {error}", "error")])
 
 
 class Checked(NamedTuple):
@@ -107,20 +107,20 @@ class Checked(NamedTuple):
 def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
     """Run commands until one is invalid, then report each divergence that no `expect-diverge` has covered."""
     seen = dict.fromkeys(session.run.histories if session.opened else ())
-    for number, text in commands_of(lines):
+    for number, text in read_commands(lines):
         if not text.strip() or text.lstrip().startswith("#"):
             continue
-        done = Checked(number, session.prompt, text.strip(), [])
+        result = Checked(number, session.prompt, text.strip(), [])
         try:
-            done.output.extend(line.text for line in execute(session, text))
+            result.output.extend(line.text for line in execute(session, text))
         except EOFError:
             break
-        except Unexpected as error:
-            done = done._replace(code=UNEXPECTED, wrong=str(error))
+        except ExpectationFailed as error:
+            result = result._replace(code=EXPECTATION_FAILED, wrong=str(error))
         except RaftoralError as error:
-            yield done._replace(code=BAD_SCRIPT, wrong=str(error))
+            yield result._replace(code=BAD_SCRIPT, wrong=str(error))
             return
-        yield done
+        yield result
         if session.opened:
             seen[session.run.current] = None
     for history in seen:

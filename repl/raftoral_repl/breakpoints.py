@@ -32,7 +32,7 @@ class Breakpoint:
     condition: str = ""
     once: bool = False
     enabled: bool = True
-    _known: WeakKeyDictionary[Trace, dict[int, str]] = field(
+    _hits: WeakKeyDictionary[Trace, dict[int, str]] = field(
         default_factory=WeakKeyDictionary, repr=False
     )
 
@@ -42,7 +42,7 @@ class Breakpoint:
     def check(self, trace: Trace) -> None:
         """Compute and cache the hits in ``trace``. Raises `UsageError` if the location or expression is invalid."""
         if self.kind == "watch":
-            hits = _changes(trace, self.what)
+            hits = _watch_hits(trace, self.what)
         elif self.kind == "catch":
             raised = ((at, stop.error) for at, stop in enumerate(trace.stops) if stop.error)
             hits = {
@@ -53,36 +53,36 @@ class Breakpoint:
         else:
             hits = dict.fromkeys(stops_at(trace, self.what), "")
         if self.condition and hits:
-            found = trace.visit(
+            results = trace.visit(
                 (trace.stops[at].statement for at in hits),
                 lambda scope: bool(trace.code.evaluate(self.condition, scope).value),
             )
-            if found and not any(isinstance(each, bool) for each in found.values()):
-                raise UsageError(f"the condition fails there: {next(iter(found.values()))}")
+            if results and not any(isinstance(each, bool) for each in results.values()):
+                raise UsageError(f"the condition fails there: {next(iter(results.values()))}")
             hits = {
-                at: words
-                for at, words in hits.items()
-                if found.get(trace.stops[at].statement) is True
+                at: message
+                for at, message in hits.items()
+                if results.get(trace.stops[at].statement) is True
             }
-        self._known[trace] = hits
+        self._hits[trace] = hits
 
     def move(self, place: str) -> None:
         """Move the breakpoint to another location."""
         self.what = place
-        self._known.clear()
+        self._hits.clear()
 
     def hits(self, trace: Trace) -> dict[int, str]:
         """Return the stops that it hits, each with a message to display. In a fork there may be none."""
-        if trace not in self._known:
+        if trace not in self._hits:
             with suppress(UsageError):
                 self.check(trace)
-        return self._known.setdefault(trace, {})
+        return self._hits.setdefault(trace, {})
 
 
-def line_of(place: str) -> tuple[str, int] | None:
+def parse_line(place: str) -> tuple[str, int] | None:
     """Parse ``12`` or ``app.py:12`` into file and line; return None for any other string."""
-    found = re.fullmatch(r"(?:(.*):)?([0-9]{1,9})", place)
-    return None if found is None else (found[1] or "", int(found[2]))
+    match = re.fullmatch(r"(?:(.*):)?([0-9]{1,9})", place)
+    return None if match is None else (match[1] or "", int(match[2]))
 
 
 def stops_at(trace: Trace, place: str) -> list[int]:
@@ -92,12 +92,12 @@ def stops_at(trace: Trace, place: str) -> list[int]:
     (``event:TimerFired``). The result may be empty. Raises `UsageError` for a name that is in neither the history
     nor the code.
     """
-    if line := line_of(place):
+    if line := parse_line(place):
         file = line[0] or trace.code.file
-        same = {each for each in {stop.file for stop in trace.stops} if is_file(each, file)}
+        files = {each for each in {stop.file for stop in trace.stops} if matches_file(each, file)}
         stops = enumerate(trace.stops)
         return [
-            at for at, s in stops if s.line == line[1] and s.kind == "statement" and s.file in same
+            at for at, s in stops if s.line == line[1] and s.kind == "statement" and s.file in files
         ]
     pairs = zip(trace.event_stops, trace.events, strict=False)
     found = [at for at, event in pairs if place in _names(trace, event)]
@@ -108,7 +108,7 @@ def stops_at(trace: Trace, place: str) -> list[int]:
     found = found or [*called.values()]
     if not found and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):
         raise UsageError(
-            f"no event of this history is called `{place}`{near(place, [*places(trace), *trace.code.callables()])}"
+            f"no event of this history is called `{place}`{did_you_mean(place, [*places(trace), *trace.code.callables()])}"
         )
     return found
 
@@ -118,10 +118,10 @@ def places(trace: Trace) -> list[str]:
     return [*dict.fromkeys(name for event in trace.events for name in _names(trace, event) if name)]
 
 
-def near(word: str, known: Iterable[str], alike: float = 0.6) -> str:
+def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
     """Return ``; did you mean ...?`` with the closest known word, or an empty string if none is similar."""
     return "".join(
-        f"; did you mean `{each}`?" for each in get_close_matches(word, [*known], 1, alike)
+        f"; did you mean `{each}`?" for each in get_close_matches(word, [*known], 1, cutoff)
     )
 
 
@@ -131,14 +131,14 @@ def _names(trace: Trace, event: Event) -> tuple[str, ...]:
     return key, path, trace.name_of(path), f"event:{type(event).__name__}"
 
 
-def is_file(file: str, named: str) -> bool:
+def matches_file(file: str, name: str) -> bool:
     """Return whether a file name that the user typed refers to ``file``."""
-    return f"/{file}".endswith(f"/{named}") or Path(file).resolve() == Path(named).resolve()
+    return f"/{file}".endswith(f"/{name}") or Path(file).resolve() == Path(name).resolve()
 
 
-def _changes(trace: Trace, expression: str) -> dict[int, str]:
+def _watch_hits(trace: Trace, expression: str) -> dict[int, str]:
     """Return the statements that change the value of an expression, tracking each frame separately."""
-    texts, hits = trace.texts(expression), {}
+    texts, hits = trace.evaluate_everywhere(expression), {}
     last: dict[Frame, int] = {}
     for at, stop in enumerate(trace.stops):
         if stop.kind == "statement":

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait, Wait
     from raftoral.values import Value
 
-BRIEF: Final = 80
+VALUE_WIDTH: Final = 80
 """Number of characters of each value that a stop keeps."""
 
 
@@ -57,7 +57,7 @@ class Listener(Protocol):
         """Return a frame for a call of a pure function, or None if the call should not be traced."""
         ...
 
-    def stands_in(self, frame: Frame) -> None:
+    def set_frame(self, frame: Frame) -> None:
         """Report that a function has returned, so the running branch is back in ``frame``."""
         ...
 
@@ -77,14 +77,14 @@ class Code(ABC):
     line: int
     test_id: str
     """The run id that tests use. Local runs use it too, so that a recorded test sees the same id."""
-    names_with: str
+    name_separator: str
     """The separator between an argument's name and its value."""
 
     @abstractmethod
     def begin(self, listener: Listener | None = None) -> Begin:
-        """Return the function that starts a run. Its statements are reported only inside `listening`."""
+        """Return the function that starts a run. Its statements are reported only inside `tracing`."""
 
-    def listening(self, listener: Listener) -> AbstractContextManager[None]:
+    def tracing(self, listener: Listener) -> AbstractContextManager[None]:
         """Return a context manager within which running code reports to ``listener``."""
         return nullcontext()
 
@@ -106,7 +106,7 @@ class Code(ABC):
         """Evaluate the argument list of a call, and return an input for `stored_input`."""
 
     @abstractmethod
-    def stored_input(self, given: object) -> Value:
+    def stored_input(self, value: object) -> Value:
         """Validate an input as a node does, and return its stored form."""
 
     @abstractmethod
@@ -114,7 +114,7 @@ class Code(ABC):
         """Return the stored input of a run that started on other code. Raises if this code rejects it."""
 
     @abstractmethod
-    def mail_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+    def message_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
         """Return the field names and types of a signal or update. A single value has the empty name."""
 
     @abstractmethod
@@ -135,12 +135,12 @@ class Code(ABC):
 
     def call_text(self, name: str, fields: dict[str, str]) -> str:
         """Format a call with types in place of its arguments."""
-        inner = (f"{key}{self.names_with * bool(key)}{kind}" for key, kind in fields.items())
+        inner = (f"{key}{self.name_separator * bool(key)}{kind}" for key, kind in fields.items())
         return f"{name}({', '.join(inner)})"
 
     # -------------------------------------------------------------- expressions
     @abstractmethod
-    def outside(self) -> Any:
+    def empty_scope(self) -> Any:
         """Return a scope without variables, for use when no run is open."""
 
     @abstractmethod
@@ -160,7 +160,7 @@ class Code(ABC):
         """Return the value of an expression."""
 
     @abstractmethod
-    def answer(self, text: str, scope: Any, wait: Wait) -> Value:
+    def evaluate_result(self, text: str, scope: Any, wait: Wait) -> Value:
         """Evaluate an expression as the result of a step, check its type, and return its stored form."""
 
     @abstractmethod
@@ -173,27 +173,27 @@ class Code(ABC):
 
     # -------------------------------------------------------------- values
     @abstractmethod
-    def parts(self, whole: Typed) -> Iterator[tuple[str, Typed]]:
+    def parts(self, typed: Typed) -> Iterator[tuple[str, Typed]]:
         """Yield the fields or items of a value."""
 
     @abstractmethod
-    def pieces(self, whole: Typed) -> Iterator[str]:
+    def fragments(self, typed: Typed) -> Iterator[str]:
         """Format a value lazily, yielding fragments of its text."""
 
     @abstractmethod
-    def type_of(self, whole: Typed) -> str:
+    def type_of(self, typed: Typed) -> str:
         """Return the name of a value's type."""
 
-    def may_change(self, value: object) -> bool:
+    def is_mutable(self, value: object) -> bool:
         """Return whether a value may be mutated in place."""
         return False
 
-    def text(self, whole: Typed, columns: int = TEXT_MAX) -> str:
+    def text(self, typed: Typed, columns: int = TEXT_MAX) -> str:
         """Format a value in the workflow's language. Formatting stops after ``columns`` characters."""
         text = ""
-        for piece in self.pieces(whole):
-            text += piece
+        for fragment in self.fragments(typed):
+            text += fragment
             if len(text) > columns:
-                is_listed = text[0] in "[{" and isinstance(whole.value, list | dict | set)
-                return f"{text[:columns]}...{f' ({len(whole.value):,} items)' if is_listed else ''}"
+                is_collection = text[0] in "[{" and isinstance(typed.value, list | dict | set)
+                return f"{text[:columns]}...{f' ({len(typed.value):,} items)' if is_collection else ''}"
         return text

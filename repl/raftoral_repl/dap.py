@@ -44,7 +44,7 @@ def serve(session: Session, reader: BinaryIO, writer: BinaryIO) -> None:
     """Handle requests until the editor disconnects. Raises `UsageError` for a malformed message."""
     adapter, sent = _Adapter(session), 0
     for request in _requests(reader):
-        for message in adapter.answer(request):
+        for message in adapter.handle(request):
             sent += 1
             data = json.dumps({"seq": sent, **message}).encode()
             writer.write(b"Content-Length: %d\r\n\r\n%s" % (len(data), data))
@@ -76,14 +76,14 @@ class _Adapter:
         self._session = session
         self._events: list[Json] = []
         self._references: list[Reference] = []
-        self._sets: dict[str, list[int]] = {}
+        self._breakpoint_sets: dict[str, list[int]] = {}
         """The breakpoint numbers by source file or request kind. Each request replaces its whole set."""
-        self._editor: Json = {}
+        self._editor_options: Json = {}
         """The arguments of the editor's `initialize` request."""
 
-    def answer(self, request: Json) -> list[Json]:
+    def handle(self, request: Json) -> list[Json]:
         """Return the response to a request, followed by the events that it triggers."""
-        name, given = str(request.get("command")), request.get("arguments") or {}
+        name, arguments = str(request.get("command")), request.get("arguments") or {}
         response = {
             "type": "response",
             "request_seq": request.get("seq"),
@@ -94,152 +94,165 @@ class _Adapter:
         handler = getattr(self, f"on_{name.lower()}", None)
         try:
             if name in _MOVES:
-                response |= {"body": self._move(*_MOVES[name], given), "success": True}
+                response |= {"body": self._move(*_MOVES[name], arguments), "success": True}
             elif handler is None:
                 response["message"] = f"a recorded run has no `{name}`"
             else:
-                response |= {"body": handler(given) or {}, "success": True}
+                response |= {"body": handler(arguments) or {}, "success": True}
         except RaftoralError as error:
             response["message"] = str(error)
         except (LookupError, TypeError, AttributeError) as error:
             response["message"] = f"the arguments do not fit `{name}`: {error!r}"
         return [response, *self._events]
 
-    def _event(self, name: str, **body: Any) -> None:
+    def _send_event(self, name: str, **body: Any) -> None:
         self._events.append({"type": "event", "event": name, "body": body})
 
     # -------------------------------------------------------------- the session
-    def _first(self, what: str) -> int:
+    def _first_index(self, what: str) -> int:
         """Return whether the editor counts ``lines`` or ``columns`` from 0 or from 1."""
-        return int(self._editor.get(f"{what}StartAt1") is not False)
+        return int(self._editor_options.get(f"{what}StartAt1") is not False)
 
-    def _path(self, given: str) -> str:
+    def _path(self, location: str) -> str:
         """Convert a path or URI from the editor to a file path."""
-        is_uri = self._editor.get("pathFormat") == "uri" and given.startswith("file:")
-        return url2pathname(urlparse(given).path) if is_uri else given
+        is_uri = self._editor_options.get("pathFormat") == "uri" and location.startswith("file:")
+        return url2pathname(urlparse(location).path) if is_uri else location
 
-    def on_initialize(self, given: Json) -> Json:
-        self._editor = given
-        able = (
+    def on_initialize(self, arguments: Json) -> Json:
+        self._editor_options = arguments
+        capabilities = (
             "StepBack", "ConfigurationDoneRequest", "ConditionalBreakpoints", "FunctionBreakpoints", "DataBreakpoints",
             "EvaluateForHovers",
         )  # fmt: skip
         filters = [{"filter": "raised", "label": "Errors"}]
-        return {**{f"supports{each}": True for each in able}, "exceptionBreakpointFilters": filters}
+        return {
+            **{f"supports{each}": True for each in capabilities},
+            "exceptionBreakpointFilters": filters,
+        }
 
-    def on_launch(self, given: Json) -> None:
-        if not isinstance(given.get("history"), str):
+    def on_launch(self, arguments: Json) -> None:
+        if not isinstance(arguments.get("history"), str):
             raise UsageError(
                 'the configuration needs "history": an .rhx file, a .rwf file with a test, or a run'
             )
         session = self._session
         session.sources = Sources(
-            Cluster(given.get("node") or session.sources.cluster.url), given.get("app")
+            Cluster(arguments.get("node") or session.sources.cluster.url), arguments.get("app")
         )
-        session.open(self._path(given["history"]), given.get("on") and self._path(given["on"]))
-        self._event("initialized")
+        session.open(
+            self._path(arguments["history"]), arguments.get("on") and self._path(arguments["on"])
+        )
+        self._send_event("initialized")
 
     on_attach = on_launch
 
     def on_configurationdone(self, _: Json) -> None:
-        self._stopped("entry")
+        self._send_stopped("entry")
 
     def on_disconnect(self, _: Json) -> None:
-        self._event("terminated")
+        self._send_event("terminated")
 
     # -------------------------------------------------------------- breakpoint requests
-    def _replace(self, which: str, new: list[Breakpoint]) -> Json:
-        session, answers = self._session, list[Json]()
-        for number in self._sets.pop(which, ()):
+    def _replace_breakpoints(self, which: str, new: list[Breakpoint]) -> Json:
+        session, results = self._session, list[Json]()
+        for number in self._breakpoint_sets.pop(which, ()):
             session.breakpoints.pop(number, None)
         for each in new:
             try:
-                self._sets.setdefault(which, []).append(session.add(each))
-                why = "" if each.hits(session.trace) else "this run never stops here"
+                self._breakpoint_sets.setdefault(which, []).append(session.add(each))
+                reason = "" if each.hits(session.trace) else "this run never stops here"
             except RaftoralError as error:
-                why = str(error)
-            answers.append({"verified": not why, "message": why})
-        return {"breakpoints": answers}
+                reason = str(error)
+            results.append({"verified": not reason, "message": reason})
+        return {"breakpoints": results}
 
-    def on_setbreakpoints(self, given: Json) -> Json:
-        file = self._path(given["source"].get("path") or given["source"]["name"])
-        wanted, shift = given.get("breakpoints", ()), 1 - self._first("lines")
-        return self._replace(
+    def on_setbreakpoints(self, arguments: Json) -> Json:
+        file = self._path(arguments["source"].get("path") or arguments["source"]["name"])
+        requested, shift = arguments.get("breakpoints", ()), 1 - self._first_index("lines")
+        return self._replace_breakpoints(
             file,
             [
                 Breakpoint("break", f"{file}:{b['line'] + shift}", b.get("condition") or "")
-                for b in wanted
+                for b in requested
             ],
         )
 
-    def on_setfunctionbreakpoints(self, given: Json) -> Json:
-        return self._replace(
+    def on_setfunctionbreakpoints(self, arguments: Json) -> Json:
+        return self._replace_breakpoints(
             "",
             [
                 Breakpoint("break", b["name"], b.get("condition") or "")
-                for b in given["breakpoints"]
+                for b in arguments["breakpoints"]
             ],
         )
 
-    def on_setexceptionbreakpoints(self, given: Json) -> Json:
-        return self._replace(" errors", [Breakpoint("catch", "") for _ in given["filters"]])
-
-    def on_databreakpointinfo(self, given: Json) -> Json:
-        is_variable = given["name"] in self._session.stop.variables
-        return {"dataId": given["name"] if is_variable else None, "description": given["name"]}
-
-    def on_setdatabreakpoints(self, given: Json) -> Json:
-        return self._replace(
-            " data", [Breakpoint("watch", b["dataId"]) for b in given["breakpoints"]]
+    def on_setexceptionbreakpoints(self, arguments: Json) -> Json:
+        return self._replace_breakpoints(
+            " errors", [Breakpoint("catch", "") for _ in arguments["filters"]]
         )
 
-    def _move(self, how: Move, direction: int, given: Json) -> Json:
-        self._session.focus = self._tops().get(given.get("threadId", 0), self._session.at)
+    def on_databreakpointinfo(self, arguments: Json) -> Json:
+        is_variable = arguments["name"] in self._session.stop.variables
+        return {
+            "dataId": arguments["name"] if is_variable else None,
+            "description": arguments["name"],
+        }
+
+    def on_setdatabreakpoints(self, arguments: Json) -> Json:
+        return self._replace_breakpoints(
+            " data", [Breakpoint("watch", b["dataId"]) for b in arguments["breakpoints"]]
+        )
+
+    def _move(self, how: Move, direction: int, arguments: Json) -> Json:
+        self._session.focus = self._innermost_stops().get(
+            arguments.get("threadId", 0), self._session.at
+        )
         self._session.move(how, direction)
-        self._stopped("breakpoint" if self._session.hit else "step")
+        self._send_stopped("breakpoint" if self._session.hit else "step")
         return {"allThreadsContinued": True}
 
-    def _stopped(self, reason: str) -> None:
+    def _send_stopped(self, reason: str) -> None:
         session, self._references = self._session, []
-        stop, thread = session.stop, next(iter(self._tops()))
+        stop, thread = session.stop, next(iter(self._innermost_stops()))
         for line in words.ending(session.run.current) if stop.kind == "end" else ():
-            self._event("output", output=f"{line.text}\n")
+            self._send_event("output", output=f"{line.text}\n")
         reason = "exception" if stop.error else reason
-        self._event(
+        self._send_event(
             "stopped", reason=reason, text=stop.error, threadId=thread, allThreadsStopped=True
         )
 
     # -------------------------------------------------------------- frames and values
-    def _tops(self) -> dict[int, int]:
+    def _innermost_stops(self) -> dict[int, int]:
         """Return the innermost stop of each thread by thread id, starting with the current thread."""
         trace, at = self._session.trace, self._session.at
         ids = {each.frame: number for number, each in enumerate(trace.threads, 1)}
-        own = {next(ids[frame] for frame in trace.stops[at].frame.chain() if frame in ids): at}
-        return own | {number + 1: stop for number, stop in trace.branches(at).items()} | own
+        current = {next(ids[frame] for frame in trace.stops[at].frame.chain() if frame in ids): at}
+        return current | {number + 1: stop for number, stop in trace.branches(at).items()} | current
 
     def on_threads(self, _: Json) -> Json:
         threads = self._session.trace.threads
         return {
             "threads": [
-                {"id": each, "name": threads[each - 1].frame.name} for each in sorted(self._tops())
+                {"id": each, "name": threads[each - 1].frame.name}
+                for each in sorted(self._innermost_stops())
             ]
         }
 
-    def on_stacktrace(self, given: Json) -> Json:
+    def on_stacktrace(self, arguments: Json) -> Json:
         trace, frames = self._session.trace, []
-        for at in trace.stack(self._tops()[given["threadId"]]):
+        for at in trace.stack(self._innermost_stops()[arguments["threadId"]]):
             stop = trace.stops[at]
             source = self._source(stop.file)
             frames.append(
                 {
                     "id": at,
                     "name": stop.frame.name,
-                    "line": stop.line - 1 + self._first("lines"),
-                    "column": self._first("columns"),
+                    "line": stop.line - 1 + self._first_index("lines"),
+                    "column": self._first_index("columns"),
                     "source": source,
                 }
             )
-        return {"stackFrames": frames[given.get("startFrame", 0) :], "totalFrames": len(frames)}
+        return {"stackFrames": frames[arguments.get("startFrame", 0) :], "totalFrames": len(frames)}
 
     def _source(self, file: str) -> Json:
         """Return a DAP source. It points to the file on disk only if that matches the code being replayed."""
@@ -247,7 +260,7 @@ class _Adapter:
         running = Source(file, "\n".join(self._session.trace.code.lines(file))).clean().text
         if path.is_file() and Source.from_bytes(file, path.read_bytes()).clean().text == running:
             path = path.resolve()
-            as_uri = self._editor.get("pathFormat") == "uri"
+            as_uri = self._editor_options.get("pathFormat") == "uri"
             return {"name": path.name, "path": path.as_uri() if as_uri else str(path)}
         return {"name": path.name, "sourceReference": 1}
 
@@ -255,45 +268,45 @@ class _Adapter:
         code = self._session.trace.code
         return {"content": "\n".join(code.lines(code.file))}
 
-    def _refer(self, reference: Reference) -> int:
+    def _add_reference(self, reference: Reference) -> int:
         self._references.append(reference)
         return len(self._references)
 
-    def _shown(self, value: Typed, reference: Reference) -> Json:
+    def _describe_value(self, value: Typed, reference: Reference) -> Json:
         code = self._session.trace.code
-        number = self._refer(reference) if any(code.parts(value)) else 0
+        number = self._add_reference(reference) if any(code.parts(value)) else 0
         return {
             "value": code.text(value, 200),
             "type": code.type_of(value),
             "variablesReference": number,
         }
 
-    def on_scopes(self, given: Json) -> Json:
-        number = self._refer((given["frameId"], "", ()))
+    def on_scopes(self, arguments: Json) -> Json:
+        number = self._add_reference((arguments["frameId"], "", ()))
         return {"scopes": [{"name": "Variables", "variablesReference": number, "expensive": False}]}
 
-    def on_variables(self, given: Json) -> Json:
-        at, text, way = self._references[given["variablesReference"] - 1]
+    def on_variables(self, arguments: Json) -> Json:
+        at, text, path = self._references[arguments["variablesReference"] - 1]
         code = self._session.trace.code
 
-        def listed(scope: Any) -> list[Json]:
+        def list_parts(scope: Any) -> list[Json]:
             parts = dict(code.parts(code.evaluate(text, scope))) if text else code.variables(scope)
-            for name in way:
+            for name in path:
                 parts = dict(code.parts(parts[name]))
             shown = islice(parts.items(), PARTS_MAX)
             return [
-                {"name": name, **self._shown(part, (at, text, (*way, name)))}
+                {"name": name, **self._describe_value(part, (at, text, (*path, name)))}
                 for name, part in shown
             ]
 
-        return {"variables": self._session.trace.look(at, listed)}
+        return {"variables": self._session.trace.with_scope(at, list_parts)}
 
-    def on_evaluate(self, given: Json) -> Json:
-        session, text = self._session, given["expression"]
-        at, code = given.get("frameId", session.at), session.trace.code
-        if given.get("context") != "repl" or text in session.trace.stops[at].variables:
-            shown = session.trace.look(
-                at, lambda scope: self._shown(code.evaluate(text, scope), (at, text, ()))
+    def on_evaluate(self, arguments: Json) -> Json:
+        session, text = self._session, arguments["expression"]
+        at, code = arguments.get("frameId", session.at), session.trace.code
+        if arguments.get("context") != "repl" or text in session.trace.stops[at].variables:
+            shown = session.trace.with_scope(
+                at, lambda scope: self._describe_value(code.evaluate(text, scope), (at, text, ()))
             )
             return {"result": shown.pop("value"), **shown}
         if text.split()[:1] == ["follow"]:
@@ -303,7 +316,7 @@ class _Adapter:
             result = "\n".join(line.text for line in execute(session, text))
         except EOFError:
             result = ""
-            self._event("terminated")
+            self._send_event("terminated")
         if (session.trace, session.at) != before:
-            self._stopped("goto")
+            self._send_stopped("goto")
         return {"result": result, "variablesReference": 0}

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from raftoral_repl.session import Session
 
-_SHORT: Final = {
+_ABBREVIATIONS: Final = {
     "s": "step",
     "b": "back",
     "g": "goto",
@@ -39,7 +39,7 @@ def run_script(session: Session, lines: Iterable[str], name: str) -> int:
             continue
         print(*(line.text for line in printable([session.prompt + text.strip()])))
         try:
-            for command in _current(session, *text.split()):
+            for command in _translate(session, *text.split()):
                 for line in execute(session, command):
                     print(line.text)
         except EOFError:
@@ -55,11 +55,15 @@ def run_script(session: Session, lines: Iterable[str], name: str) -> int:
     return 1
 
 
-def _current(session: Session, word: str, *given: str) -> list[str]:
+def _translate(session: Session, word: str, *arguments: str) -> list[str]:
     """Translate a line of a deprecated script into current commands."""
-    names = [_SHORT[word]] if word in _SHORT else [n for n in _SHORT.values() if n.startswith(word)]
-    position, rest = session.stop.position, " ".join(given)
-    match names, given:
+    names = (
+        [_ABBREVIATIONS[word]]
+        if word in _ABBREVIATIONS
+        else [n for n in _ABBREVIATIONS.values() if n.startswith(word)]
+    )
+    position, rest = session.stop.position, " ".join(arguments)
+    match names, arguments:
         case ["step"], _:
             return [f"event {rest}"]
         case ["back"], _:
@@ -68,7 +72,7 @@ def _current(session: Session, word: str, *given: str) -> list[str]:
             line = session.stop.line
             return [f"list {max(1, line - int(around))}, {line + int(around)}"]
         case ["vars"], (_, *_):
-            return [f"print {name}" for name in given]
+            return [f"print {name}" for name in arguments]
         case ["history"], (_, *_) if rest != "all":
             return [f"history /{rest}"]
         case ["show"], ():
@@ -78,4 +82,4 @@ def _current(session: Session, word: str, *given: str) -> list[str]:
         case [name], _:
             return [f"{name} {rest}"]
         case _:
-            raise UsageError(f"`{word}` is not one of {', '.join(_SHORT.values())}")
+            raise UsageError(f"`{word}` is not one of {', '.join(_ABBREVIATIONS.values())}")

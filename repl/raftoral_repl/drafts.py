@@ -14,7 +14,7 @@ from raftoral.errors import RaftoralError, UsageError
 from raftoral.lang.inspecting import Inspector
 from raftoral.registry.apps import INSTALLED, load_app
 from raftoral.registry.files import beside
-from raftoral_repl.breakpoints import near
+from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.python import Project, PythonCode
 from raftoral_repl.rwf import RwfCode, source_of
 
@@ -35,31 +35,33 @@ class Draft:
         self.registry: Registry | None = None
         self.problem = ""
         self.has_tests = False
-        self._any: Code | None = None
+        self._expression_code: Code | None = None
         self._stamps: dict[str, object] = {}
         self._modules: dict[str, Any] = {}
         self.load()
 
     @property
-    def is_saved(self) -> bool:
+    def has_changed(self) -> bool:
         """Whether the file or one of its imports has changed since it was loaded."""
         return any(_stamp(file) != stamp for file, stamp in self._stamps.items())
 
     @property
     def code(self) -> Code:
         """Code in which expressions can be evaluated without a run."""
-        if self._any is None:
+        if self._expression_code is None:
             raise UsageError(f"{self.path} has mistakes; correct and save it, or type `reload`")
-        return self._any
+        return self._expression_code
 
     def workflow(self, name: str, version: int = 0) -> Code:
         """Return the given version of a workflow, falling back to the newest."""
-        found = [each for each in self.codes if each.definition.name == name]
-        if not found:
-            known = [each.definition.name for each in self.codes]
-            has = f"; it has {', '.join(dict.fromkeys(known)) or 'none'}"
-            raise UsageError(f"{self.path} has no workflow {name}{near(name, known) or has}")
-        return max(found, key=lambda c: (c.definition.version == version, c.definition.version))
+        versions = [each for each in self.codes if each.definition.name == name]
+        if not versions:
+            names = [each.definition.name for each in self.codes]
+            available = f"; it has {', '.join(dict.fromkeys(names)) or 'none'}"
+            raise UsageError(
+                f"{self.path} has no workflow {name}{did_you_mean(name, names) or available}"
+            )
+        return max(versions, key=lambda c: (c.definition.version == version, c.definition.version))
 
     def load(self) -> None:
         """Reload the file and its imports. An error sets ``problem`` and leaves the code unchanged."""
@@ -79,15 +81,15 @@ class Draft:
     def _load_rwf(self) -> None:
         read = beside(Path(self.path))
 
-        def watched(path: str) -> Source | None:
+        def read_and_watch(path: str) -> Source | None:
             file = str(Path(self.path).parent / path)
             self._stamps[file] = _stamp(file)
             return read(path)
 
-        inspector = Inspector(source_of(self.path), watched)
+        inspector = Inspector(source_of(self.path), read_and_watch)
         family: list[Code] = []
         family += (RwfCode(inspector.of(unit), family) for unit in inspector.units)
-        self.codes, self._any = family, family[0] if family else RwfCode(inspector)
+        self.codes, self._expression_code = family, family[0] if family else RwfCode(inspector)
         self.has_tests = inspector.has_tests
 
     def _load_python(self) -> None:
@@ -97,53 +99,53 @@ class Draft:
         linecache.checkcache()
         before, stem = {**sys.modules}, Path(self.path).stem
         # Python validates cached bytecode by size and mtime in whole seconds, which can miss a quick edit.
-        writes, sys.dont_write_bytecode = sys.dont_write_bytecode, True
+        old_setting, sys.dont_write_bytecode = sys.dont_write_bytecode, True
         try:
             registry = load_app(self.spec, "")
             project = Project([*registry.workflows.values()], vars(sys.modules[stem]))
             codes: list[Code] = [project.code(each) for each in registry.workflows.values()]
         except BaseException as error:
-            for name in self._own_modules(before):
+            for name in self._user_modules(before):
                 del sys.modules[name]
             sys.modules.update(self._modules)
-            for file in _files_of(error.__cause__ or error):
+            for file in _files_in_traceback(error.__cause__ or error):
                 self._stamps.setdefault(file, _stamp(file))
             raise
         finally:
-            sys.dont_write_bytecode = writes
-        self._modules = self._own_modules(before)
+            sys.dont_write_bytecode = old_setting
+        self._modules = self._user_modules(before)
         for module in self._modules.values():
             project.lines(
                 module.__file__
             )  # Cache the source now; it may change before it is shown.
             self._stamps.setdefault(module.__file__, _stamp(module.__file__))
         self.registry, self.codes = registry, codes
-        self._any = codes[0] if codes else PythonCode.without_workflow(project)
+        self._expression_code = codes[0] if codes else PythonCode.without_workflow(project)
 
-    def _own_modules(self, before: dict[str, Any]) -> dict[str, Any]:
+    def _user_modules(self, before: dict[str, Any]) -> dict[str, Any]:
         """Return the modules of the user's project that were imported since ``before``."""
         return {
             name: module
             for name, module in [*sys.modules.items()]
-            if before.get(name) is not module and _is_own(getattr(module, "__file__", None))
+            if before.get(name) is not module and _is_user_file(getattr(module, "__file__", None))
         }
 
 
-def _is_own(file: str | None) -> bool:
+def _is_user_file(file: str | None) -> bool:
     return bool(file) and not str(file).startswith((*INSTALLED, str(Path(__file__).parent)))
 
 
-def _files_of(error: BaseException) -> list[str]:
+def _files_in_traceback(error: BaseException) -> list[str]:
     """Return the user's files that are involved in a failed import."""
     files, frame = [getattr(error, "filename", None)], error.__traceback__
     while frame is not None:
         files.append(frame.tb_frame.f_code.co_filename)
         frame = frame.tb_next
-    return [str(file) for file in files if _is_own(file)]
+    return [str(file) for file in files if _is_user_file(file)]
 
 
 def _stamp(file: str) -> object:
     with suppress(OSError, ValueError):
-        found = os.stat(file)  # noqa: PTH116
-        return found.st_mtime_ns, found.st_size, found.st_ino
+        status = os.stat(file)  # noqa: PTH116
+        return status.st_mtime_ns, status.st_size, status.st_ino
     return None

@@ -26,7 +26,7 @@ from raftoral.replay.waits import (
     TokenWait,
     UpdateWait,
 )
-from raftoral_repl.history import NEXT, History, Recorded
+from raftoral_repl.history import NEXT, History, RecordedEvent
 from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:
@@ -47,47 +47,51 @@ RUNS_MAX: Final = 2_000
 
 
 @dataclass
-class Common:
+class SharedState:
     """State shared by all runs of one fork."""
 
     clock: int
-    turn: int
-    chance: Random
+    sequence: int
+    rng: Random
     mocks: dict[str, object]
     is_local: bool
     runs: int = 0
 
 
-class Known(NamedTuple):
+class Candidate(NamedTuple):
     """A queue of recorded events whose head can be applied next."""
 
-    queue: deque[Recorded]
+    queue: deque[RecordedEvent]
     wait: Wait | None
     run: ForkRun
 
 
-def fresh(code: Code, run_id: str, started: h.RunStarted, old: History | None = None) -> History:
+def initial_history(
+    code: Code, run_id: str, started: h.RunStarted, old: History | None = None
+) -> History:
     """Return a history with only a start event. The results and children of ``old`` are kept for reuse."""
-    one = code.definition
-    started = started._replace(name=one.name, version=one.version, meaning_hash=one.meaning_hash)
+    definition = code.definition
+    started = started._replace(
+        name=definition.name, version=definition.version, meaning_hash=definition.meaning_hash
+    )
     trace = Trace(code, RunId(run_id), [h.encode(started, floats=True)])
     if old is None:
-        return History("", trace, [started.at], started.at, turns=[0])
+        return History("", trace, [started.at], started.at, sequence=[0])
     return replace(
         old,
         trace=trace,
         times=[started.at],
         clock=started.at,
-        turns=[0],
-        unused=[*old.answers(1)],
+        sequence=[0],
+        unused_events=[*old.external_events(1)],
         children={},
-        spare={**old.spare, **old.children},
+        unused_children={**old.unused_children, **old.children},
     )
 
 
-def first_event(given: Value, at: int, parent: str = "", generation: int = 0) -> h.RunStarted:
-    """Return a start event for `fresh`, which fills in the workflow."""
-    return h.RunStarted("", 0, "", given, Millis(at), parent, generation, CURRENT.number)
+def start_event(input_value: Value, at: int, parent: str = "", generation: int = 0) -> h.RunStarted:
+    """Return a start event for `initial_history`, which fills in the workflow."""
+    return h.RunStarted("", 0, "", input_value, Millis(at), parent, generation, CURRENT.number)
 
 
 class ForkRun:
@@ -97,35 +101,39 @@ class ForkRun:
     """
 
     def __init__(
-        self, common: Common, base: History, cut_of: Callable[[History], int], depth: int = 0
+        self, shared: SharedState, base: History, cut_of: Callable[[History], int], depth: int = 0
     ) -> None:
         cut = self._cut = cut_of(base)
-        self._common, self._base, self._depth = common, base, depth
+        self._shared, self._base, self._depth = shared, base, depth
         self._code, self._last = base.trace.code, base.trace.events[cut - 1]
         self._events, self._times = [*base.trace.history[:cut]], [*base.times[:cut]]
-        self._turns = [*(base.turns or range(cut))[:cut]]
-        self._recorded: defaultdict[str, deque[Recorded]] = defaultdict(deque)
-        for one in base.answers(cut):
-            is_mail = isinstance(one.event, h.SignalReceived | h.UpdateAnswered)
+        self._sequence = [*(base.sequence or range(cut))[:cut]]
+        self._recorded: defaultdict[str, deque[RecordedEvent]] = defaultdict(deque)
+        for entry in base.external_events(cut):
+            is_message = isinstance(entry.event, h.SignalReceived | h.UpdateAnswered)
             self._recorded[
-                "" if one.wait is None else _box(one.wait) if is_mail else one.wait.path
-            ].append(one)
+                ""
+                if entry.wait is None
+                else _mailbox_key(entry.wait)
+                if is_message
+                else entry.wait.path
+            ].append(entry)
         self._failing: dict[str, BaseException] = {}
         self._lost: set[tuple[str, int]] = set()
-        self._request: tuple[str, Value] | None = None
-        self.mail, self.requests = [*base.mail], [*base.requests]
-        self._asked = {
+        self._replayed_update: tuple[str, Value] | None = None
+        self.signals, self.updates = [*base.signals], [*base.updates]
+        self._child_requests = {
             e.path: e for e in base.trace.events[:cut] if isinstance(e, h.ChildRequested)
         }
-        self._spare, self.children = {**base.spare}, dict[str, ForkRun]()
+        self._unused_children, self.children = {**base.unused_children}, dict[str, ForkRun]()
         self._closed = False
-        common.runs += 1
+        shared.runs += 1
         for path, child in base.children.items():
-            if path in self._asked or (path == NEXT and self.is_over):
-                if path == NEXT or base.runs_again(path):
-                    self.children[path] = ForkRun(common, child, cut_of, depth + 1)
+            if path in self._child_requests or (path == NEXT and self.has_ended):
+                if path == NEXT or base.can_rerun(path):
+                    self.children[path] = ForkRun(shared, child, cut_of, depth + 1)
             else:
-                self._spare[path] = child
+                self._unused_children[path] = child
 
     @cached_property
     def replay(self) -> Replay:
@@ -133,7 +141,7 @@ class ForkRun:
         return self._base.trace.replay(self._cut)
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether this generation has ended or has too many events."""
         is_last = isinstance(self._last, h.RunEnded | h.ContinuedAsNew)
         return is_last or len(self._events) >= 2 * h.HISTORY_EVENTS_MAX
@@ -156,37 +164,37 @@ class ForkRun:
 
     def history(self) -> History:
         """Return the resulting history of this run and its children."""
-        trace, common = self._base.trace, self._common
+        trace, shared = self._base.trace, self._shared
         if self._events != trace.history:
             trace = Trace(self._code, trace.run_id, self._events)
-        unused = (one for queue in self._recorded.values() for one in queue)
+        unused = (entry for queue in self._recorded.values() for entry in queue)
         return History(
             self._base.name,
             trace,
             self._times,
-            common.clock,
-            mail=self.mail,
-            unused=sorted(unused, key=lambda one: one[:2]),
-            mocks=common.mocks,
-            requests=self.requests,
+            shared.clock,
+            signals=self.signals,
+            unused_events=sorted(unused, key=lambda entry: entry[:2]),
+            mocks=shared.mocks,
+            updates=self.updates,
             children={path: child.history() for path, child in self.children.items()},
-            spare=self._spare,
-            turns=self._turns,
-            is_local=common.is_local,
+            unused_children=self._unused_children,
+            sequence=self._sequence,
+            is_local=shared.is_local,
         )
 
     # -------------------------------------------------------------- changes
     def drop(self, event: h.Event) -> None:
         """Discard an upcoming recorded event. Unless it is a failed attempt, discard the rest of its step too."""
         for key, queue in self._recorded.items():
-            self._recorded[key] = deque(one for one in queue if one.event is not event)
+            self._recorded[key] = deque(entry for entry in queue if entry.event is not event)
         if not isinstance(event, h.AttemptFailed) and path_of(event):
             self._recorded.pop(path_of(event), None)
-            self._forget_child(path_of(event))
+            self._drop_child(path_of(event))
 
-    def answer(self, wait: Wait, outcome: Outcome, *, at: int = 0, once: bool = False) -> None:
+    def resolve(self, wait: Wait, outcome: Outcome, *, at: int = 0, once: bool = False) -> None:
         """Give a pending step a result or an error. An error also applies to its retries, unless ``once``."""
-        self._common.clock = max(self._common.clock, at)
+        self._shared.clock = max(self._shared.clock, at)
         self._recorded.pop(wait.path, None)
         ok = not isinstance(outcome, BaseException)
         value = failure_of(outcome) if isinstance(outcome, BaseException) else outcome
@@ -196,7 +204,7 @@ class ForkRun:
                     self._failing[wait.path] = outcome
                 self.add(attempted(wait, outcome, self))
             case ChildWait():
-                self._forget_child(wait.path)
+                self._drop_child(wait.path)
                 self.add(h.ChildEnded(wait.path, ok, value))
             case CallbackWait():
                 self.add(h.CallbackEnded(wait.path, ok, value))
@@ -221,37 +229,46 @@ class ForkRun:
         return lost
 
     # -------------------------------------------------------------- advancing
-    def choices(self, *, recorded: bool) -> tuple[list[Known], list[tuple[Wait, object]]]:
+    def candidates(self, *, recorded: bool) -> tuple[list[Candidate], list[tuple[Wait, object]]]:
         """Return the recorded events that can come next (if ``recorded``), and the decisions for other steps."""
-        known: list[Known] = []
-        new: list[tuple[Wait, object]] = []
+        recorded_next: list[Candidate] = []
+        decisions: list[tuple[Wait, object]] = []
         for wait in self.replay.waits.values():
-            own, mail = (self._own(wait), self._mail(wait)) if recorded else (None, None)
-            known += [Known(queue, wait, self) for queue in (own, mail) if queue]
-            is_recorded = own or (
-                mail and path_of(mail[0].event) == wait.path and _asks(mail[0].wait) == _asks(wait)
+            results, messages = (
+                (self._recorded_results(wait), self._recorded_messages(wait))
+                if recorded
+                else (None, None)
             )
-            has_mail = (isinstance(wait, SignalWait) and self.signal(wait.effect.name)) or (
+            recorded_next += [
+                Candidate(queue, wait, self) for queue in (results, messages) if queue
+            ]
+            is_recorded = results or (
+                messages
+                and path_of(messages[0].event) == wait.path
+                and _request_key(messages[0].wait) == _request_key(wait)
+            )
+            has_message = (isinstance(wait, SignalWait) and self.signal(wait.effect.name)) or (
                 isinstance(wait, UpdateWait) and self.request(wait.effect.name)
             )
-            if not is_recorded or has_mail:
-                new.append((wait, decide(wait, self)))
+            if not is_recorded or has_message:
+                decisions.append((wait, decide(wait, self)))
         # A recorded cancellation must not overtake a step that needs a result from the user.
-        is_open = any(
-            isinstance(each, Begin) and not self._recorded.get(wait.path) for wait, each in new
+        needs_user = any(
+            isinstance(each, Begin) and not self._recorded.get(wait.path)
+            for wait, each in decisions
         )
-        if recorded and self._recorded.get("") and not is_open:
-            known.append(Known(self._recorded[""], None, self))
-        return known, new
+        if recorded and self._recorded.get("") and not needs_user:
+            recorded_next.append(Candidate(self._recorded[""], None, self))
+        return recorded_next, decisions
 
-    def _mail(self, wait: Wait) -> deque[Recorded] | None:
-        queue = self._recorded.get(_box(wait))
+    def _recorded_messages(self, wait: Wait) -> deque[RecordedEvent] | None:
+        queue = self._recorded.get(_mailbox_key(wait))
         return queue if queue and self._code.accepts(wait, queue[0].event) else None
 
-    def _own(self, wait: Wait) -> deque[Recorded] | None:
+    def _recorded_results(self, wait: Wait) -> deque[RecordedEvent] | None:
         """Return the recorded events of a step, or None if the next one is no longer valid."""
         queue = self._recorded.get(wait.path)
-        if not queue or _asks(queue[0].wait) != _asks(wait):
+        if not queue or _request_key(queue[0].wait) != _request_key(wait):
             return None
         match queue[0].event:
             case h.TimerStarted() if (
@@ -268,16 +285,16 @@ class ForkRun:
                 pass
         return queue
 
-    def carry_out(self, wait: Wait, decision: object) -> bool:
+    def apply_decision(self, wait: Wait, decision: object) -> bool:
         """Carry out an owner's decision if it needs neither time nor user input. Return whether it did."""
-        mocks = self._common.mocks
+        mocks = self._shared.mocks
         if isinstance(decision, SetAside):
             raise UsageError(f"the signal does not fit: {decision.reason}")
         if isinstance(decision, Settle):
             if isinstance(decision.event, h.SignalReceived) and isinstance(wait, SignalWait):
-                self.mail.remove((wait.effect.name, decision.event.value))
-            elif isinstance(wait, UpdateWait) and self._request is None:
-                self.requests.remove(next(r for r in self.requests if r[0] == wait.effect.name))
+                self.signals.remove((wait.effect.name, decision.event.value))
+            elif isinstance(wait, UpdateWait) and self._replayed_update is None:
+                self.updates.remove(next(r for r in self.updates if r[0] == wait.effect.name))
             self.add(decision.event)
             return True
         if isinstance(decision, Begin) and isinstance(wait, ComputeWait):
@@ -293,20 +310,20 @@ class ForkRun:
                 self.add(h.ChildEnded(wait.path, last.status == "completed", last.value))
                 return True
             if wait.effect.name in mocks:
-                self.answer(wait, self._code.mocked(wait, mocks[wait.effect.name]))
+                self.resolve(wait, self._code.mocked(wait, mocks[wait.effect.name]))
                 return True
         return False
 
-    def repeat(self, one: Recorded, wait: Wait | None) -> None:
+    def reapply(self, entry: RecordedEvent, wait: Wait | None) -> None:
         """Apply a recorded event again."""
-        self._common.clock = max(self._common.clock, one.time)
-        event = one.event
+        self._shared.clock = max(self._shared.clock, entry.time)
+        event = entry.event
         match event, wait:
             case h.UpdateAnswered(), UpdateWait():
                 # Run the handler again: the code may respond differently now.
-                self._request = event.update_id, event.value
-                self.carry_out(wait, decide(wait, self))
-                self._request = None
+                self._replayed_update = event.update_id, event.value
+                self.apply_decision(wait, decide(wait, self))
+                self._replayed_update = None
             case h.SignalReceived(), SignalWait():
                 self.add(event._replace(path=wait.path))
             case h.ActivityEnded(), ComputeWait():
@@ -322,12 +339,12 @@ class ForkRun:
     def add_yielded(self) -> None:
         """Add the events that the code has yielded, and start or close children accordingly."""
         added = []
-        while not self.is_over and (oldest := self.replay.oldest_yielded) is not None:
+        while not self.has_ended and (oldest := self.replay.oldest_yielded) is not None:
             self._feed(oldest[0])
             added.append(self._last)
         for event in added:
             if isinstance(event, h.ChildRequested):
-                self._asked[event.path] = event
+                self._child_requests[event.path] = event
                 self._start_child(event)
             elif isinstance(event, h.ChildAbandoned):
                 self._close_child(event.path)
@@ -340,17 +357,19 @@ class ForkRun:
     def _feed(self, data: bytes) -> None:
         self.replay.feed(data)
         if not h.is_beside(data):
-            self._common.turn += 1
+            self._shared.sequence += 1
             self._last = h.decode(data)
             self._events.append(data)
-            self._times.append(self._common.clock)
-            self._turns.append(self._common.turn)
+            self._times.append(self._shared.clock)
+            self._sequence.append(self._shared.sequence)
 
     # -------------------------------------------------------------- children
     def _start_child(self, event: h.ChildRequested) -> None:
         """Start a child locally, unless it is mocked, has a recorded result, or its code is unavailable."""
-        wait, old = self.replay.waits.get(event.path), self._spare.get(event.path)
-        if (event.name in self._common.mocks and old is None) or (wait and self._own(wait)):
+        wait, old = self.replay.waits.get(event.path), self._unused_children.get(event.path)
+        if (event.name in self._shared.mocks and old is None) or (
+            wait and self._recorded_results(wait)
+        ):
             return
         code = self._code.sibling(event.name, event.version)
         if code is None and old is not None and old.started.name == event.name:
@@ -358,62 +377,70 @@ class ForkRun:
         if code is None:
             return
         try:
-            given = code.stored_input(event.input)
+            input_value = code.stored_input(event.input)
         except RaftoralError as error:
             if wait is not None:
-                self.answer(wait, error)
+                self.resolve(wait, error)
             return
         self._start(
-            event.path, code, event.id, first_event(given, self.now(), self._base.trace.run_id)
+            event.path,
+            code,
+            event.id,
+            start_event(input_value, self.now(), self._base.trace.run_id),
         )
 
     def _restart(self, event: h.ContinuedAsNew) -> None:
         started = self._base.started
-        if self._common.is_local or self._depth:
-            again = first_event(event.input, self.now(), started.parent, started.generation + 1)
-            self._start(NEXT, self._code, self._base.trace.run_id, again)
+        if self._shared.is_local or self._depth:
+            next_start = start_event(
+                event.input, self.now(), started.parent, started.generation + 1
+            )
+            self._start(NEXT, self._code, self._base.trace.run_id, next_start)
 
     def _start(self, path: str, code: Code, run_id: str, started: h.RunStarted) -> None:
-        if self._depth >= DEPTH_MAX or self._common.runs >= RUNS_MAX:
+        if self._depth >= DEPTH_MAX or self._shared.runs >= RUNS_MAX:
             return
-        base = fresh(code, run_id, started, self._spare.pop(path, None))
-        child = self.children[path] = ForkRun(self._common, base, lambda _: 1, self._depth + 1)
+        base = initial_history(code, run_id, started, self._unused_children.pop(path, None))
+        child = self.children[path] = ForkRun(self._shared, base, lambda _: 1, self._depth + 1)
         if path == NEXT:  # Carry unreceived signals and updates over.
-            child.mail, child.requests = self.mail + child.mail, self.requests + child.requests
-            self.mail, self.requests = [], []
+            child.signals, child.updates = (
+                self.signals + child.signals,
+                self.updates + child.updates,
+            )
+            self.signals, self.updates = [], []
         child.add_yielded()
 
     def _close_child(self, path: str) -> None:
-        if path in self.children and self._asked[path].close != "abandon":
-            self.children[path]._newest._stop(self._asked[path].close)  # noqa: SLF001
+        if path in self.children and self._child_requests[path].close != "abandon":
+            self.children[path]._newest._stop(self._child_requests[path].close)  # noqa: SLF001
 
     def _stop(self, policy: str) -> None:
-        if not self.is_over and not self._closed:
+        if not self.has_ended and not self._closed:
             self._closed, reason = True, "its parent no longer waits for it"
             self._recorded.pop("", None)
             ended = h.RunEnded("terminated", ["Terminated", reason, {}])
             self.add(h.CancelRequested(reason) if policy == "cancel" else ended)
 
-    def _forget_child(self, path: str) -> None:
+    def _drop_child(self, path: str) -> None:
         if (child := self.children.pop(path, None)) is not None:
             child.close()
 
     # -------------------------------------------------------------- facts for `decide`
     def now(self) -> Millis:
-        return Millis(self._common.clock)
+        return Millis(self._shared.clock)
 
     def chance(self, below: int) -> int:
-        return self._common.chance.randrange(below)
+        return self._shared.rng.randrange(below)
 
     def token(self, path: str) -> str:
         return f"token of {path} in a fork"
 
     def signal(self, name: str) -> tuple[str, Value] | None:
-        return next((("debugger", payload) for each, payload in self.mail if each == name), None)
+        return next((("debugger", payload) for each, payload in self.signals if each == name), None)
 
     def request(self, name: str) -> tuple[str, Value] | None:
-        sent = (("debugger", payload) for each, payload in self.requests if each == name)
-        return self._request or next(sent, None)
+        sent = (("debugger", payload) for each, payload in self.updates if each == name)
+        return self._replayed_update or next(sent, None)
 
     def last_beat(self, path: str) -> Millis:
         opened = (
@@ -421,7 +448,7 @@ class ForkRun:
             for data, time in zip(reversed(self._events), reversed(self._times), strict=True)
             if h.is_kind(data, h.CallbackOpened) and path_of(h.decode(data)) == path
         )
-        return Millis(next(opened)) if self._common.is_local else self.now()
+        return Millis(next(opened)) if self._shared.is_local else self.now()
 
     def answered(self, path: str, call: bytes) -> None:
         return None
@@ -439,12 +466,12 @@ class ForkRun:
         return (path, getattr(self.replay.waits[path], "attempt", 0)) not in self._lost
 
 
-def _box(wait: Wait) -> str:
+def _mailbox_key(wait: Wait) -> str:
     """Return the key of the mailbox that a step reads. It starts with a slash, so it cannot be a path."""
     return f"/{wait.effect.name}" if isinstance(wait, SignalWait | UpdateWait) else "/"
 
 
-def _asks(wait: Wait | None) -> Any:
+def _request_key(wait: Wait | None) -> Any:
     """Return a key that is equal for two steps if the result of one is valid for the other."""
     match wait:
         case ComputeWait():

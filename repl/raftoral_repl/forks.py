@@ -19,18 +19,18 @@ from raftoral.errors import UsageError
 from raftoral.owner.decisions import Later
 from raftoral.replay import history as h
 from raftoral.replay.waits import ComputeWait, TimerWait
-from raftoral_repl.fork_run import Common, ForkRun
+from raftoral_repl.fork_run import ForkRun, SharedState
 from raftoral_repl.trace import path_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftoral.replay.waits import Wait
-    from raftoral_repl.fork_run import Known
+    from raftoral_repl.fork_run import Candidate
     from raftoral_repl.history import History, Route
 
 
-class Forking:
+class ForkBuilder:
     """Builds a fork of the tree ``base``, from the time when the run at ``route`` had ``cut`` events.
 
     The attribute ``run`` is that run.
@@ -40,18 +40,18 @@ class Forking:
         self._base, target = base, base.at(route)
         is_end = cut == len(target.times)
         clock = base.clock if is_end else target.times[cut - 1]
-        turn = max((each.turns or [len(each.times)])[-1] for _, each in base.tree())
-        chance = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
-        self._common = Common(clock, turn, chance, {**base.mocks}, base.is_local)
-        cut_of = (lambda each: len(each.times)) if is_end else _cuts(base, route, cut, clock)
-        self._top = self.run = ForkRun(self._common, base, cut_of)
+        sequence = max((each.sequence or [len(each.times)])[-1] for _, each in base.tree())
+        rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
+        self._shared = SharedState(clock, sequence, rng, {**base.mocks}, base.is_local)
+        cut_of = (lambda each: len(each.times)) if is_end else _cut_points(base, route, cut, clock)
+        self._top = self.run = ForkRun(self._shared, base, cut_of)
         for path in route:
             if path not in self.run.children:
                 raise UsageError(
                     "this child cannot be forked: its history is not here from its start"
                 )
             self.run = self.run.children[path]
-        self.mocks = self._common.mocks
+        self.mocks = self._shared.mocks
         for each in [*self._top.tree()]:
             each.add_yielded()
 
@@ -64,98 +64,102 @@ class Forking:
 
         If ``millis`` is None, advance to the next timer.
         """
-        until = self._next_alarm() if millis is None else self._common.clock + millis
+        until = self._next_due_time() if millis is None else self._shared.clock + millis
         if until > h.DUE_MAX:
             raise UsageError("the clock ends with the year 9999")
-        while self._next(until):
+        while self._step(until):
             pass
-        self._common.clock = until
+        self._shared.clock = until
 
-    def _next_alarm(self) -> int:
-        alarms = _alarms(self._choices(recorded=False)[1])
-        if not alarms:
+    def _next_due_time(self) -> int:
+        due_times = _due_times(self._candidates(recorded=False)[1])
+        if not due_times:
             raise UsageError("no timer runs; give a span, such as `advance 3h`")
-        return min(alarms)
+        return min(due_times)
 
-    def go_on(self) -> None:
+    def run_until_blocked(self) -> None:
         """Continue until the run needs user input or ends."""
-        while self._next(None):
+        while self._step(None):
             pass
 
     def finish(self, name: str, change: str) -> History:
         """Continue as far as possible, and return the new history."""
-        self.go_on()
+        self.run_until_blocked()
         return replace(self._top.history(), name=name, parent=self._base, change=change)
 
-    def _choices(self, *, recorded: bool) -> tuple[list[Known], list[tuple[ForkRun, Wait, object]]]:
-        known, new = [], []
+    def _candidates(
+        self, *, recorded: bool
+    ) -> tuple[list[Candidate], list[tuple[ForkRun, Wait, object]]]:
+        recorded_next, decisions = [], []
         for run in self._top.tree():
-            if not run.is_over:
-                its_known, its_new = run.choices(recorded=recorded)
-                known += its_known
-                new += [(run, *each) for each in its_new]
-        return known, new
+            if not run.has_ended:
+                run_recorded, run_decisions = run.candidates(recorded=recorded)
+                recorded_next += run_recorded
+                decisions += [(run, *each) for each in run_decisions]
+        return recorded_next, decisions
 
-    def _next(self, until: int | None) -> bool:
+    def _step(self, until: int | None) -> bool:
         """Add the next event or advance the clock to it, at most to ``until``. Return whether it progressed."""
-        known, new = self._choices(recorded=until is None)
-        first = min(known, key=_turn, default=None)
+        recorded_next, decisions = self._candidates(recorded=until is None)
+        first = min(recorded_next, key=_recorded_order, default=None)
         # Recorded events that are due take priority over new decisions, except for a signal from the user and the
         # end of a child.
-        is_due = first is not None and first.queue[0].time <= self._common.clock
-        for run, wait, decision in new:
+        is_due = first is not None and first.queue[0].time <= self._shared.clock
+        for run, wait, decision in decisions:
             is_urgent = getattr(decision, "takes", False) or wait.path in run.children
-            if (not is_due or is_urgent) and run.carry_out(wait, decision):
+            if (not is_due or is_urgent) and run.apply_decision(wait, decision):
                 return True
         if until is None:
             needs_user = not all(
                 isinstance(decision, Later)
                 and (isinstance(wait, TimerWait | ComputeWait) or wait.path in run.children)
-                for run, wait, decision in new
+                for run, wait, decision in decisions
             )
             until = first.queue[0].time - 1 if first else 0 if needs_user else h.DUE_MAX
-        if (alarms := _alarms(new)) and min(alarms) <= until:
-            self._common.clock = min(alarms)
+        if (due_times := _due_times(decisions)) and min(due_times) <= until:
+            self._shared.clock = min(due_times)
         elif first:
-            first.run.repeat(first.queue.popleft(), first.wait)
+            first.run.reapply(first.queue.popleft(), first.wait)
         else:
             return False
         return True
 
 
-def _alarms(new: list[tuple[ForkRun, Wait, object]]) -> list[int]:
+def _due_times(decisions: list[tuple[ForkRun, Wait, object]]) -> list[int]:
     return [
-        at for *_, each in new if (at := getattr(each, "at", None) or getattr(each, "until", None))
+        at
+        for *_, each in decisions
+        if (at := getattr(each, "at", None) or getattr(each, "until", None))
     ]
 
 
-def _cuts(top: History, route: Route, cut: int, clock: int) -> Callable[[History], int]:
+def _cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[History], int]:
     """Return a function that gives each run's event count at the fork point.
 
     The ancestors of the run at ``route`` are cut so that they are still waiting for it.
     """
     fixed = {top.at(route): cut}
     for depth, path in enumerate(route):
-        above = top.at(route[:depth])
-        own = [at for at, event in enumerate(above.trace.events) if path_of(event) == path]
-        if own:
-            end = own[1] if own[1:] else len(above.times) - above.is_over
-            fixed[above] = max(own[0] + 1, min(end, bisect_right(above.times, clock)))
+        ancestor = top.at(route[:depth])
+        positions = [at for at, event in enumerate(ancestor.trace.events) if path_of(event) == path]
+        if positions:
+            end = positions[1] if positions[1:] else len(ancestor.times) - ancestor.has_ended
+            fixed[ancestor] = max(positions[0] + 1, min(end, bisect_right(ancestor.times, clock)))
         else:
-            fixed[above] = len(above.times)  # An earlier generation.
+            fixed[ancestor] = len(ancestor.times)  # An earlier generation.
     target = top.at(route)
 
     def cut_of(each: History) -> int:
         if each in fixed:
             return fixed[each]
-        if each.turns and target.turns:
-            return max(1, bisect_right(each.turns, target.turns[cut] - 1))
+        if each.sequence and target.sequence:
+            return max(1, bisect_right(each.sequence, target.sequence[cut] - 1))
         return max(1, bisect_right(each.times, clock))
 
     return cut_of
 
 
-def _turn(known: Known) -> tuple[int, int, bool]:
+def _recorded_order(candidate: Candidate) -> tuple[int, int, bool]:
     """Sort key for the recorded order. If two steps read one mailbox, the step that was recorded wins."""
-    one, wait = known.queue[0], known.wait
-    return one.time, one.number, wait is not None and wait.path != path_of(one.event)
+    entry, wait = candidate.queue[0], candidate.wait
+    return entry.time, entry.number, wait is not None and wait.path != path_of(entry.event)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftoral_repl.history import History, Route
 
 
-class Open(NamedTuple):
+class PendingStep(NamedTuple):
     """A pending step of the run at ``route``."""
 
     route: Route
@@ -34,36 +34,39 @@ class Open(NamedTuple):
         return self.history.trace.name_of(self.wait.path)
 
     @property
-    def takes_answer(self) -> bool:
+    def needs_result(self) -> bool:
         """Whether the command `answer` applies. A child that runs locally needs none."""
         is_call = isinstance(self.wait, ComputeWait | ChildWait | CallbackWait)
         return is_call and self.wait.path not in self.history.children
 
 
-def open_steps(history: History, route: Route = ()) -> Iterator[Open]:
+def pending_steps(history: History, route: Route = ()) -> Iterator[PendingStep]:
     """Yield the pending steps of a run and its descendants."""
-    for below, each in history.tree(route):
-        if not each.is_over:
-            yield from (Open(below, each, wait) for wait in each.trace.waits.values())
+    for child_route, each in history.tree(route):
+        if not each.has_ended:
+            yield from (PendingStep(child_route, each, wait) for wait in each.trace.waits.values())
 
 
-def hint(step: Open, *, is_first: bool) -> str:
+def hint(step: PendingStep, *, is_first: bool) -> str:
     """Return the commands to suggest for a step. ``is_first``: `answer` selects this step without a key."""
     wait, code = step.wait, step.history.trace.code
     due = getattr(wait, "due", None) or getattr(wait, "not_before", None) or 0
-    left = due - step.history.clock
-    advance = [f"`advance` ({format_span(span_of(left))})"] if left > 0 else []
+    remaining = due - step.history.clock
+    advance = [f"`advance` ({format_span(span_of(remaining))})"] if remaining > 0 else []
     if isinstance(wait, SignalWait | UpdateWait):
-        noun = "signal" if isinstance(wait, SignalWait) else "update"
-        ways = [f"`{noun} {code.call_text(step.name, code.mail_fields(wait))}`"]
+        command = "signal" if isinstance(wait, SignalWait) else "update"
+        commands = [f"`{command} {code.call_text(step.name, code.message_fields(wait))}`"]
     elif isinstance(wait, TimerWait):
-        ways = []
-    elif step.takes_answer:
+        commands = []
+    elif step.needs_result:
         key = "" if is_first else f"{wait.path} "
-        ways = [f"`answer {key}result = {code.result_text(wait)}`", f"`answer {key}fails ERROR`"]
-        ways += ["`mock`"] * (not isinstance(wait, CallbackWait))
-        ways += ["`real`"] * isinstance(wait, ComputeWait)
+        commands = [
+            f"`answer {key}result = {code.result_text(wait)}`",
+            f"`answer {key}fails ERROR`",
+        ]
+        commands += ["`mock`"] * (not isinstance(wait, CallbackWait))
+        commands += ["`real`"] * isinstance(wait, ComputeWait)
     else:
         return ""
-    *most, last = ways + advance or [""]
+    *most, last = commands + advance or [""]
     return last and f"type {', '.join(most)}{' or ' * bool(most)}{last}"

@@ -24,7 +24,7 @@ NEXT: Final = "(restart)"
 BY_USER: Final = "cancelled in the debugger"
 
 
-class Recorded(NamedTuple):
+class RecordedEvent(NamedTuple):
     """An event that originated outside the code, with the step that was waiting for it."""
 
     time: int
@@ -39,10 +39,10 @@ class History:
 
     - ``parent``, ``change``: the history that a fork was derived from, and the command that created the fork.
     - ``clock``: the time at the end of the history.
-    - ``mail``, ``requests``: the signals and updates that the user sent and the code has not received.
-    - ``unused``, ``spare``: the recorded results and children that the code has not requested.
+    - ``signals``, ``updates``: the signals and updates that the user sent and the code has not received.
+    - ``unused_events``, ``unused_children``: the recorded results and children that the code has not requested.
     - ``mocks``: the mocked outcomes, by activity or workflow name.
-    - ``turns``: each event's sequence number within the whole tree.
+    - ``sequence``: each event's sequence number within the whole tree.
     - ``may_diverge``: whether a script expects a divergence.
     """
 
@@ -52,14 +52,14 @@ class History:
     clock: int
     parent: History | None = None
     change: str = ""
-    mail: Sequence[tuple[str, Value]] = ()
-    unused: Sequence[Recorded] = ()
+    signals: Sequence[tuple[str, Value]] = ()
+    unused_events: Sequence[RecordedEvent] = ()
     mocks: Mapping[str, object] = field(default_factory=dict)
     may_diverge: bool = False
-    requests: Sequence[tuple[str, Value]] = ()
+    updates: Sequence[tuple[str, Value]] = ()
     children: dict[str, History] = field(default_factory=dict)
-    spare: Mapping[str, History] = field(default_factory=dict)
-    turns: Sequence[int] = ()
+    unused_children: Mapping[str, History] = field(default_factory=dict)
+    sequence: Sequence[int] = ()
     is_local: bool = False
 
     @property
@@ -70,7 +70,7 @@ class History:
         return first
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether this generation has ended."""
         return isinstance(self.trace.events[-1], h.RunEnded | h.ContinuedAsNew)
 
@@ -81,10 +81,10 @@ class History:
 
     def at(self, route: Route) -> History:
         """Return the descendant at ``route``. Raises `KeyError` if there is none."""
-        found = self
+        history = self
         for path in route:
-            found = found.children[path]
-        return found
+            history = history.children[path]
+        return history
 
     def tree(self, route: Route = ()) -> Iterator[tuple[Route, History]]:
         """Yield this history and its descendants with their routes, parents first."""
@@ -98,32 +98,32 @@ class History:
         ends = {path_of(event): time for event, time in zip(trace.events, self.times, strict=True)}
         ends |= dict.fromkeys(trace.waits, self.clock)
         starts = {
-            path: self.times[max(0, position - 1)] for path, position in trace.asked_after.items()
+            path: self.times[max(0, position - 1)] for path, position in trace.requested_at.items()
         }
-        return {path: (began, ends.get(path, began)) for path, began in starts.items()}
+        return {path: (start, ends.get(path, start)) for path, start in starts.items()}
 
-    def answers(self, start: int) -> Iterator[Recorded]:
-        """Yield the events from ``start`` on that originated outside the tree, then the ``unused`` ones."""
+    def external_events(self, start: int) -> Iterator[RecordedEvent]:
+        """Yield the events from ``start`` on that originated outside the tree, then ``unused_events``."""
         for number, event in enumerate(self.trace.events[start:], start):
-            asked = self.trace.asked.get(path_of(event))
-            when = self.times[number], self.turns[number] if self.turns else number
+            step = self.trace.steps.get(path_of(event))
+            when = self.times[number], self.sequence[number] if self.sequence else number
             if isinstance(event, h.CancelRequested):
-                if not self.started.parent or event.reason == BY_USER or not self.turns:
-                    yield Recorded(*when, event, None)
+                if not self.started.parent or event.reason == BY_USER or not self.sequence:
+                    yield RecordedEvent(*when, event, None)
             elif isinstance(event, h.HistoryFull | h.StepSkipped | h.LimitsRenewed):
-                yield Recorded(*when, event, None)
-            elif isinstance(event, h.ChildEnded) and self.runs_again(event.path):
+                yield RecordedEvent(*when, event, None)
+            elif isinstance(event, h.ChildEnded) and self.can_rerun(event.path):
                 continue
-            elif asked is not None and not isinstance(event, h.Yielded):
-                yield Recorded(*when, event, asked[1])
-        yield from self.unused
+            elif step is not None and not isinstance(event, h.Yielded):
+                yield RecordedEvent(*when, event, step[1])
+        yield from self.unused_events
 
-    def runs_again(self, path: str) -> bool:
+    def can_rerun(self, path: str) -> bool:
         """Return whether a fork can rerun a child to obtain its result, which needs its complete history."""
         child = self.children.get(path)
         return child is not None and child.started.generation == 0 and not child.trace.problem
 
 
-def steps_of(route: Route) -> Route:
+def without_restarts(route: Route) -> Route:
     """Return a route without its `NEXT` entries."""
     return tuple(path for path in route if path != NEXT)

@@ -22,7 +22,7 @@ from raftoral.registry.files import beside
 from raftoral.runtime.base.sealing import readable
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
-from raftoral_repl.breakpoints import near
+from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.python import Project
 from raftoral_repl.rwf import RwfCode, source_of
 
@@ -72,7 +72,7 @@ class Cluster:
     def newest_version(self, name: str) -> int:
         """Return the highest deployed version of a workflow; 0 if there is none."""
         return max(
-            (one.version for one in self._client.definitions() if one.name == name), default=0
+            (each.version for each in self._client.definitions() if each.name == name), default=0
         )
 
     def close(self) -> None:
@@ -101,21 +101,21 @@ class Sources:
     def code(self, view: HistoryView, on: str | None = None) -> Code:
         """Return the code named by ``on`` (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``), or the history's own code."""
         name, version = view.name, view.version
-        draft = self._drafted(on or (self.app if view.kind != "rwf" else None))
-        for code in draft.codes if draft and not draft.is_saved else ():
+        draft = self._matching_draft(on or (self.app if view.kind != "rwf" else None))
+        for code in draft.codes if draft and not draft.has_changed else ():
             if (code.definition.name, code.definition.version) == (name, version):
                 return code
         if on is not None and on.endswith(".rwf"):
             return RwfCode(Inspector(source_of(on), beside(Path(on)), name, version))
         if on is not None and not (on[:1] == "v" and on[1:].isdecimal()):
-            return _python(_workflows(on), name, version, exact=False)
+            return _python_code(_load_workflows(on), name, version, exact=False)
         version = version if on is None else int(on[1:])
         if view.kind == "python" or (not view.kind and self.app):
             if self.app is None:
                 raise UsageError(
                     f"{name} is a Python workflow; name the file that has its code: --app FILE.py"
                 )
-            return _python(self._own, name, version, exact=True)
+            return _python_code(self._app_workflows, name, version, exact=True)
         stored = view if version == view.version else self.cluster.definition(name, version)
         if not stored.ir:
             raise UnknownDefinition(
@@ -126,10 +126,10 @@ class Sources:
         )
 
     @cached_property
-    def _own(self) -> list[Workflow[Any, Any]]:
-        return _workflows(self.app or "")
+    def _app_workflows(self) -> list[Workflow[Any, Any]]:
+        return _load_workflows(self.app or "")
 
-    def _drafted(self, on: str | None) -> Draft | None:
+    def _matching_draft(self, on: str | None) -> Draft | None:
         draft = self.draft
         return draft if draft and not draft.problem and draft.spec == on else None
 
@@ -164,13 +164,13 @@ def verdicts(path: str) -> list[Verdict]:
 
 def run_of_test(path: str, title: str | None = None) -> HistoryView:
     """Return the history of the test with this title. The default is the first failing test, else the first."""
-    found = verdicts(path)
-    titles = [one.trial.title for one in found]
+    results = verdicts(path)
+    titles = [each.trial.title for each in results]
     if title is not None and title not in titles:
         raise UsageError(
-            f"{path} has no test `{title}`{near(title, titles) or '; `tests` lists them'}"
+            f"{path} has no test `{title}`{did_you_mean(title, titles) or '; `tests` lists them'}"
         )
-    for verdict in sorted(found, key=lambda one: (one.trial.title != title, one.passed)):
+    for verdict in sorted(results, key=lambda each: (each.trial.title != title, each.passed)):
         if verdict.exported is not None:
             return verdict.exported
     raise UsageError(
@@ -178,20 +178,22 @@ def run_of_test(path: str, title: str | None = None) -> HistoryView:
     )
 
 
-def _workflows(spec: str) -> list[Workflow[Any, Any]]:
+def _load_workflows(spec: str) -> list[Workflow[Any, Any]]:
     return (
         [*load_app(spec, "").workflows.values()] if spec.endswith(".py") else load_workflows(spec)
     )
 
 
-def _python(workflows: list[Workflow[Any, Any]], name: str, version: int, *, exact: bool) -> Code:
-    found = [
+def _python_code(
+    workflows: list[Workflow[Any, Any]], name: str, version: int, *, exact: bool
+) -> Code:
+    matches = [
         each for each in workflows if each.name == name and (each.version == version or not exact)
     ]
-    if not found:
-        known = ", ".join(f"{each.name} version {each.version}" for each in workflows) or "none"
+    if not matches:
+        available = ", ".join(f"{each.name} version {each.version}" for each in workflows) or "none"
         raise UnknownDefinition(
-            f"the application has no workflow {name} version {version}; it has {known}"
+            f"the application has no workflow {name} version {version}; it has {available}"
         )
-    chosen = max(found, key=lambda each: (each.version == version, each.version))
+    chosen = max(matches, key=lambda each: (each.version == version, each.version))
     return Project(workflows, chosen.function.__globals__).code(chosen)

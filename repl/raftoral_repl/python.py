@@ -44,13 +44,13 @@ if TYPE_CHECKING:
     from raftoral.values import Value
     from raftoral_repl.code import Listener
 
-_FIXED: Final = frozenset({str, bytes, int, float, bool, type(None)})
+_IMMUTABLE: Final = frozenset({str, bytes, int, float, bool, type(None)})
 _BRACKETS: Final[dict[type, str]] = {list: "[]", tuple: "()", dict: "{}", set: "{}"}
-_NOT_OWN: Final = (*INSTALLED, str(Path(__file__).parent))
-_ALWAYS: Final = {"WorkflowFailed": WorkflowFailed, "Money": Money, "Decimal": Decimal}
+_LIBRARY_PATHS: Final = (*INSTALLED, str(Path(__file__).parent))
+_BUILTIN_NAMES: Final = {"WorkflowFailed": WorkflowFailed, "Money": Money, "Decimal": Decimal}
 """Names that expressions can use even if the file does not import them."""
 DEPTH_MAX: Final = 12
-HEAD: Final = 30
+HEAD_ITEMS: Final = 30
 
 
 class Project:
@@ -58,15 +58,18 @@ class Project:
 
     def __init__(self, workflows: list[Workflow[Any, Any]], names: dict[str, Any]) -> None:
         self.names = names
-        self.workflows = [*workflows, *(one for one in names.values() if isinstance(one, Workflow))]
+        self.workflows = [
+            *workflows,
+            *(each for each in names.values() if isinstance(each, Workflow)),
+        ]
         self._codes: dict[int, PythonCode] = {}
         self._lines: dict[str, list[str]] = {}
 
-    def code(self, one: Workflow[Any, Any]) -> PythonCode:
+    def code(self, workflow: Workflow[Any, Any]) -> PythonCode:
         """Return the `PythonCode` of one of the project's workflows."""
-        if id(one) not in self._codes:
-            self._codes[id(one)] = PythonCode(one, self)
-        return self._codes[id(one)]
+        if id(workflow) not in self._codes:
+            self._codes[id(workflow)] = PythonCode(workflow, self)
+        return self._codes[id(workflow)]
 
     def lines(self, file: str) -> Sequence[str]:
         """Return the source of a file, cached at the first call."""
@@ -79,7 +82,7 @@ class Project:
 class PythonCode(Code):
     """A workflow's generator function and the project functions that it calls. See `Code` for the methods."""
 
-    test_id, names_with = "run", "="
+    test_id, name_separator = "run", "="
 
     def __init__(self, workflow: Workflow[Any, Any], project: Project | None = None) -> None:
         self.workflow = workflow
@@ -93,20 +96,20 @@ class PythonCode(Code):
     @classmethod
     def without_workflow(cls, project: Project) -> PythonCode:
         """Return code that only evaluates expressions."""
-        return cls(workflow("no.workflow", version=1)(_nothing), project)
+        return cls(workflow("no.workflow", version=1)(_empty_workflow), project)
 
     def begin(self, listener: Listener | None = None) -> Begin:
         return begin_of(self.workflow)
 
     @contextmanager
-    def listening(self, listener: Listener) -> Iterator[None]:
-        def called(frame: FrameType, _event: str, _given: object) -> Any:
+    def tracing(self, listener: Listener) -> Iterator[None]:
+        def on_call(frame: FrameType, _event: str, _arg: object) -> Any:
             if listener.running is None or (starts := self._statements(frame)) is None:
                 return None
-            return frame.f_trace or _Call.of(frame, listener, listener.running, starts)
+            return frame.f_trace or _CallTracer.of(frame, listener, listener.running, starts)
 
         before = sys.gettrace()
-        sys.settrace(called)
+        sys.settrace(on_call)
         try:
             yield
         finally:
@@ -117,23 +120,29 @@ class PythonCode(Code):
         file = frame.f_code.co_filename
         if file not in self._starts:
             package = str(frame.f_globals.get("__name__")).partition(".")[0]
-            is_own = not file.startswith(_NOT_OWN) or (package == self._package and file[0] != "<")
-            self._starts[file] = _starts_of("\n".join(self.lines(file))) if is_own else None
+            is_user_file = not file.startswith(_LIBRARY_PATHS) or (
+                package == self._package and file[0] != "<"
+            )
+            self._starts[file] = (
+                _statement_starts("\n".join(self.lines(file))) if is_user_file else None
+            )
         return self._starts[file]
 
     def lines(self, file: str) -> Sequence[str]:
         return self._project.lines(file)
 
     def sibling(self, name: str, version: int) -> Code | None:
-        own = (
-            one for one in self.workflow.function.__globals__.values() if isinstance(one, Workflow)
+        in_module = (
+            each
+            for each in self.workflow.function.__globals__.values()
+            if isinstance(each, Workflow)
         )
-        found = [
-            one
-            for one in (*self._project.workflows, *own)
-            if one.name == name and version in (0, one.version)
+        matches = [
+            each
+            for each in (*self._project.workflows, *in_module)
+            if each.name == name and version in (0, each.version)
         ]
-        return self._project.code(max(found, key=lambda one: one.version)) if found else None
+        return self._project.code(max(matches, key=lambda each: each.version)) if matches else None
 
     # -------------------------------------------------------------- inputs, signals and results
     def inputs(self) -> dict[str, str]:
@@ -141,21 +150,21 @@ class PythonCode(Code):
         return {name: shape(kinds.get(name, Any)) for name in self.workflow.signature.parameters}
 
     def arguments(self, text: str) -> object:
-        args, named = self.evaluate(f"(lambda *a, **k: (a, k))({text})", self.outside()).value
+        args, named = self.evaluate(f"(lambda *a, **k: (a, k))({text})", self.empty_scope()).value
         try:
             return dict(self.workflow.signature.bind(*args, **named).arguments)
         except TypeError as error:
-            takes = self.call_text(self.workflow.name, self.inputs())
-            raise UsageError(f"{error}; write {takes}") from None
+            usage = self.call_text(self.workflow.name, self.inputs())
+            raise UsageError(f"{error}; write {usage}") from None
 
-    def stored_input(self, given: object) -> Value:
-        return python_input(self.workflow, given)
+    def stored_input(self, value: object) -> Value:
+        return python_input(self.workflow, value)
 
     def checked_start(self, started: RunStarted) -> Value:
         check_started(self.workflow, started)
         return started.input
 
-    def mail_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+    def message_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
         kind = wait.effect.kind
         has_fields = "(" in shape(kind) and not issubclass(kind, Enum)
         if has_fields:
@@ -183,50 +192,55 @@ class PythonCode(Code):
         return EXACT_VALUES.data(mock)
 
     # -------------------------------------------------------------- expressions
-    def outside(self) -> Any:
+    def empty_scope(self) -> Any:
         return SimpleNamespace(f_globals=self._project.names, f_locals={})
 
     def callables(self) -> list[str]:
         functions = (
             name
-            for name, one in self._names().items()
-            if isinstance(one, FunctionType) and not one.__code__.co_filename.startswith(_NOT_OWN)
+            for name, each in self._names().items()
+            if isinstance(each, FunctionType)
+            and not each.__code__.co_filename.startswith(_LIBRARY_PATHS)
         )
         return [*functions, *self.mockable()]
 
     def mockable(self) -> list[str]:
-        known = (one.name for one in self._names().values() if isinstance(one, Activity | Workflow))
+        declared = (
+            each.name for each in self._names().values() if isinstance(each, Activity | Workflow)
+        )
         by_name = (c for c in self.workflow.function.__code__.co_consts if isinstance(c, str))
-        return [*known, *(name for name in by_name if "." in name and " " not in name)]
+        return [*declared, *(name for name in by_name if "." in name and " " not in name)]
 
     def _names(self) -> dict[str, Any]:
         return {**self._project.names, **self.workflow.function.__globals__}
 
     def variables(self, scope: FrameType) -> dict[str, Typed]:
-        return {name: Typed(_content(value)) for name, value in scope.f_locals.items()}
+        return {name: Typed(_unwrap_checkpoint(value)) for name, value in scope.f_locals.items()}
 
     def evaluate(self, text: str, scope: FrameType) -> Typed:
-        code = _compiled(text)
-        names = {**_ALWAYS, **scope.f_globals, **scope.f_locals}
+        code = _compile(text)
+        names = {**_BUILTIN_NAMES, **scope.f_globals, **scope.f_locals}
         for name in code.co_names:
             if isinstance(names.get(name), Activity):
                 raise UsageError(f"`{name}` is an activity; only the command `real` calls one")
         try:
             # Support both `status == "paid"` and `status.get()` on a checkpoint.
             with suppress(AttributeError, TypeError):
-                cells = {name: _content(value) for name, value in scope.f_locals.items()}
-                return Typed(eval(code, names | cells))  # noqa: S307 - typed by the user
+                checkpoints = {
+                    name: _unwrap_checkpoint(value) for name, value in scope.f_locals.items()
+                }
+                return Typed(eval(code, names | checkpoints))  # noqa: S307 - typed by the user
             return Typed(eval(code, names))  # noqa: S307
         except (Exception, SystemExit) as error:
             raise UsageError(f"{type(error).__name__}: {error}") from None
 
-    def answer(self, text: str, scope: FrameType, wait: Wait) -> Value:
+    def evaluate_result(self, text: str, scope: FrameType, wait: Wait) -> Value:
         value = self.evaluate(text, scope).value
         if isinstance(wait, ComputeWait):
             return pack_result(wait.effect, value, wait.rules)
         plain = cast("Value", to_plain(value))
-        if isinstance(wait, SignalWait) and (misfit := fits(wait.effect.kind, plain)):
-            raise UsageError(misfit)
+        if isinstance(wait, SignalWait) and (mismatch := fits(wait.effect.kind, plain)):
+            raise UsageError(mismatch)
         return plain
 
     def payload(self, name: str, arguments: str, scope: FrameType, noun: str = "signal") -> Value:
@@ -234,27 +248,27 @@ class PythonCode(Code):
         return cast("Value", to_plain(self.evaluate(text, scope).value))
 
     def names(self) -> list[str]:
-        found = ["len", "sum", "min", "max", "sorted", "any", "all"]
+        names = ["len", "sum", "min", "max", "sorted", "any", "all"]
         for name, value in self._names().items():
             is_enum = isinstance(value, type) and issubclass(value, Enum)
-            found += [f"{name}.{case}" for case in value.__members__] if is_enum else [name]
-        return sorted(name for name in found if name[0].isalpha())
+            names += [f"{name}.{case}" for case in value.__members__] if is_enum else [name]
+        return sorted(name for name in names if name[0].isalpha())
 
     # -------------------------------------------------------------- values
-    def parts(self, whole: Typed) -> Iterator[tuple[str, Typed]]:
-        return ((name, Typed(part)) for name, part in _parts(whole.value) or ())
+    def parts(self, typed: Typed) -> Iterator[tuple[str, Typed]]:
+        return ((name, Typed(part)) for name, part in _parts(typed.value) or ())
 
-    def pieces(self, whole: Typed) -> Iterator[str]:
-        return _pieces(whole.value, DEPTH_MAX)
+    def fragments(self, typed: Typed) -> Iterator[str]:
+        return _fragments(typed.value, DEPTH_MAX)
 
-    def type_of(self, whole: Typed) -> str:
-        return type(whole.value).__qualname__
+    def type_of(self, typed: Typed) -> str:
+        return type(typed.value).__qualname__
 
-    def may_change(self, value: object) -> bool:
-        return type(value) not in _FIXED
+    def is_mutable(self, value: object) -> bool:
+        return type(value) not in _IMMUTABLE
 
 
-def defined(text: str, name: str) -> Workflow[Any, Any]:
+def define_workflow(text: str, name: str) -> Workflow[Any, Any]:
     """Execute source that the debugger has generated, and return the workflow ``name`` that it defines."""
     file = f"<{name}>"
     linecache.cache[file] = len(text), None, text.splitlines(keepends=True), file
@@ -264,11 +278,11 @@ def defined(text: str, name: str) -> Workflow[Any, Any]:
     return found
 
 
-def _nothing() -> Flow[None]:
+def _empty_workflow() -> Flow[None]:
     yield from ()
 
 
-class _Call:
+class _CallTracer:
     """The trace function of one call. It reports a multi-line statement only once."""
 
     def __init__(self, frame: Frame, listener: Listener, starts: dict[int, int], line: int) -> None:
@@ -280,13 +294,13 @@ class _Call:
     @classmethod
     def of(
         cls, call: FrameType, listener: Listener, branch: Frame, starts: dict[int, int]
-    ) -> _Call | None:
+    ) -> _CallTracer | None:
         """Return the trace function for a new call; None for a lambda, a comprehension or a library callback."""
         if call.f_code.co_name.startswith("<"):
             return None
         caller = call.f_back
         while caller is not None:
-            if isinstance(caller.f_trace, _Call):
+            if isinstance(caller.f_trace, _CallTracer):
                 frame = Frame(f"{call.f_code.co_name}()", caller.f_trace._frame)  # noqa: SLF001
                 return cls(frame, listener, starts, call.f_lineno)
             caller = caller.f_back
@@ -296,22 +310,22 @@ class _Call:
             else None
         )
 
-    def __call__(self, call: FrameType, event: str, given: Any) -> _Call:
+    def __call__(self, call: FrameType, event: str, arg: Any) -> _CallTracer:
         if self._listener.running is None:
             return self
         line = self._starts.get(call.f_lineno, call.f_lineno)
-        is_error = event == "exception" and not isinstance(given[1], StopIteration | GeneratorExit)
+        is_error = event == "exception" and not isinstance(arg[1], StopIteration | GeneratorExit)
         if event == "line" and line != self._line:
             self._line = line
             self._listener.statement(self._frame, call.f_code.co_filename, line, call)
         elif is_error:
-            self._listener.raised(given[1], self._frame)
+            self._listener.raised(arg[1], self._frame)
         elif event == "return" and self._frame.parent and not call.f_code.co_flags & CO_GENERATOR:
-            self._listener.stands_in(self._frame.parent)
+            self._listener.set_frame(self._frame.parent)
         return self
 
 
-def _starts_of(source: str) -> dict[int, int]:
+def _statement_starts(source: str) -> dict[int, int]:
     starts: dict[int, int] = {}
     with suppress(SyntaxError):  # The file was edited after it was loaded.
         for node in ast.walk(ast.parse(source)):  # Inner statements come later and win.
@@ -321,14 +335,14 @@ def _starts_of(source: str) -> dict[int, int]:
 
 
 @lru_cache(64)
-def _compiled(text: str) -> CodeType:
+def _compile(text: str) -> CodeType:
     try:
         return compile(text, "<debugger>", "eval")
     except (SyntaxError, ValueError, RecursionError) as error:
         raise UsageError(f"this is no Python expression: {error.args[0]}") from None
 
 
-def _content(value: object) -> object:
+def _unwrap_checkpoint(value: object) -> object:
     return value.value if isinstance(value, Cell) else value
 
 
@@ -345,17 +359,22 @@ def _parts(value: Any) -> Iterable[tuple[str, object]] | None:
     return None if names is None else ((name, getattr(value, name, None)) for name in names)
 
 
-def _pieces(value: Any, depth: int) -> Iterator[str]:
+def _fragments(value: Any, depth: int) -> Iterator[str]:
     kind = type(value)
-    if kind is list and depth and len(value) > HEAD and _FIXED.issuperset(map(type, value[:HEAD])):
+    if (
+        kind is list
+        and depth
+        and len(value) > HEAD_ITEMS
+        and _IMMUTABLE.issuperset(map(type, value[:HEAD_ITEMS]))
+    ):
         # Fast path: a long list is formatted at every statement, and usually only its head is needed.
-        yield repr(value[:HEAD])[:-1]
-        yield from (f", {''.join(_pieces(item, depth - 1))}" for item in value[HEAD:])
+        yield repr(value[:HEAD_ITEMS])[:-1]
+        yield from (f", {''.join(_fragments(item, depth - 1))}" for item in value[HEAD_ITEMS:])
         yield "]"
         return
-    parts = None if kind in _FIXED or not depth else _parts(value)
+    parts = None if kind in _IMMUTABLE or not depth else _parts(value)
     if parts is None:
-        yield text_of(_content(value))
+        yield text_of(_unwrap_checkpoint(value))
         return
     brackets = _BRACKETS.get(kind)
     yield brackets[0] if brackets else f"{kind.__name__}("
@@ -363,5 +382,5 @@ def _pieces(value: Any, depth: int) -> Iterator[str]:
         yield (", " if at else "") + (
             f"{name}: " if kind is dict else "" if brackets else f"{name}="
         )
-        yield from _pieces(part, depth - 1)
+        yield from _fragments(part, depth - 1)
     yield brackets[1] if brackets else ")"

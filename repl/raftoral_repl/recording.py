@@ -30,8 +30,8 @@ from raftoral.testing.coverage import Coverage
 from raftoral.testing.running import plan_of
 from raftoral.testing.world import BEGINNING
 from raftoral.values import format_span, instant_of, span_of
-from raftoral_repl.history import BY_USER, steps_of
-from raftoral_repl.python import PythonCode, defined
+from raftoral_repl.history import BY_USER, without_restarts
+from raftoral_repl.python import PythonCode, define_workflow
 from raftoral_repl.rwf import RwfCode, source_of
 
 if TYPE_CHECKING:
@@ -49,18 +49,18 @@ NEVER_MS: Final = 365 * 86_400_000
 
 
 class Call(NamedTuple):
-    """The ``turn``-th attempt of a step, with its result or error and its duration in milliseconds.
+    """One attempt of a step, with its result or error and its duration in milliseconds.
 
     ``step`` is the run's id relative to the top-level run, its generation, and the step's path.
     """
 
     step: tuple[str, int, str]
-    turn: int
+    attempt: int
     outcome: Any
-    took: int = 0
+    duration: int = 0
 
 
-class Asked(NamedTuple):
+class MockedStep(NamedTuple):
     """A step that the test must mock."""
 
     run: History
@@ -72,7 +72,7 @@ class Asked(NamedTuple):
         return self.run.trace.name_of(self.wait.path)
 
 
-class Happening(NamedTuple):
+class TimedEvent(NamedTuple):
     """An event, ``after`` milliseconds into the top-level run. ``child``: it belongs to a child run."""
 
     after: int
@@ -82,7 +82,7 @@ class Happening(NamedTuple):
 
 
 Mocks: TypeAlias = "dict[str, list[Call]]"
-Settled: TypeAlias = "Sequence[tuple[str, h.Event]]"
+SettledEvents: TypeAlias = "Sequence[tuple[str, h.Event]]"
 """The events of a tree of runs, each with the id of its run."""
 
 
@@ -97,35 +97,41 @@ def test_of(history: History, title: str, file: Path | None) -> str:
             "a test needs a run that has ended; go on with `answer`, `signal` or `advance`, or `export` it"
         )
     assert isinstance(code, RwfCode | PythonCode)
-    writer = _Block(tree, code, file) if isinstance(code, RwfCode) else _Function(tree, code, file)
-    wanted = _ends(tree.settled, tree)
+    writer = (
+        _TestBlockWriter(tree, code, file)
+        if isinstance(code, RwfCode)
+        else _PytestWriter(tree, code, file)
+    )
+    expected = _outcomes(tree.settled, tree)
     for (timed, by_arguments), spread in product(
         ((False, False), (True, False), (True, True)), (False, True)
     ):
-        calls, happenings = (
-            tree.timed() if timed else tree.calls(tree.settled),
-            tree.happenings(spread=spread),
+        calls, events_to_send = (
+            tree.timed_calls() if timed else tree.calls(tree.settled),
+            tree.external_events(spread=spread),
         )
         for _ in range(ROUNDS_MAX):
-            mocks: Mocks = {each.name: [] for each in tree.asked.values()}  # In the code's order.
+            mocks: Mocks = {
+                each.name: [] for each in tree.mocked_steps.values()
+            }  # In the code's order.
             for call in calls:
-                mocks[tree.asked[call.step].name].append(call)
-            mocks = {name: its for name, its in mocks.items() if its}
-            text, settled = writer.attempt(title, mocks, happenings, by_arguments=by_arguments)
-            if text and _ends(settled, tree) == wanted:
+                mocks[tree.mocked_steps[call.step].name].append(call)
+            mocks = {name: its_calls for name, its_calls in mocks.items() if its_calls}
+            text, settled = writer.attempt(title, mocks, events_to_send, by_arguments=by_arguments)
+            if text and _outcomes(settled, tree) == expected:
                 return text
             order = {call[:2]: at for at, call in enumerate(tree.calls(settled))}
             before, calls = calls, sorted(calls, key=lambda call: order.get(call[:2], len(order)))
             if calls == before:
                 break
     raise UsageError(
-        writer.other_code()
+        writer.obstacle()
         or "mocks cannot repeat this run: it depends on its id, the clock, random numbers, or the timing of single "
         "calls. Keep it with `export FILE.rhx`; `raftoral replay` and `raftoral.testing.replay` test that"
     )
 
 
-def untested(file: str) -> list[str]:
+def untested_branches(file: str) -> list[str]:
     """Return the branches of a `.rwf` file that none of its tests takes."""
     compiled = compile_source(source_of(file), beside(Path(file)))
     coverage = Coverage(compiled)
@@ -141,63 +147,67 @@ class _Tree:
 
     def __init__(self, top: History) -> None:
         self.top = top
-        self.asked: dict[tuple[str, int, str], Asked] = {}
+        self.mocked_steps: dict[tuple[str, int, str], MockedStep] = {}
         self.runs: list[History] = []
-        found = []
+        ordered = []
         for route, each in top.tree():
             self.runs.append(each)
-            for path, (_, wait) in each.trace.asked.items():
+            for path, (_, wait) in each.trace.steps.items():
                 if isinstance(wait, ComputeWait | ChildWait) and path not in each.children:
-                    self.asked[self._step(each, path)] = Asked(each, wait)
-            turns = [*each.turns] or [0] * len(each.times)
-            turns[0] = (
-                turns[1] - 1 if route and each.turns[1:] else 0
+                    self.mocked_steps[self._step(each, path)] = MockedStep(each, wait)
+            sequence = [*each.sequence] or [0] * len(each.times)
+            sequence[0] = (
+                sequence[1] - 1 if route and each.sequence[1:] else 0
             )  # Just before its second event.
-            for time, turn, event in zip(each.times, turns, each.trace.events, strict=True):
-                happening = Happening(time - top.times[0], event, each, bool(steps_of(route)))
-                found.append((turn, happening))
-        self._in_order = [each for _, each in sorted(found, key=lambda one: (one[1].after, one[0]))]
+            for time, number, event in zip(each.times, sequence, each.trace.events, strict=True):
+                timed_event = TimedEvent(
+                    time - top.times[0], event, each, bool(without_restarts(route))
+                )
+                ordered.append((number, timed_event))
+        self._in_order = [
+            each for _, each in sorted(ordered, key=lambda item: (item[1].after, item[0]))
+        ]
         self.settled = [(each.run.trace.run_id, each.event) for each in self._in_order]
 
     def _step(self, run: History, path: str) -> tuple[str, int, str]:
-        below = run.trace.run_id.removeprefix(self.top.trace.run_id)
-        return below, run.started.generation, path
+        relative_id = run.trace.run_id.removeprefix(self.top.trace.run_id)
+        return relative_id, run.started.generation, path
 
-    def calls(self, settled: Settled) -> list[Call]:
+    def calls(self, settled: SettledEvents) -> list[Call]:
         """Return the attempts of mocked steps in ``settled``, the events of this tree or of a test run."""
-        turns: Counter[tuple[str, int, str]] = Counter()
-        generations, found = dict[str, int](), []
+        attempts: Counter[tuple[str, int, str]] = Counter()
+        generations, calls = dict[str, int](), []
         for run_id, event in settled:
             if isinstance(event, h.RunStarted):
                 first = self.top.started.generation * (run_id == settled[0][0])
                 generations[run_id] = generations.get(run_id, first - 1) + 1
             elif isinstance(event, h.AttemptFailed | h.ActivityEnded | h.ChildEnded):
                 step = run_id.removeprefix(settled[0][0]), generations.get(run_id, 0), event.path
-                turns[step] += 1
-                found += [Call(step, turns[step], _outcome(event))] * (step in self.asked)
-        return found
+                attempts[step] += 1
+                calls += [Call(step, attempts[step], _outcome(event))] * (step in self.mocked_steps)
+        return calls
 
-    def timed(self) -> list[Call]:
+    def timed_calls(self) -> list[Call]:
         """Return the calls in start order, each with its duration."""
         spans = {run: run.spans() for run in self.runs}
         calls = self.calls(self.settled)
         counts, stopped = Counter(call.step for call in calls), WorkflowFailed("Cancelled")
-        calls += [Call(step, 1, stopped) for step in self.asked if not counts[step]]
+        calls += [Call(step, 1, stopped) for step in self.mocked_steps if not counts[step]]
         timed = []
         for call in calls:
-            began, ended = spans[self.asked[call.step].run][call.step[2]]
+            start, end = spans[self.mocked_steps[call.step].run][call.step[2]]
             was_stopped = getattr(call.outcome, "name", "") == stopped.name
-            took = NEVER_MS if was_stopped else (ended - began) * (counts[call.step] == 1)
-            timed.append(call._replace(took=took))
-        order = {step: at for at, step in enumerate(self.asked)}
+            duration = NEVER_MS if was_stopped else (end - start) * (counts[call.step] == 1)
+            timed.append(call._replace(duration=duration))
+        order = {step: at for at, step in enumerate(self.mocked_steps)}
         return sorted(timed, key=lambda call: order[call.step])
 
-    def happenings(self, *, spread: bool) -> list[Happening]:
+    def external_events(self, *, spread: bool) -> list[TimedEvent]:
         """Return the signals, updates, callbacks and cancellations that the test must send.
 
         With ``spread``, each is sent one millisecond after everything that preceded it.
         """
-        found: list[Happening] = []
+        events: list[TimedEvent] = []
         for each in self._in_order:
             event = each.event
             is_timeout = isinstance(event, h.CallbackEnded) and getattr(
@@ -206,11 +216,11 @@ class _Tree:
             is_cancel = isinstance(event, h.CancelRequested) and (
                 not each.child or event.reason == BY_USER
             )
-            is_mail = isinstance(event, h.SignalReceived | h.UpdateAnswered | h.CallbackEnded)
-            if is_cancel or (is_mail and not is_timeout):
-                after = max(each.after, found[-1].after if found else 0) + 1
-                found.append(each._replace(after=after) if spread else each)
-        return found
+            is_message = isinstance(event, h.SignalReceived | h.UpdateAnswered | h.CallbackEnded)
+            if is_cancel or (is_message and not is_timeout):
+                after = max(each.after, events[-1].after if events else 0) + 1
+                events.append(each._replace(after=after) if spread else each)
+        return events
 
 
 def _outcome(event: Any) -> Any:
@@ -219,24 +229,24 @@ def _outcome(event: Any) -> Any:
     return event.value if event.ok else as_error(event.value)
 
 
-def _ends(settled: Settled, tree: _Tree) -> object:
+def _outcomes(settled: SettledEvents, tree: _Tree) -> object:
     """Return the outcomes of the mocked steps and of the top-level run, for comparison. Errors compare equal."""
-    ends = {
+    outcomes = {
         c.step: [] if isinstance(c.outcome, WorkflowFailed) else [c.outcome]
         for c in tree.calls(settled)
     }
     last = next((event for run_id, event in reversed(settled) if run_id == settled[0][0]), None)
-    return ends, isinstance(last, h.RunEnded) and (
+    return outcomes, isinstance(last, h.RunEnded) and (
         last.status,
         last.status == "completed" and last.value,
     )
 
 
-def _span(millis: int) -> str:
+def _format_duration(millis: int) -> str:
     return format_span(span_of(millis))
 
 
-class _Block:
+class _TestBlockWriter:
     """Generates and runs a `test` block."""
 
     def __init__(self, tree: _Tree, code: RwfCode, file: Path | None) -> None:
@@ -246,35 +256,44 @@ class _Block:
             self._code = RwfCode(Inspector(source_of(str(file)), beside(file), name, version))
         self._inspector = self._code.inspector
 
-    def other_code(self) -> str:
+    def obstacle(self) -> str:
         """Explain how the target file differs from the run's code; empty if it does not."""
-        ran, has = self._recorded.definition, self._code.definition
-        if ran.meaning_hash == has.meaning_hash:
+        recorded, in_file = self._recorded.definition, self._code.definition
+        if recorded.meaning_hash == in_file.meaning_hash:
             return ""
-        other = f"version {has.version}" if has.version != ran.version else "other code for it"
+        other = (
+            f"version {in_file.version}"
+            if in_file.version != recorded.version
+            else "other code for it"
+        )
         return (
-            f"this is a run of {ran}, but {self._code.file} has {other}, which goes another way. "
-            f"`replay {self._code.file}` shows where; leave the file out to print a test for version {ran.version}"
+            f"this is a run of {recorded}, but {self._code.file} has {other}, which goes another way. "
+            f"`replay {self._code.file}` shows where; leave the file out to print a test for version {recorded.version}"
         )
 
     def attempt(
-        self, title: str, mocks: Mocks, happenings: list[Happening], *, by_arguments: bool
-    ) -> tuple[str, Settled]:
+        self, title: str, mocks: Mocks, events_to_send: list[TimedEvent], *, by_arguments: bool
+    ) -> tuple[str, SettledEvents]:
         """Generate and run the test. Return its source (empty if it fails) and the events of its runs."""
         unit, source = self._inspector.unit, self._inspector.source
         head = f"test {self._text(Typed(title))} for {unit.name} version {unit.version} {{"
-        mocked = self._mocks(mocks, by_arguments=by_arguments)
-        lines = [self._given(), *mocked, *map(self._happening, happenings), *self._expected()]
+        mocked = self._mock_lines(mocks, by_arguments=by_arguments)
+        lines = [
+            self._given_line(),
+            *mocked,
+            *map(self._event_line, events_to_send),
+            *self._expect_lines(),
+        ]
         text = "\n".join([head, *lines, "}"])
         text = "\n" + (format_source(Source("", text), Diagnostics()) or text)
         compiled = compile_source(
             Source(source.path, source.text + text), self._inspector.imported.get
         )
-        for one in compiled.diagnostics:
-            if one.severity == "error":
+        for diagnostic in compiled.diagnostics:
+            if diagnostic.severity == "error":
                 raise UsageError(
-                    self.other_code()
-                    or f"the test would not compile in {source.path}: {one.message}"
+                    self.obstacle()
+                    or f"the test would not compile in {source.path}: {diagnostic.message}"
                 )
         verdict = run_trial(compiled.trials[-1], compiled)
         return text * verdict.passed, verdict.settled
@@ -289,49 +308,51 @@ class _Block:
         )
         return error if is_known else WorkflowFailed("Failed", str(error))
 
-    def _answer(self, run: History, wait: Wait, outcome: Any) -> str:
+    def _outcome_clause(self, run: History, wait: Wait, outcome: Any) -> str:
         if isinstance(outcome, WorkflowFailed):
             return f"fails {self._text(Typed(self._error(outcome)))}"
         return f"returns {_literal(run, Typed(outcome, _code_of(run).result_type(wait)))}"
 
-    def _given(self) -> str:
-        given: Any = self._tree.top.started.input
-        inputs = [(n, f.type) for n, f in self._inspector.workflow.inputs.items() if n in given]
-        return f"given ({', '.join(f'{n}: {self._text(Typed(given[n], kind))}' for n, kind in inputs)})"
+    def _given_line(self) -> str:
+        values: Any = self._tree.top.started.input
+        inputs = [(n, f.type) for n, f in self._inspector.workflow.inputs.items() if n in values]
+        return f"given ({', '.join(f'{n}: {self._text(Typed(values[n], kind))}' for n, kind in inputs)})"
 
-    def _mocks(self, mocks: Mocks, *, by_arguments: bool) -> Iterator[str]:
-        asked, heads = self._tree.asked, dict[str, list[Call]]()
+    def _mock_lines(self, mocks: Mocks, *, by_arguments: bool) -> Iterator[str]:
+        mocked_steps, heads = self._tree.mocked_steps, dict[str, list[Call]]()
         for plain, calls in mocks.items():
-            is_activity = isinstance(asked[calls[0].step].wait, ComputeWait)
+            is_activity = isinstance(mocked_steps[calls[0].step].wait, ComputeWait)
             name = self._inspector.named("activities" if is_activity else "children", plain)
             for call in calls:
                 heads.setdefault(
-                    name + (_arguments(asked[call.step]) if by_arguments else ""), []
+                    name + (_arguments(mocked_steps[call.step]) if by_arguments else ""), []
                 ).append(call)
         for head, calls in heads.items():
-            answers = [
+            clauses = [
                 (text, len([*same]))
-                for text, same in groupby(self._answer(*asked[c.step], c.outcome) for c in calls)
+                for text, same in groupby(
+                    self._outcome_clause(*mocked_steps[c.step], c.outcome) for c in calls
+                )
             ]
-            yield from (f"mock {head} {text} times {count}" for text, count in answers[:-1])
-            yield f"mock {head} {answers[-1][0]}"
-            if took := min(call.took for call in calls):
-                yield f"mock {head} takes {_span(took)}"
+            yield from (f"mock {head} {text} times {count}" for text, count in clauses[:-1])
+            yield f"mock {head} {clauses[-1][0]}"
+            if duration := min(call.duration for call in calls):
+                yield f"mock {head} takes {_format_duration(duration)}"
 
-    def _happening(self, one: Happening) -> str:
-        event, at, trace = one.event, f"at {_span(one.after)}", one.run.trace
-        to = f"{trace.code.definition.name}." * one.child
+    def _event_line(self, timed: TimedEvent) -> str:
+        event, at, trace = timed.event, f"at {_format_duration(timed.after)}", timed.run.trace
+        to = f"{trace.code.definition.name}." * timed.child
         if isinstance(event, h.SignalReceived | h.UpdateAnswered):
-            kind: Any = _code_of(one.run).result_type(trace.asked[event.path][1])
-            return f"{at} {kind.name.replace(' ', f' {to}')}{_literal(one.run, Typed(event.value, kind))}"
+            kind: Any = _code_of(timed.run).result_type(trace.steps[event.path][1])
+            return f"{at} {kind.name.replace(' ', f' {to}')}{_literal(timed.run, Typed(event.value, kind))}"
         if isinstance(event, h.CallbackEnded):
-            answer = self._answer(one.run, trace.asked[event.path][1], _outcome(event))
-            return f"{at} callback {to}{event.path.rpartition('/')[2]} {answer}"
-        if one.child:
+            clause = self._outcome_clause(timed.run, trace.steps[event.path][1], _outcome(event))
+            return f"{at} callback {to}{event.path.rpartition('/')[2]} {clause}"
+        if timed.child:
             raise UsageError("a test cannot cancel a child; keep this run with `export FILE.rhx`")
         return f"{at} cancel"
 
-    def _expected(self) -> Iterator[str]:
+    def _expect_lines(self) -> Iterator[str]:
         events, workflow = self._tree.top.newest.trace.events, self._inspector.workflow
         last: Any = events[-1]
         if last.status != "completed":
@@ -340,10 +361,10 @@ class _Block:
             yield f"expect failure {fields.removesuffix('()')}"
         elif last.value is not None:
             yield f"expect result == {self._text(Typed(last.value, workflow.output))}"
-        cells = {each.path: each.value for each in events if isinstance(each, h.CellSet)}
-        for name, cell in workflow.cells.items():
-            if cells.get(name) is not None and name not in ("result", "failure", "elapsed"):
-                yield f"expect {name} == {self._text(Typed(cells[name], cell.type))}"
+        checkpoints = {each.path: each.value for each in events if isinstance(each, h.CellSet)}
+        for name, checkpoint in workflow.cells.items():
+            if checkpoints.get(name) is not None and name not in ("result", "failure", "elapsed"):
+                yield f"expect {name} == {self._text(Typed(checkpoints[name], checkpoint.type))}"
 
 
 def _code_of(run: History) -> RwfCode:
@@ -356,22 +377,22 @@ def _literal(run: History, value: Typed) -> str:
     return "".join(_code_of(run).inspector.literal(value))
 
 
-def _arguments(step: Asked) -> str:
+def _arguments(step: MockedStep) -> str:
     """Format the arguments of a call as the selector of a mock."""
     workflow, wait = _code_of(step.run).inspector.workflow, step.wait
     if isinstance(wait, ComputeWait):
         params = workflow.activities[step.name].params
-        given = dict(zip(params, wait.effect.call.args, strict=False)) | dict(
+        arguments = dict(zip(params, wait.effect.call.args, strict=False)) | dict(
             wait.effect.call.kwargs
         )
     else:
         params, values = workflow.children[step.name, wait.effect.version].params, wait.effect.given
-        given = values if isinstance(values, dict) else dict(zip(params, values, strict=False))
-    pairs = (f"{n}: {_literal(step.run, Typed(v, params[n].type))}" for n, v in given.items())
-    return f"({', '.join(pairs)})" if given else ""
+        arguments = values if isinstance(values, dict) else dict(zip(params, values, strict=False))
+    pairs = (f"{n}: {_literal(step.run, Typed(v, params[n].type))}" for n, v in arguments.items())
+    return f"({', '.join(pairs)})" if arguments else ""
 
 
-class _Function:
+class _PytestWriter:
     """Generates a pytest function that calls `raftoral.testing.run`, and runs the same call."""
 
     IMPORTS: Final = {
@@ -392,35 +413,37 @@ class _Function:
     def __init__(self, tree: _Tree, code: PythonCode, file: Path | None) -> None:
         self._tree, self._code, self._file = tree, code, file
         codes = (each.trace.code for each in tree.runs)
-        found = {
+        workflows = {
             id(c.workflow): c.workflow for c in codes if isinstance(c, PythonCode) and c is not code
         }
-        self._stand_ins = dict(_stand_ins(tree))
+        self._stubs = dict(_stub_workflows(tree))
         """The source of a stub workflow for each mocked child, by function name."""
-        made = (defined(text, name) for name, text in self._stand_ins.items())
-        self._own, self._children = [*found.values()], [*found.values(), *made]
+        stubs = (define_workflow(text, name) for name, text in self._stubs.items())
+        self._real_children, self._children = [*workflows.values()], [*workflows.values(), *stubs]
 
-    def other_code(self) -> str:
+    def obstacle(self) -> str:
         """Explain why the run's children prevent a test; empty if they do not."""
-        if any(each.child for each in self._tree.happenings(spread=False)):
+        if any(each.child for each in self._tree.external_events(spread=False)):
             return "`raftoral.testing.run` sends signals only to the top run; use a `World`, or `export` this run"
         return ""
 
     def attempt(
-        self, title: str, mocks: Mocks, happenings: list[Happening], *, by_arguments: bool
-    ) -> tuple[str, Settled]:
+        self, title: str, mocks: Mocks, events_to_send: list[TimedEvent], *, by_arguments: bool
+    ) -> tuple[str, SettledEvents]:
         """Generate and run the test. Return its source (empty if it fails) and the events of its runs."""
-        options = {name: value for name, value in self._options(mocks, happenings).items() if value}
+        options = {
+            name: value for name, value in self._options(mocks, events_to_send).items() if value
+        }
         settled: list[tuple[str, h.Event]] = []
 
         def listen(world: World, _mocks: object) -> None:
-            usual = world.settled
+            previous = world.settled
 
-            def note(run_id: RunId, event: h.Event) -> None:
+            def record(run_id: RunId, event: h.Event) -> None:
                 settled.append((run_id, event))
-                usual(run_id, event)
+                previous(run_id, event)
 
-            world.settled = note
+            world.settled = record
 
         try:
             tested = plan_of(self._code.workflow, (), cast("Options", options)).run(listen)
@@ -428,22 +451,22 @@ class _Function:
             return "", ()  # For example a workflow bug on a path that the history did not take.
         last: Any = tested.events[-1]
         lines = ["tested = run(", f"    {self._code.workflow.function.__name__},"]
-        lines += [*(f"    {name}={_python(value)}," for name, value in options.items()), ")"]
+        lines += [*(f"    {name}={_python_source(value)}," for name, value in options.items()), ")"]
         lines.append(f"assert tested.status == {tested.status!r}")
         if tested.status == "completed":
-            lines.append(f"assert tested.events[-1].value == {_python(last.value)}")
+            lines.append(f"assert tested.events[-1].value == {_python_source(last.value)}")
         elif isinstance(last, h.RunEnded):
             lines += [
                 f"with pytest.raises(WorkflowFailed, match={re.escape(as_error(last.value).name)!r}):"
             ]
             lines += ["    _ = tested.result"]
-        lines += [f"assert tested.cells == {_python(tested.cells)}"] * bool(tested.cells)
+        lines += [f"assert tested.cells == {_python_source(tested.cells)}"] * bool(tested.cells)
         name = re.sub(r"[^a-z0-9]+", "_", title.lower()).strip("_")
-        return self._whole(
+        return self._with_imports(
             f"def test_{name}() -> None:", "".join(f"\n    {line}" for line in lines)
         ), settled
 
-    def _options(self, mocks: Mocks, happenings: list[Happening]) -> dict[str, Any]:
+    def _options(self, mocks: Mocks, events_to_send: list[TimedEvent]) -> dict[str, Any]:
         top = self._tree.top
         started = top.started
         options: dict[str, Any] = {
@@ -455,20 +478,26 @@ class _Function:
             "children": self._children,
         }
         for name, calls in mocks.items():
-            turns = [
-                Takes(_span(call.took), call.outcome) if call.took else call.outcome
+            outcomes = [
+                Takes(_format_duration(call.duration), call.outcome)
+                if call.duration
+                else call.outcome
                 for call in calls
             ]
-            options["mocks"][name] = InTurn(*turns) if len({*map(_python, turns)}) > 1 else turns[0]
-        for millis, event, its, _ in happenings:
-            after, trace = _span(millis), its.trace
+            options["mocks"][name] = (
+                InTurn(*outcomes) if len({*map(_python_source, outcomes)}) > 1 else outcomes[0]
+            )
+        for millis, event, run, _ in events_to_send:
+            after, trace = _format_duration(millis), run.trace
             if isinstance(event, h.SignalReceived):
                 options["signals"].append(Signal(trace.name_of(event.path), event.value, after))
             elif isinstance(event, h.UpdateAnswered):
                 options["updates"].append(Request(trace.name_of(event.path), event.value, after))
             elif isinstance(event, h.CallbackEnded):
-                opened = its.spans()[event.path][0] - top.times[0]
-                options["callbacks"][event.path] = Takes(_span(millis - opened), _outcome(event))
+                opened = run.spans()[event.path][0] - top.times[0]
+                options["callbacks"][event.path] = Takes(
+                    _format_duration(millis - opened), _outcome(event)
+                )
             else:
                 options["cancel_after"] = after
         has_time = any(
@@ -478,30 +507,38 @@ class _Function:
             options["clock"] = instant_of(top.times[0])
         return options
 
-    def _whole(self, head: str, body: str) -> str:
+    def _with_imports(self, head: str, body: str) -> str:
         """Return the test function, preceded by the imports and stubs that the file lacks."""
         file = self._file or Path("test.py")
-        known = source_of(str(file)).text if self._file and file.exists() else ""
-        if head in known:
+        existing = source_of(str(file)).text if self._file and file.exists() else ""
+        if head in existing:
             raise UsageError(f"{file} has a test of this name; choose another title")
-        own = [_import_of(each.function, file) for each in (self._code.workflow, *self._own)]
-        stand_ins = "".join(f"\n\n{text}" for text in self._stand_ins.values() if text not in known)
-        head = f"{stand_ins}\n\n{head}".removeprefix("\n\n")
-        imports = [
-            line for sign, line in self.IMPORTS.items() if sign in head + body + "".join(own)
+        workflow_imports = [
+            _import_of(each.function, file) for each in (self._code.workflow, *self._real_children)
         ]
-        imports += dict.fromkeys(filter(None, own))
-        missing = "".join(f"{line}\n" for line in imports if line not in known.splitlines())
-        return ("\n\n" if known and missing else "") + f"{missing}\n\n{head}{body}\n"
+        stubs = "".join(f"\n\n{text}" for text in self._stubs.values() if text not in existing)
+        head = f"{stubs}\n\n{head}".removeprefix("\n\n")
+        imports = [
+            line
+            for marker, line in self.IMPORTS.items()
+            if marker in head + body + "".join(workflow_imports)
+        ]
+        imports += dict.fromkeys(filter(None, workflow_imports))
+        missing = "".join(f"{line}\n" for line in imports if line not in existing.splitlines())
+        return ("\n\n" if existing and missing else "") + f"{missing}\n\n{head}{body}\n"
 
 
-def _stand_ins(tree: _Tree) -> Iterator[tuple[str, str]]:
+def _stub_workflows(tree: _Tree) -> Iterator[tuple[str, str]]:
     """Yield a stub workflow for each mocked child. It returns the result of an activity of the same name."""
-    for step in tree.asked.values():
+    for step in tree.mocked_steps.values():
         if isinstance(step.wait, ChildWait):
             effect, name = step.wait.effect, "mocked_" + re.sub(r"\W", "_", step.name)
-            given = effect.given
-            names = given if isinstance(given, dict) else [f"input{n}" for n in range(len(given))]
+            arguments = effect.given
+            names = (
+                arguments
+                if isinstance(arguments, dict)
+                else [f"input{n}" for n in range(len(arguments))]
+            )
             parameters = ", ".join(f"{each}=None" for each in names if each.isidentifier())
             yield (
                 name,
@@ -514,36 +551,36 @@ def _stand_ins(tree: _Tree) -> Iterator[tuple[str, str]]:
 
 def _import_of(function: Any, file: Path) -> str:
     """Return the line that imports a workflow function into a test file; empty if it is defined there."""
-    home, name = (
+    source_file, name = (
         Path(system.relative(function.__code__.co_filename, file.parent)),
         function.__name__,
     )
     is_importable = all(part.isidentifier() for part in function.__module__.split("."))
-    if home == Path(file.name):
+    if source_file == Path(file.name):
         return ""
-    if not is_importable or ("." not in function.__module__ and len(home.parts) > 1):
-        return f"{name} = load_file(Path(__file__).parent / {str(home)!r}).{name}"
+    if not is_importable or ("." not in function.__module__ and len(source_file.parts) > 1):
+        return f"{name} = load_file(Path(__file__).parent / {str(source_file)!r}).{name}"
     return f"from {function.__module__} import {name}"
 
 
-def _python(value: Any) -> str:
+def _python_source(value: Any) -> str:
     """Format an option's value as Python source."""
     match value:
         case WorkflowFailed():
-            return _called(
+            return _call_source(
                 "WorkflowFailed", value.name, value.message, *filter(None, [dict(value.details)])
             )
         case [Workflow(), *_]:
             return f"[{', '.join(each.function.__name__ for each in value)}]"
         case InTurn():
-            return _called("InTurn", *value.outcomes)
+            return _call_source("InTurn", *value.outcomes)
         case Takes():
-            return _called("Takes", value.span, value.result)
+            return _call_source("Takes", value.span, value.result)
         case dict():
-            return f"{{{', '.join(f'{key!r}: {_python(item)}' for key, item in value.items())}}}"
+            return f"{{{', '.join(f'{key!r}: {_python_source(item)}' for key, item in value.items())}}}"
         case _:
             return repr(value)
 
 
-def _called(name: str, *arguments: Any) -> str:
-    return f"{name}({', '.join(map(_python, arguments))})"
+def _call_source(name: str, *arguments: Any) -> str:
+    return f"{name}({', '.join(map(_python_source, arguments))})"

@@ -25,7 +25,7 @@ from raftoral_repl.trace import path_of
 if TYPE_CHECKING:
     from raftoral_repl.trace import Trace
 
-_VALUES: Final = (
+_VALUE_FIELDS: Final = (
     "input",
     "value",
     "answer",
@@ -38,7 +38,7 @@ _VALUES: Final = (
     "signal_id",
     "update_id",
 )
-INSIDE_MIN: Final = 4
+SUBSTRING_MIN: Final = 4
 """Secrets at least this long are also replaced inside other strings. Shorter ones would match by accident."""
 
 
@@ -47,16 +47,16 @@ def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
 
     Raises `UsageError` if a name does not occur, or if the code diverges on the dummy values.
     """
-    masks = _Masks(names)
+    masker = _Masker(names)
     for event in trace.events:
         if not isinstance(event, h.Yielded):
-            masks.event(event)
-    if unknown := names - masks.found:
+            masker.event(event)
+    if unknown := names - masker.seen_names:
         raise UsageError(
             f"no input, answer or field of one is called `{min(unknown)}`; nothing is written"
         )
-    masks.close()
-    events, run_id = [*map(masks.event, trace.events)], RunId(masks.value(trace.run_id))
+    masker.finish()
+    events, run_id = [*map(masker.event, trace.events)], RunId(masker.value(trace.run_id))
     children = [
         h.encode(each, floats=True) for each in events if isinstance(each, h.ChildRequested)
     ]
@@ -64,7 +64,7 @@ def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
     with closing(Replay(run_id, trace.code.begin(), lockstep=True, known=children)) as replay:
         try:
             for event in events:
-                written.append(_again(event, replay))
+                written.append(_regenerate(event, replay))
                 replay.feed(written[-1])
         except NonDeterminismError as error:
             raise UsageError(
@@ -74,7 +74,7 @@ def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
     return run_id, written
 
 
-def _again(event: h.Event, replay: Replay) -> bytes:
+def _regenerate(event: h.Event, replay: Replay) -> bytes:
     """Encode an event, taking the parts that the code produces from the current replay."""
     if isinstance(event, h.Yielded):
         for data in replay.outbox:
@@ -90,32 +90,34 @@ def _kind(event: h.Event) -> object:
     return type(event), path_of(event), getattr(event, "status", "")
 
 
-class _Masks:
+class _Masker:
     """Masks secret values. Distinct strings map to distinct masks, so equality checks are preserved."""
 
     def __init__(self, names: set[str]) -> None:
-        self.found: set[str] = set()
+        self.seen_names: set[str] = set()
         self._names = names
-        self._texts: dict[str, str] = {"": ""}
-        self._inside: re.Pattern[str] | None = None
+        self._masks: dict[str, str] = {"": ""}
+        self._substrings: re.Pattern[str] | None = None
 
-    def close(self) -> None:
+    def finish(self) -> None:
         """Finish collecting secrets. From now on they are also replaced inside other strings."""
         long = sorted(
-            (text for text in self._texts if len(text) >= INSIDE_MIN), key=len, reverse=True
+            (text for text in self._masks if len(text) >= SUBSTRING_MIN), key=len, reverse=True
         )
-        self._inside = re.compile("|".join(map(re.escape, long))) if long else None
+        self._substrings = re.compile("|".join(map(re.escape, long))) if long else None
 
     def event(self, event: Any) -> h.Event:
-        new = {name: self.value(getattr(event, name)) for name in _VALUES if hasattr(event, name)}
+        new = {
+            name: self.value(getattr(event, name)) for name in _VALUE_FIELDS if hasattr(event, name)
+        }
         if "value" in new and getattr(event, "ok", True):
             key = path_of(event).rpartition("/")[2].partition("#")[0]
             new["value"] = self.value(event.value, secret=self._is_secret(key))
-        made: h.Event = event._replace(**new)
-        return made
+        masked: h.Event = event._replace(**new)
+        return masked
 
     def _is_secret(self, name: str) -> bool:
-        self.found.add(name)
+        self.seen_names.add(name)
         return name in self._names
 
     def value(self, value: Any, *, secret: bool = False) -> Any:
@@ -128,11 +130,11 @@ class _Masks:
             case list():
                 return [self.value(item, secret=secret) for item in value]
             case str() if secret:
-                return self._texts.setdefault(value, _mask(value, len(self._texts)))
-            case str() if self._inside is not None:
-                return self._inside.sub(lambda found: self._texts[found[0]], value)
+                return self._masks.setdefault(value, _mask(value, len(self._masks)))
+            case str() if self._substrings is not None:
+                return self._substrings.sub(lambda found: self._masks[found[0]], value)
             case _:
-                return _made_up(value) if secret else value
+                return _dummy_value(value) if secret else value
 
 
 def _mask(text: str, number: int) -> str:
@@ -142,7 +144,7 @@ def _mask(text: str, number: int) -> str:
     return "".join([*digits, *reversed(chars)])
 
 
-def _made_up(value: Any) -> Any:
+def _dummy_value(value: Any) -> Any:
     match value:
         case bool():
             return False

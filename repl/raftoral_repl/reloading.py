@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from raftoral.errors import RaftoralError
 from raftoral.replay.describe import describe
 from raftoral_repl import words
-from raftoral_repl.breakpoints import is_file, line_of
-from raftoral_repl.fork_run import fresh
-from raftoral_repl.forks import Forking
+from raftoral_repl.breakpoints import matches_file, parse_line
+from raftoral_repl.fork_run import initial_history
+from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
 
@@ -42,29 +42,31 @@ def reload(session: Session) -> Iterator[Line | str]:
     run, old = session.run, session.run.root
     try:
         code = draft.workflow(old.started.name, old.trace.code.definition.version)
-        new = _again(old, code)
+        new = _rerun(old, code)
     except RaftoralError as error:
         yield Line(f"{draft.path} reloaded, but the run stays on the old code: {error}", "error")
         yield Line("`new` starts a run on the new code", "note")
         return
-    moved = _line_map(old.trace.code, code)
-    other = _first_difference(old, new)
-    route, at = _same_place(old, new, run.route, session.at, moved) or _stop_at(new, other)
-    _move_breakpoints(session, old, moved)
+    map_line = _line_map(old.trace.code, code)
+    difference = _first_difference(old, new)
+    route, at = _matching_stop(old, new, run.route, session.at, map_line) or _stop_at_difference(
+        new, difference
+    )
+    _move_breakpoints(session, old, map_line)
     count = sum(len(each.times) for _, each in old.tree())
-    told = f"all {count:,} events fit" if count > 1 else "its input fits"
-    if other is not None:
-        there = old.at(other[0]).trace.events[other[1]]
-        told = f"the code goes another way at event {other[1]}, which was {describe(there):.80}"
-    if old.parent is None and not old.is_local and (other or len(new.times) != len(old.times)):
+    summary = f"all {count:,} events fit" if count > 1 else "its input fits"
+    if difference is not None:
+        old_event = old.at(difference[0]).trace.events[difference[1]]
+        summary = f"the code goes another way at event {difference[1]}, which was {describe(old_event):.80}"
+    if old.parent is None and not old.is_local and (difference or len(new.times) != len(old.times)):
         new.name, new.parent, new.change = run.next_name, old, "reload"
     else:
-        if other is not None:
+        if difference is not None:
             kept = replace(old, name=run.next_name, parent=old, change="before a reload")
             run.histories.append(kept)
-            told += f"; the old run is {kept.name}"
+            summary += f"; the old run is {kept.name}"
         for name, (history, *place) in [*run.marks.items()]:
-            if history is old and (found := _same_place(old, new, *place, moved)):  # type: ignore[arg-type,call-arg]
+            if history is old and (found := _matching_stop(old, new, *place, map_line)):  # type: ignore[arg-type,call-arg]
                 run.marks[name] = old, *found
             elif history is old:
                 del run.marks[name]
@@ -72,49 +74,49 @@ def reload(session: Session) -> Iterator[Line | str]:
         vars(old).update(vars(new))  # Update in place: other forks refer to it.
         new = old
     session.switch(new, at, route)
-    yield Line(f"{draft.path} reloaded: {told}", "note")
+    yield Line(f"{draft.path} reloaded: {summary}", "note")
     yield from words.stopped(session)
 
 
-def _again(old: History, code: Code) -> History:
+def _rerun(old: History, code: Code) -> History:
     started = old.started._replace(input=code.checked_start(old.started))
-    with closing(Forking(fresh(code, old.trace.run_id, started, old), 1)) as forking:
-        new = forking.finish("", "")
-    is_waiting = not new.newest.is_over and not any(each.unused for _, each in new.tree())
+    with closing(ForkBuilder(initial_history(code, old.trace.run_id, started, old), 1)) as builder:
+        new = builder.finish("", "")
+    is_waiting = not new.newest.has_ended and not any(each.unused_events for _, each in new.tree())
     if is_waiting and new.clock < old.clock:  # The clock was advanced after the last event.
-        with closing(Forking(new, len(new.times))) as forking:
-            forking.advance(old.clock - new.clock)
-            return forking.finish("", "")
+        with closing(ForkBuilder(new, len(new.times))) as builder:
+            builder.advance(old.clock - new.clock)
+            return builder.finish("", "")
     return new
 
 
 def _first_difference(old: History, new: History) -> tuple[Route, int] | None:
     """Return the route and number of the first old event that the new run lacks. Children win ties."""
-    now, found = dict(new.tree()), []
+    new_runs, differences = dict(new.tree()), []
     for route, history in old.tree():
-        if route in now:
-            before, after = history.trace.history, now[route].trace.history
+        if route in new_runs:
+            before, after = history.trace.history, new_runs[route].trace.history
             at = next((n for n in range(1, len(before)) if after[n : n + 1] != [before[n]]), None)
             if at is not None:
-                found.append(
+                differences.append(
                     (
                         history.times[at],
-                        history.turns[at] if history.turns else -len(route),
+                        history.sequence[at] if history.sequence else -len(route),
                         route,
                         at,
                     )
                 )
-    return min(found)[2:] if found else None
+    return min(differences)[2:] if differences else None
 
 
-def _stop_at(new: History, difference: tuple[Route, int] | None) -> tuple[Route, int]:
+def _stop_at_difference(new: History, difference: tuple[Route, int] | None) -> tuple[Route, int]:
     route, number = difference or ((), len(new.times))
     trace = new.at(route).trace
     return route, [*trace.event_stops, len(trace.stops) - 1][min(number, len(trace.event_stops))]
 
 
-def _same_place(
-    old: History, new: History, route: Route, at: int, moved: Callable[[str, int], int]
+def _matching_stop(
+    old: History, new: History, route: Route, at: int, map_line: Callable[[str, int], int]
 ) -> tuple[Route, int] | None:
     """Return the matching stop in ``new``: after the same event, at the same statement. None if the event is gone."""
     try:
@@ -124,31 +126,31 @@ def _same_place(
     stop, last = before.stops[at], len(after.stops) - 1
     if stop.kind == "end":
         return route, last
-    behind = max((n for n, each in enumerate(before.event_stops) if each <= at), default=0)
-    number = _same_event(before, after, behind)
+    previous_event = max((n for n, each in enumerate(before.event_stops) if each <= at), default=0)
+    number = _matching_event(before, after, previous_event)
     if number is None:
         return None
-    begin, end = [*after.event_stops, last][number : number + 2]
+    start, end = [*after.event_stops, last][number : number + 2]
     if stop.kind == "event":
-        return route, begin
+        return route, start
     key = stop.kind, stop.file, stop.line
-    earlier = before.stops[before.event_stops[behind] : at]
-    turn = sum((each.kind, each.file, each.line) == key for each in earlier)
-    line = moved(stop.file, stop.line)
-    near = [n for n in range(begin + 1, end) if after.stops[n].file == stop.file]
-    same = [n for n in near if (after.stops[n].kind, after.stops[n].line) == (stop.kind, line)]
+    earlier = before.stops[before.event_stops[previous_event] : at]
+    occurrence = sum((each.kind, each.file, each.line) == key for each in earlier)
+    line = map_line(stop.file, stop.line)
+    nearby = [n for n in range(start + 1, end) if after.stops[n].file == stop.file]
+    same = [n for n in nearby if (after.stops[n].kind, after.stops[n].line) == (stop.kind, line)]
     if same:
-        return route, same[min(turn, len(same) - 1)]
-    below = (
+        return route, same[min(occurrence, len(same) - 1)]
+    later = (
         n
-        for n in near
+        for n in nearby
         if after.stops[n].line >= line and after.stops[n].frame.name == stop.frame.name
     )
-    return route, next(below, end)
+    return route, next(later, end)
 
 
-def _same_event(before: Trace, after: Trace, number: int) -> int | None:
-    def like(trace: Trace) -> list[int]:
+def _matching_event(before: Trace, after: Trace, number: int) -> int | None:
+    def similar(trace: Trace) -> list[int]:
         return [
             n
             for n, each in enumerate(trace.events[: len(trace.event_stops)])
@@ -156,8 +158,8 @@ def _same_event(before: Trace, after: Trace, number: int) -> int | None:
         ]
 
     event = before.events[number]
-    turn, found = like(before).index(number), like(after)
-    return found[turn] if turn < len(found) else None
+    occurrence, found = similar(before).index(number), similar(after)
+    return found[occurrence] if occurrence < len(found) else None
 
 
 def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:
@@ -168,7 +170,7 @@ def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:
         before, after = [[line.strip() for line in each.lines(file)] for each in (old, new)]
         return SequenceMatcher(None, before, after, autojunk=False).get_opcodes()
 
-    def moved(file: str, line: int) -> int:
+    def map_line(file: str, line: int) -> int:
         for kind, first, end, new_first, new_end in edits(file):
             if first < line <= end:
                 if kind != "replace":
@@ -180,13 +182,13 @@ def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:
                 )
         return line
 
-    return moved
+    return map_line
 
 
-def _move_breakpoints(session: Session, old: History, moved: Callable[[str, int], int]) -> None:
+def _move_breakpoints(session: Session, old: History, map_line: Callable[[str, int], int]) -> None:
     files = {old.trace.code.file} | {s.file for _, each in old.tree() for s in each.trace.stops}
     for each in session.breakpoints.values():
-        if each.kind == "break" and (place := line_of(each.what)):
-            named = place[0] or old.trace.code.file
-            file = next((f for f in files if is_file(f, named)), str(Path(named).resolve()))
-            each.move(f"{place[0]}{':' * bool(place[0])}{moved(file, place[1])}")
+        if each.kind == "break" and (place := parse_line(each.what)):
+            name = place[0] or old.trace.code.file
+            file = next((f for f in files if matches_file(f, name)), str(Path(name).resolve()))
+            each.move(f"{place[0]}{':' * bool(place[0])}{map_line(file, place[1])}")

@@ -51,21 +51,21 @@ class RwfCode(Code):
     traced.
     """
 
-    test_id, names_with = "test", ": "
+    test_id, name_separator = "test", ": "
 
     def __init__(
         self, inspector: Inspector, family: list[Code] | None = None, *, functions: bool = True
     ) -> None:
         self.inspector = inspector
         unit, source = inspector.unit, inspector.source
-        whole = bundled(source, inspector.imported)
+        bundle = bundled(source, inspector.imported)
         self.definition = Definition(
-            unit.name, unit.version, "rwf", unit.meaning_hash(), "", whole, unit.encode()
+            unit.name, unit.version, "rwf", unit.meaning_hash(), "", bundle, unit.encode()
         )
         self.file, self.line = source.path, source.place(inspector.workflow.node.span.start)[0]
         self.functions = inspector.functions() if functions else []
         self._family: list[Code] = [self] if family is None else family
-        self._plain: Program | None = None
+        self._untraced_program: Program | None = None
         self._lines = {
             self.file_of(each): each.text.removesuffix("\n").split("\n")
             for each in (*inspector.imported.values(), source)
@@ -78,9 +78,11 @@ class RwfCode(Code):
 
     def begin(self, listener: Listener | None = None) -> Begin:
         if listener is None:
-            program = self._plain = self._plain or Program(self.inspector.unit)
+            program = self._untraced_program = self._untraced_program or Program(
+                self.inspector.unit
+            )
         else:
-            program = Program(self.inspector.unit, _Reporting(self, listener))
+            program = Program(self.inspector.unit, _StatementReporter(self, listener))
         return lambda started: begin(program, started.input, started)
 
     def lines(self, file: str) -> Sequence[str]:
@@ -102,32 +104,34 @@ class RwfCode(Code):
         return {name: types.show(f.type) for name, f in self.inspector.workflow.inputs.items()}
 
     def arguments(self, text: str) -> object:
-        return self._given(text, self.inspector.workflow.inputs, self.outside())
+        return self._evaluate_arguments(text, self.inspector.workflow.inputs, self.empty_scope())
 
-    def _given(self, text: str, fields: Mapping[str, Field], scope: Any) -> dict[str, Value]:
+    def _evaluate_arguments(
+        self, text: str, fields: Mapping[str, Field], scope: Any
+    ) -> dict[str, Value]:
         """Evaluate an argument list against the types of ``fields``, and return the values by name."""
-        given: dict[str, Value] = {}
-        for place, argument in enumerate(_split(text)):
+        values: dict[str, Value] = {}
+        for position, argument in enumerate(_split_arguments(text)):
             named = re.fullmatch(r"(\w+)\s*[:=](?!=)(.*)", argument, re.DOTALL)
-            if not named and place >= len(fields):
+            if not named and position >= len(fields):
                 raise UsageError(f"there are too many arguments; it takes ({', '.join(fields)})")
-            name, value = named.groups() if named else ([*fields][place], argument)
-            if name in given:
+            name, value = named.groups() if named else ([*fields][position], argument)
+            if name in values:
                 raise UsageError(f"`{name}` is given twice")
             kind = fields[name].type if name in fields else None
             try:
-                given[name] = self.inspector.evaluate(value.strip(), scope, kind).value
+                values[name] = self.inspector.evaluate(value.strip(), scope, kind).value
             except UsageError as error:
                 raise UsageError(f"{name}: {error}") from None
-        return given
+        return values
 
-    def stored_input(self, given: object) -> Value:
-        return dict(boundary.decode_input(self.inspector.unit, EARLIER_VALUES.data(given)))
+    def stored_input(self, value: object) -> Value:
+        return dict(boundary.decode_input(self.inspector.unit, EARLIER_VALUES.data(value)))
 
     def checked_start(self, started: RunStarted) -> Value:
         return self.stored_input(started.input)
 
-    def mail_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+    def message_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
         shape = self.inspector.workflow.shape(self.result_type(wait))
         return {name: types.show(f.type) for name, f in shape.fields.items()} if shape else {}
 
@@ -163,11 +167,11 @@ class RwfCode(Code):
         return True
 
     # -------------------------------------------------------------- expressions
-    def outside(self) -> Any:
+    def empty_scope(self) -> Any:
         return self.inspector.outside()
 
     def callables(self) -> list[str]:
-        return [*(one.function.name.text for one, _ in self.functions), *self.mockable()]
+        return [*(each.function.name.text for each, _ in self.functions), *self.mockable()]
 
     def mockable(self) -> list[str]:
         workflow = self.inspector.workflow
@@ -179,7 +183,7 @@ class RwfCode(Code):
     def evaluate(self, text: str, scope: Any) -> Typed:
         return self.inspector.evaluate(text, scope)
 
-    def answer(self, text: str, scope: Any, wait: Wait) -> Value:
+    def evaluate_result(self, text: str, scope: Any, wait: Wait) -> Value:
         if isinstance(wait, SignalWait):
             return self.payload(wait.effect.name, text.removeprefix("(").removesuffix(")"), scope)
         value: Value = self.inspector.evaluate(text, scope, self.result_type(wait)).value
@@ -197,33 +201,33 @@ class RwfCode(Code):
                 word = "signal" if isinstance(wait, SignalWait) else "update"
                 return types.RecordType(f"{word} {wait.effect.name}")
             case _:
-                for one in workflow.scope.everything:
+                for binding in workflow.scope.everything:
                     if (
-                        isinstance(one.type, types.CallbackType)
-                        and one.name.text == wait.path.split("/")[-1]
+                        isinstance(binding.type, types.CallbackType)
+                        and binding.name.text == wait.path.split("/")[-1]
                     ):
-                        return one.type.item
+                        return binding.type.item
                 raise UsageError(f"`{wait.path}` has no result")
 
     def payload(self, name: str, arguments: str, scope: Any, noun: str = "signal") -> Value:
         shape = self.inspector.workflow.shapes.get(f"{noun} {name}")
-        given = self._given(arguments, shape.fields, scope) if shape else {}
-        return boundary.decode_mail(self.inspector.unit, noun, name, given)
+        values = self._evaluate_arguments(arguments, shape.fields, scope) if shape else {}
+        return boundary.decode_mail(self.inspector.unit, noun, name, values)
 
     def names(self) -> list[str]:
         return self.inspector.names()
 
-    def parts(self, whole: Typed) -> Iterator[tuple[str, Typed]]:
-        return self.inspector.parts(whole)
+    def parts(self, typed: Typed) -> Iterator[tuple[str, Typed]]:
+        return self.inspector.parts(typed)
 
-    def pieces(self, whole: Typed) -> Iterator[str]:
-        return self.inspector.literal(whole)
+    def fragments(self, typed: Typed) -> Iterator[str]:
+        return self.inspector.literal(typed)
 
-    def type_of(self, whole: Typed) -> str:
-        return types.show(whole.type)
+    def type_of(self, typed: Typed) -> str:
+        return types.show(typed.type)
 
 
-def _split(arguments: str) -> Iterator[str]:
+def _split_arguments(arguments: str) -> Iterator[str]:
     """Split an argument list at the commas outside brackets and strings."""
     depth = start = 0
     for token in _TOKEN.finditer(arguments):
@@ -235,7 +239,7 @@ def _split(arguments: str) -> Iterator[str]:
         yield arguments[start:].strip()
 
 
-class _Reporting(Notes):
+class _StatementReporter(Notes):
     counts_ways = False
 
     def __init__(self, code: RwfCode, listener: Listener) -> None:
@@ -263,12 +267,12 @@ class _Reporting(Notes):
         if not self._code.functions:
             return None
         function, source = self._code.functions[index]
-        return _ReportingCall(function, source, self._code.file_of(source), self._listener)
+        return _FunctionReporter(function, source, self._code.file_of(source), self._listener)
 
     def _guarded(self, run: Any) -> Any:
-        def guarded(*given: Any) -> Any:
+        def guarded(*args: Any) -> Any:
             try:
-                return run(*given)
+                return run(*args)
             except (WorkflowFailed, Cancelled) as error:
                 self._listener.raised(error)
                 raise
@@ -276,7 +280,7 @@ class _Reporting(Notes):
         return guarded
 
 
-class _ReportingCall(Notes):
+class _FunctionReporter(Notes):
     """Reports the statements of one `fn`. Recursion is forbidden, so at most one call is active."""
 
     counts_ways = False
@@ -299,7 +303,7 @@ class _ReportingCall(Notes):
                 listener.raised(error, frame)
                 raise
             finally:
-                listener.stands_in(frame.parent or frame)
+                listener.set_frame(frame.parent or frame)
 
         return call
 

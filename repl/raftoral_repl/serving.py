@@ -40,12 +40,12 @@ from raftoral_repl.timeline import Timeline
 if TYPE_CHECKING:
     from raftoral_repl.code import Code
 
-RUNS_KEPT: Final = 16
+CACHED_RUNS_MAX: Final = 16
 _MESSAGE: Final = record_reader(list[Any])
 
 
 @dataclass
-class Deployed:
+class DeployedVersion:
     """A workflow version and, for Python, the location of its function in the node's application."""
 
     definition: Definition
@@ -58,18 +58,20 @@ class Deployed:
     @cached_property
     def code(self) -> Code | str:
         """The version's code, or a message that explains why it is unavailable."""
-        one = self.definition
+        definition = self.definition
         try:
-            if one.kind == "rwf":
-                source = Source(decode(one.ir).path, one.source)
-                return RwfCode(Inspector(source, None, one.name, one.version), functions=False)
-            code = PythonCode(reduce(getattr, self.qualname.split("."), self._imported()))
+            if definition.kind == "rwf":
+                source = Source(decode(definition.ir).path, definition.source)
+                return RwfCode(
+                    Inspector(source, None, definition.name, definition.version), functions=False
+                )
+            code = PythonCode(reduce(getattr, self.qualname.split("."), self._import_module()))
         except (Exception, SystemExit) as error:  # Importing runs application code.
             return f"Its code cannot be loaded: {error}"
-        changed = changes(one, code.definition)
+        changed = changes(definition, code.definition)
         return f"Its file has other code now: {changed}" if changed else code
 
-    def _imported(self) -> Any:
+    def _import_module(self) -> Any:
         if not self.module or "<" in self.qualname:
             raise UsageError("this node does not have it at the top level of a module")
         django_support.set_up()
@@ -84,18 +86,25 @@ class Deployed:
     @cached_property
     def view(self) -> WorkflowView:
         """The source and diagram that the console displays."""
-        one, picture, canvas = self.definition, "", Canvas(for_page=True)
-        source, file = one.source, self.file
+        definition, picture, canvas = self.definition, "", Canvas(for_page=True)
+        source, file = definition.source, self.file
         with suppress(UsageError, SyntaxError, RecursionError):
-            if one.kind == "python":
+            if definition.kind == "python":
                 flow, inputs = python_flow(source, self.first_line)
-                picture = painted(canvas, brief(flow), str(one), inputs)
+                picture = painted(canvas, brief(flow), str(definition), inputs)
             elif isinstance(self.code, RwfCode):
                 tree, text = self.code.inspector.workflow.node, self.code.inspector.source
                 source, file = text.text, text.path
                 picture = painted(canvas, brief(flow_of(tree, text)), *heading(tree, text))
-        head = one.name, one.version, one.kind, source, Path(file).name, self.first_line
-        return WorkflowView(*head, declared_errors(one), self.schemas, picture)
+        head = (
+            definition.name,
+            definition.version,
+            definition.kind,
+            source,
+            Path(file).name,
+            self.first_line,
+        )
+        return WorkflowView(*head, declared_errors(definition), self.schemas, picture)
 
 
 @dataclass
@@ -109,7 +118,7 @@ class Server:
     """Handles each message with the method of the same name. A result other than None is the response."""
 
     def __init__(self) -> None:
-        self._deployed: dict[str, Deployed] = {}
+        self._deployed: dict[str, DeployedVersion] = {}
         self._runs: OrderedDict[tuple[Any, ...], _Run] = OrderedDict()
         """LRU cache of runs. The last entry is the open run."""
 
@@ -118,14 +127,14 @@ class Server:
 
     def define(self, data: bytes, *more: Any) -> None:
         definition = Definition.decode(data)
-        self._deployed[str(definition)] = Deployed(definition, *more)
+        self._deployed[str(definition)] = DeployedVersion(definition, *more)
 
     def describe(self, name: str) -> Any:
         return asdict(self._deployed[name].view)
 
     def open(self, *key: Any) -> Any:
         self._runs[key] = self._runs.pop(key, _Run())
-        if len(self._runs) > RUNS_KEPT:
+        if len(self._runs) > CACHED_RUNS_MAX:
             self._runs.popitem(last=False)
         return len(self._runs[key].events)
 
@@ -161,8 +170,8 @@ def main() -> None:
     threading.Thread(target=_read, args=(connection, messages), daemon=True).start()
     while True:
         kind, *fields = messages.get()
-        if (answer := getattr(server, kind)(*fields)) is not None:
-            data = pack_record([answer])
+        if (response := getattr(server, kind)(*fields)) is not None:
+            data = pack_record([response])
             connection.sendall(LENGTH.pack(len(data)) + data)
 
 

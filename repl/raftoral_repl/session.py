@@ -16,7 +16,7 @@ from raftoral.replay.history import ChildEnded, ChildRequested, RunEnded, RunSta
 from raftoral.replay.text import visible
 from raftoral.runtime.base.sealing import readable
 from raftoral_repl.drafts import Draft
-from raftoral_repl.history import History, steps_of
+from raftoral_repl.history import History, without_restarts
 from raftoral_repl.opening import is_file, run_of_test
 from raftoral_repl.trace import Trace
 from raftoral_repl.walking import walk
@@ -80,15 +80,15 @@ class Session:
         self.hit: list[tuple[int, Breakpoint]] = []
         self.breakpoints: dict[int, Breakpoint] = {}
         self.displays: list[str] = []
-        self.typed: list[str] = []
+        self.command_log: list[str] = []
         """The commands that succeeded, for `script`."""
-        self.unconfirmed: Callable[[], Iterator[Line | str]] | None = None
+        self.pending_action: Callable[[], Iterator[Line | str]] | None = None
         """The action that `yes` confirms."""
-        self.real: set[str] = set()
+        self.allowed_activities: set[str] = set()
         """The activities that may be called without further confirmation."""
         self.last_new = ""
         self.may_deploy = False
-        self._numbers = 0
+        self._last_breakpoint = 0
 
     @property
     def run(self) -> Run:
@@ -109,9 +109,9 @@ class Session:
         return self.sources.draft
 
     @property
-    def is_saved(self) -> bool:
+    def has_changed(self) -> bool:
         """Whether the draft or one of its imports has changed since it was loaded."""
-        return self.sources.draft is not None and self.sources.draft.is_saved
+        return self.sources.draft is not None and self.sources.draft.has_changed
 
     @property
     def code(self) -> Code:
@@ -119,11 +119,11 @@ class Session:
         draft = self.sources.draft
         return draft.code if self.opened is None and draft else self.trace.code
 
-    def look(self, look: Callable[[Any], T]) -> T:
+    def with_scope(self, func: Callable[[Any], T]) -> T:
         """Call a function with the selected frame's scope (empty if no run is open), and return its result."""
         if self.opened is None:
-            return look(self.code.outside())
-        return self.trace.look(self.focus, look)
+            return func(self.code.empty_scope())
+        return self.trace.with_scope(self.focus, func)
 
     @property
     def trace(self) -> Trace:
@@ -142,7 +142,9 @@ class Session:
             return "raftoral> "
         run = self.run
         name = run.root.name if run.root.parent or run.root.is_local else run.view.run_id
-        name = "/".join([name if len(name) <= 24 else name[:22] + "..", *steps_of(run.route)])
+        name = "/".join(
+            [name if len(name) <= 24 else name[:22] + "..", *without_restarts(run.route)]
+        )
         return f"{visible(name if len(name) <= 48 else '..' + name[-46:])}:{self.stop.position}> "
 
     # -------------------------------------------------------------- histories
@@ -169,7 +171,7 @@ class Session:
             if self.opened is not None or not is_source:
                 sources.draft = before
             raise
-        self.last_new, self.real = "", set()
+        self.last_new, self.allowed_activities = "", set()
 
     def open_draft(self, title: str | None = None) -> None:
         """Open a test of the draft (see `run_of_test`). If the draft has no tests, close the open run."""
@@ -180,41 +182,51 @@ class Session:
             self.opened = None
 
     def _open(self, view: HistoryView, on: str | None, *, attached: bool) -> None:
-        below = {each.run_id: each for each in getattr(view, "below", ())}
-        recorded = self._tree(view, self.sources.code(view, on), below)
+        descendants = {each.run_id: each for each in getattr(view, "below", ())}
+        recorded = self._build_tree(view, self.sources.code(view, on), descendants)
         self.opened = Run(view, attached, [recorded], recorded)
-        self.go(_opening(recorded.trace))
+        self.go(_initial_stop(recorded.trace))
 
-    def _tree(self, view: HistoryView, code: Code, below: Mapping[str, HistoryView]) -> History:
-        history = _recorded(view, code)
+    def _build_tree(
+        self, view: HistoryView, code: Code, descendants: Mapping[str, HistoryView]
+    ) -> History:
+        history = _recorded_history(view, code)
         for event in history.trace.events:
-            if isinstance(event, ChildRequested) and event.id in below:
+            if isinstance(event, ChildRequested) and event.id in descendants:
                 with suppress(
                     RaftoralError
                 ):  # The error is reported when the user enters the child.
-                    history.children[event.path] = self._child(history, below[event.id], below)
+                    history.children[event.path] = self._build_child(
+                        history, descendants[event.id], descendants
+                    )
         return history
 
-    def _child(
-        self, parent: History, view: HistoryView, below: Mapping[str, HistoryView]
+    def _build_child(
+        self, parent: History, view: HistoryView, descendants: Mapping[str, HistoryView]
     ) -> History:
         view = readable(view)
         code = parent.trace.code.sibling(view.name, view.version) or self.sources.code(view)
-        return self._tree(view, code, below)
+        return self._build_tree(view, code, descendants)
 
     def child(self, route: Route, path: str) -> History:
         """Return the child that a step started. For a cluster's run, fetch it, and refetch it while it is live."""
         run, parent = self.run, self.run.root.at(route)
-        event: Any = parent.trace.events[parent.trace.stops[parent.trace.requests[path]].position]
-        known, is_fork = parent.children.get(path), run.root.parent is not None
-        if known is not None and (known.is_over or is_fork or not run.attached):
-            return known
+        event: Any = parent.trace.events[
+            parent.trace.stops[parent.trace.child_stops[path]].position
+        ]
+        cached, is_fork = parent.children.get(path), run.root.parent is not None
+        if cached is not None and (cached.has_ended or is_fork or not run.attached):
+            return cached
         recorded = dict(run.histories[0].tree()).get(route)
-        below = {each.run_id: each for each in getattr(run.view, "below", ())}
-        if recorded and event in recorded.trace.events and (run.attached or event.id in below):
-            view = below.get(event.id) or self.sources.cluster.history(event.id)
-            if known is None or view.events != known.trace.history:
-                parent.children[path] = self._child(parent, view, below)
+        descendants = {each.run_id: each for each in getattr(run.view, "below", ())}
+        if (
+            recorded
+            and event in recorded.trace.events
+            and (run.attached or event.id in descendants)
+        ):
+            view = descendants.get(event.id) or self.sources.cluster.history(event.id)
+            if cached is None or view.events != cached.trace.history:
+                parent.children[path] = self._build_child(parent, view, descendants)
             return parent.children[path]
         raise UsageError(
             f"the history of the child `{path}` is not here: it is mocked, or {event.name} is not in this file or export"
@@ -223,7 +235,7 @@ class Session:
     def enter(self, route: Route, at: int | None = None) -> None:
         """Go to the run at ``route`` in the current tree. ``at`` defaults to the stop where `open` starts."""
         self.run.route = route
-        self.go(_opening(self.trace) if at is None else min(at, len(self.trace.stops) - 1))
+        self.go(_initial_stop(self.trace) if at is None else min(at, len(self.trace.stops) - 1))
 
     def switch(self, history: History, at: int, route: Route = ()) -> None:
         """Go to a stop of another history, and add that history to the session if it is new."""
@@ -235,7 +247,7 @@ class Session:
     def failed_child(self) -> str | None:
         """Return the path of the step whose child caused the error at the selected stop, or None."""
         stop, events = self.trace.stops[self.focus], self.trace.events
-        path = self.trace.calls.get(stop.statement) if stop.kind == "raise" else None
+        path = self.trace.child_calls.get(stop.statement) if stop.kind == "raise" else None
         has_failed = any(isinstance(e, ChildEnded) and e.path == path and not e.ok for e in events)
         return path if has_failed else None
 
@@ -251,7 +263,7 @@ class Session:
             and not is_kind(run.view.events[-1], RunEnded)
         )
 
-    def news(self) -> HistoryView | None:
+    def fetch_update(self) -> HistoryView | None:
         """Fetch the run's history from the cluster. Return None if it has not changed."""
         view, cluster = self.run.view, self.sources.cluster
         state, started = cluster.show(view.run_id), self.run.histories[0].trace.events[0]
@@ -261,19 +273,19 @@ class Session:
         new = cluster.history(view.run_id)
         return None if new.sha256 == view.sha256 else new
 
-    def take(self, view: HistoryView) -> None:
+    def apply_update(self, view: HistoryView) -> None:
         """Replace the recorded history with a newer one. If it is a new generation, go to its start."""
         run, recorded = self.run, self.run.histories[0]
-        goes_on = view.events[: len(run.view.events)] == run.view.events
+        is_continuation = view.events[: len(run.view.events)] == run.view.events
         same_code = view.meaning_hash == run.view.meaning_hash
-        new = _recorded(view, recorded.trace.code if same_code else self.sources.code(view))
+        new = _recorded_history(view, recorded.trace.code if same_code else self.sources.code(view))
         run.view, recorded.trace, recorded.times, recorded.clock = (
             view,
             new.trace,
             new.times,
             new.clock,
         )
-        if not (goes_on and same_code):
+        if not (is_continuation and same_code):
             run.marks = {name: mark for name, mark in run.marks.items() if mark[0] is not recorded}
             recorded.children = {}
             if run.root is recorded:
@@ -289,48 +301,53 @@ class Session:
         """Move forwards (1) or backwards (-1) until the move completes, a breakpoint hits, or the history ends."""
         start, stop = self.run.route, self.stop
         active = {n: each for n, each in self.breakpoints.items() if each.enabled}
-        called = self.trace.calls.get(stop.statement)
-        if (how, direction, stop.kind) == ("step", 1, "end") and called in self.trace.waits:
-            self.child(start, called)
-            self.enter((*start, called), 1)
+        child_path = self.trace.child_calls.get(stop.statement)
+        if (how, direction, stop.kind) == ("step", 1, "end") and child_path in self.trace.waits:
+            self.child(start, child_path)
+            self.enter((*start, child_path), 1)
             return
 
-        def enters(route: Route, history: History, path: str) -> History | None:
+        def resolve_child(route: Route, history: History, path: str) -> History | None:
             if how == "step":
                 with suppress(RaftoralError):  # If the child is unavailable, step over it.
                     return self.child(route, path)
             return history.children.get(path) if active else None
 
-        is_goal, level = self._goal(how, direction, line), steps_of(start)
-        found, seen, hits = (start, self.at), None, {}
-        waits_here = stop.kind == "end" and not self.run.current.is_over and direction > 0
-        ahead = (
+        is_goal, level = self._goal_test(how, direction, line), without_restarts(start)
+        target, current, hits = (start, self.at), None, {}
+        waits_here = stop.kind == "end" and not self.run.current.has_ended and direction > 0
+        stops = (
             ()
             if waits_here and how != "finish"
-            else walk(self.run.root, start, self.at, direction, enters)
+            else walk(self.run.root, start, self.at, direction, resolve_child)
         )
-        for route, history, at in ahead:
-            if history is not seen:
-                seen, steps = history, steps_of(route)
+        for route, history, at in stops:
+            if history is not current:
+                current, steps = history, without_restarts(route)
                 hits = {n: each.hits(history.trace) for n, each in active.items()}
-                is_above = steps == level[: len(steps)]
+                is_ancestor = steps == level[: len(steps)]
             stop = history.trace.stops[at]
             is_hit = any(at in each for each in hits.values())
-            if is_above or is_hit:
-                found = route, at
+            if is_ancestor or is_hit:
+                target = route, at
             if stop.kind == "end" and not is_hit:
-                is_left = how == "finish" and route == start
-                if history.is_over or is_left or direction < 0 or not (is_above or how == "step"):
+                is_leaving = how == "finish" and route == start
+                if (
+                    history.has_ended
+                    or is_leaving
+                    or direction < 0
+                    or not (is_ancestor or how == "step")
+                ):
                     continue
             elif route == start:
                 if not (is_hit or is_goal(stop)):
                     continue
-            elif not (is_hit or _is_goal_elsewhere(how, stop, is_above=is_above)):
+            elif not (is_hit or _is_goal_in_other_run(how, stop, is_ancestor=is_ancestor)):
                 continue
-            found = route, at
+            target = route, at
             break
-        has_moved = found != (start, self.at)
-        self.enter(*found)
+        has_moved = target != (start, self.at)
+        self.enter(*target)
         self.hit = [
             (n, each)
             for n, each in active.items()
@@ -340,7 +357,7 @@ class Session:
             if each.once:
                 del self.breakpoints[number]
 
-    def _goal(self, how: Move, direction: int, line: int) -> Callable[[Stop], bool]:
+    def _goal_test(self, how: Move, direction: int, line: int) -> Callable[[Stop], bool]:
         here = self.trace.stops[self.focus]
         outer = {*here.frame.chain()} - {here.frame}
 
@@ -360,12 +377,12 @@ class Session:
     def frames(self) -> list[int]:
         """Return the stop of each frame: the current one, the enclosing ones, then those of other branches."""
         trace = self.trace
-        found = {}
+        stops = {}
         for top in (self.at, *trace.branches(self.at).values()):
             for at in trace.stack(top):
-                if trace.stops[at].frame not in found:
-                    found[trace.stops[at].frame] = at
-        return [*found.values()]
+                if trace.stops[at].frame not in stops:
+                    stops[trace.stops[at].frame] = at
+        return [*stops.values()]
 
     def add(self, new: Breakpoint) -> int:
         """Add a breakpoint and return its number. Raises `UsageError` if it is invalid in every run."""
@@ -381,35 +398,37 @@ class Session:
             draft = self.sources.draft
             if not (draft and any(new.what in each.callables() for each in draft.codes)):
                 raise errors[0]
-        self._numbers += 1
-        self.breakpoints[self._numbers] = new
-        return self._numbers
+        self._last_breakpoint += 1
+        self.breakpoints[self._last_breakpoint] = new
+        return self._last_breakpoint
 
     def displayed(self) -> dict[str, str]:
         """Return the values of the `display` expressions that are defined at the selected stop."""
-        found = {}
-        for each in self.displays:
+        values = {}
+        for expression in self.displays:
             with suppress(UsageError, KeyError):
-                found[each] = self.trace.texts(each)[self.trace.stops[self.focus].statement]
-        return found
+                values[expression] = self.trace.evaluate_everywhere(expression)[
+                    self.trace.stops[self.focus].statement
+                ]
+        return values
 
 
 def _is_source(target: str) -> bool:
     return target.endswith((".rwf", ".py"))
 
 
-def _opening(trace: Trace) -> int:
+def _initial_stop(trace: Trace) -> int:
     return trace.cause or (len(trace.stops) - 1 if trace.waits or trace.problem else 1)
 
 
-def _is_goal_elsewhere(how: Move, stop: Stop, *, is_above: bool) -> bool:
+def _is_goal_in_other_run(how: Move, stop: Stop, *, is_ancestor: bool) -> bool:
     """Return whether a move ends at a stop of another run: an ancestor, or a child that it steps into."""
     if how in ("event", "continue"):
-        return is_above and stop.kind == how
-    return stop.kind != "event" and (is_above or how == "step")
+        return is_ancestor and stop.kind == how
+    return stop.kind != "event" and (is_ancestor or how == "step")
 
 
-def _recorded(view: HistoryView, code: Code) -> History:
+def _recorded_history(view: HistoryView, code: Code) -> History:
     if (
         not view.events
         or not is_kind(view.events[0], RunStarted)

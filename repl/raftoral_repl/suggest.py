@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.errors import RaftoralError
 from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral_repl.breakpoints import places
-from raftoral_repl.commands import named
+from raftoral_repl.commands import find_commands
 from raftoral_repl.commands.table import COMMANDS
-from raftoral_repl.hints import open_steps
+from raftoral_repl.hints import pending_steps
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -26,43 +26,43 @@ class Suggestion(NamedTuple):
 
     text: str
     replaces: int
-    about: str
+    description: str
 
 
 def suggest(session: Session, text: str) -> list[Suggestion]:
     """Return the completions for the input up to the cursor, best first."""
-    found: dict[str, Suggestion] = {}
+    suggestions: dict[str, Suggestion] = {}
     with suppress(RaftoralError, OSError, ValueError):
-        for begun, word, about in _candidates(session, text.lstrip()):
-            if word.startswith(begun):
-                found.setdefault(word, Suggestion(word, len(begun), about))
-    return [*found.values()][:200]
+        for prefix, word, description in _candidates(session, text.lstrip()):
+            if word.startswith(prefix):
+                suggestions.setdefault(word, Suggestion(word, len(prefix), description))
+    return [*suggestions.values()][:200]
 
 
 def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     first, space, rest = text.partition(" ")
-    usage = named(first)[0].usage if space and len(named(first)) == 1 else "EXPR"
+    usage = find_commands(first)[0].usage if space and len(find_commands(first)) == 1 else "EXPR"
     if not space or "COMMAND" in usage:
         yield from ((rest if space else first, name, each.help) for name, each in COMMANDS.items())
     if first in ("new", "signal", "update") and space:
-        yield from _in_call(session, first, rest)
+        yield from _call_candidates(session, first, rest)
     if usage.strip("[]") == "EXPR" or re.search(r"\b(if|returns|fails) |[=(]", rest):
-        yield from _in_expression(session, text)
+        yield from _expression_candidates(session, text)
         return
-    begun = rest.rpartition(" ")[2]
+    prefix = rest.rpartition(" ")[2]
     if first == "new" and space:
-        begun = begun.removeprefix("@")
+        prefix = prefix.removeprefix("@")
         if " @" not in rest:
             return
     if "FILE" in usage.replace("[FILE:]", ""):
-        folder = begun[: begun.rfind("/") + 1]
+        folder = prefix[: prefix.rfind("/") + 1]
         yield from (
-            (begun, folder + each.name + "/" * each.is_dir(), "")
+            (prefix, folder + each.name + "/" * each.is_dir(), "")
             for each in sorted(Path(folder).iterdir())
         )
     words = re.findall(r"(?<![\w-])[a-z]{2,}\b(?!:)", usage)
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
-        trace, steps = session.trace, [*open_steps(session.run.root)]
+        trace, steps = session.trace, [*pending_steps(session.run.root)]
         waits = [*(each.wait.path for each in steps), *(each.name for each in steps)]
         words = [*waits, *places(trace), *words, *trace.code.callables()]
     if "MARK" in usage:
@@ -71,54 +71,56 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
         words += [session.trace.stops[at].frame.name for at in session.frames()]
     if first in ("fork", "diff"):
         words += [each.name for each in session.run.histories]
-    yield from ((begun, word, "") for word in words if word)
+    yield from ((prefix, word, "") for word in words if word)
 
 
-def _in_call(session: Session, command: str, rest: str) -> Iterator[tuple[str, str, str]]:
+def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tuple[str, str, str]]:
     """Yield the names that `new`, `signal` or `update` accepts or, after a name, its remaining fields."""
     if command == "new":
         calls = {each.definition.name: (each, each.inputs()) for each in session.draft.codes}
     else:
         kind = SignalWait if command == "signal" else UpdateWait
-        asked = [(s.history.trace, s.wait) for s in open_steps(session.run.root)]
-        asked += [(session.trace, wait) for _, wait in session.trace.asked.values()]
+        waits = [(s.history.trace, s.wait) for s in pending_steps(session.run.root)]
+        waits += [(session.trace, wait) for _, wait in session.trace.steps.values()]
         calls = {
-            wait.effect.name: (trace.code, trace.code.mail_fields(wait))
-            for trace, wait in asked
+            wait.effect.name: (trace.code, trace.code.message_fields(wait))
+            for trace, wait in waits
             if isinstance(wait, SignalWait | UpdateWait) and isinstance(wait, kind)
         }
-    name, bracket, given = rest.partition("(")
+    name, bracket, arguments = rest.partition("(")
     if not bracket:
         for each, (code, fields) in calls.items():
-            first = next((key and key + code.names_with for key in fields), ")")
+            first = next((key and key + code.name_separator for key in fields), ")")
             yield name, f"{each}({first}", code.call_text(each, fields)
-    elif name in calls and (begun := re.search(r"(?:^|,)\s*(\w*)$", given)):
+    elif name in calls and (prefix := re.search(r"(?:^|,)\s*(\w*)$", arguments)):
         code, fields = calls[name]
         for key, kind_text in fields.items():
-            if key and not re.search(rf"\b{key}\s*[:=]", given):
-                yield begun[1], key + code.names_with, kind_text
+            if key and not re.search(rf"\b{key}\s*[:=]", arguments):
+                yield prefix[1], key + code.name_separator, kind_text
 
 
-def _in_expression(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
-    begun = re.split(r"""[^\w.\[\]"'-]""", text)[-1]
+def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
+    prefix = re.split(r"""[^\w.\[\]"'-]""", text)[-1]
     code = session.code
     if session.opened is None:
-        yield from ((begun, name, "") for name in code.names())
+        yield from ((prefix, name, "") for name in code.names())
         return
     trace = session.trace
-    if compared := re.search(r"(\w+)\s*[=!]=\s*$", text.removesuffix(begun)):
+    if compared := re.search(r"(\w+)\s*[=!]=\s*$", text.removesuffix(prefix)):
         values = dict.fromkeys(stop.variables.get(compared[1], "...") for stop in trace.stops)
-        yield from ((begun, value, "a value in this run") for value in values if "..." not in value)
+        yield from (
+            (prefix, value, "a value in this run") for value in values if "..." not in value
+        )
     yield from (
-        (begun, name, value) for name, value in trace.stops[session.focus].variables.items()
+        (prefix, name, value) for name, value in trace.stops[session.focus].variables.items()
     )
-    yield from ((begun, name, "") for name in code.names())
-    if whole := begun.rpartition(".")[0]:
-        yield from trace.look(
+    yield from ((prefix, name, "") for name in code.names())
+    if owner := prefix.rpartition(".")[0]:
+        yield from trace.with_scope(
             session.focus,
             lambda scope: [
-                (begun, f"{whole}.{name}", code.text(part, 40))
-                for name, part in islice(code.parts(code.evaluate(whole, scope)), 200)
+                (prefix, f"{owner}.{name}", code.text(part, 40))
+                for name, part in islice(code.parts(code.evaluate(owner, scope)), 200)
                 if name.isidentifier()
             ],
         )
@@ -126,7 +128,7 @@ def _in_expression(session: Session, text: str) -> Iterator[tuple[str, str, str]
 
 def is_complete(text: str) -> bool:
     """Return whether the input is complete. Input with an open bracket continues on the next line."""
-    bare = re.sub(r""""(\\.|[^"\\])*"|'(\\.|[^'\\])*'|(^|\s)#.*""", "", text)
+    code = re.sub(r""""(\\.|[^"\\])*"|'(\\.|[^'\\])*'|(^|\s)#.*""", "", text)
     if text.startswith("/"):
         return True  # A search.
-    return sum(map(bare.count, "([{")) <= sum(map(bare.count, ")]}")) or text.endswith("\n")
+    return sum(map(code.count, "([{")) <= sum(map(code.count, ")]}")) or text.endswith("\n")

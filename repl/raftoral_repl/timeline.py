@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import WorkflowView
     from raftoral_repl.code import Code
 
-LETTERS: Final = 200
+VALUE_WIDTH: Final = 200
 COLUMNS: Final = 200
 LANES_MAX: Final = 60
 BRANCHES_MAX: Final = 12
@@ -36,7 +36,7 @@ LABELS_MAX: Final = 30
 
 _ENDS: Final = (h.ActivityEnded, h.ChildEnded, h.CallbackEnded, h.UpdateAnswered)
 _DONE: Final = (*_ENDS, h.TimerFired, h.SignalReceived, h.ValueRecorded)
-_NO_STEPS: Final = (h.Logged, h.BranchesOpened, h.BranchesClosed)
+_NON_STEP_EVENTS: Final = (h.Logged, h.BranchesOpened, h.BranchesClosed)
 
 
 class Timeline:
@@ -57,7 +57,7 @@ class Timeline:
         )
         self._events: list[Any] = [*map(h.decode, history)]
         self._marks = [*map(_mark, self._events)]
-        self._trace, self._fault, self._problem = self._traced(code, history)
+        self._trace, self._fault, self._problem = self._build_trace(code, history)
         self._reached: dict[str, int] = {}
         self._steps = {
             e.path: ("compute", step_name(e), "")
@@ -65,22 +65,22 @@ class Timeline:
             if type(e) is h.ActivityEnded
         }
         """The kind, name and source location of each step, by path."""
-        self._open: list[tuple[int, int, int, str]] = []
+        self._pending: list[tuple[int, int, int, str]] = []
         """For each step: the half-open range of positions in which it is pending, its statement and its path."""
         if self._trace is not None:
             self._index(self._trace)
-        self._tallies: dict[str, list[list[int]]] = defaultdict(lambda: [[], [], []])
+        self._outcome_positions: dict[str, list[list[int]]] = defaultdict(lambda: [[], [], []])
         """For each source location: the positions at which its step succeeded, failed, and was retried."""
         self._lanes = [*islice(self._all_lanes(), LANES_MAX)]
 
-    def _traced(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str, str]:
+    def _build_trace(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str, str]:
         """Return the trace and, if it is missing or incomplete, the kind and description of the problem."""
         if self._events[0].input == [ENCRYPTED]:
             return None, "encrypted", "The run is encrypted, and this node does not have its keys"
         if isinstance(code, str):
             return None, "no_code", code
         try:
-            trace = Trace(code, self._run_id, history, LETTERS)
+            trace = Trace(code, self._run_id, history, VALUE_WIDTH)
         except (Exception, SystemExit) as error:  # This runs application code.
             return None, "raised", f"The replay has failed: {type(error).__name__}: {error}"
         if trace.problem:
@@ -95,11 +95,11 @@ class Timeline:
         has_ended = isinstance(self._events[-1], h.RunEnded)
         if has_ended and self._events[-1].status == "completed":
             self._reached["end"] = len(self._events)
-        for path, (at, wait) in trace.asked.items():
+        for path, (at, wait) in trace.steps.items():
             self._steps[path] = *kind_of(wait), self._place(trace, at)
-            over = trace.over_after.get(path, len(self._events) + (not has_ended))
+            until = trace.finished_at.get(path, len(self._events) + (not has_ended))
             if at >= 0 and self._steps[path][0] != "update":
-                self._open.append((trace.asked_after[path], over, at, path))
+                self._pending.append((trace.requested_at[path], until, at, path))
 
     def _place(self, trace: Trace, at: int) -> str:
         """Return a stop's location in the workflow's own source. For a stop in a helper, return the call site."""
@@ -118,37 +118,43 @@ class Timeline:
     def _all_lanes(self) -> Iterator[LaneView]:
         numbers: dict[tuple[str, str, str], list[int]] = defaultdict(list)
         for number, event in enumerate(self._events):
-            if path_of(event) and not isinstance(event, _NO_STEPS):
+            if path_of(event) and not isinstance(event, _NON_STEP_EVENTS):
                 step, mark = self._step(event), self._marks[number]
                 numbers[step].append(number)
                 if (mark or isinstance(event, _DONE)) and not event.path.startswith("undo/"):
-                    self._tallies[step[2]][("", "failed", "retry").index(mark)].append(number + 1)
-        still = {self._steps[path] for _, over, _, path in self._open if over > len(self._events)}
-        steps = dict.fromkeys([*numbers, *sorted(still)])
+                    self._outcome_positions[step[2]][("", "failed", "retry").index(mark)].append(
+                        number + 1
+                    )
+        pending = {
+            self._steps[path] for _, until, _, path in self._pending if until > len(self._events)
+        }
+        steps = dict.fromkeys([*numbers, *sorted(pending)])
         for step in sorted(steps, key=lambda each: each[0] != "checkpoint"):
-            yield self._lane(*step, numbers[step], is_open=step in still)
+            yield self._lane(*step, numbers[step], is_pending=step in pending)
 
     def _lane(
-        self, kind: str, name: str, place: str, numbers: list[int], *, is_open: bool
+        self, kind: str, name: str, place: str, numbers: list[int], *, is_pending: bool
     ) -> LaneView:
         total = len(self._events)
         columns = ["."] * min(total, COLUMNS)
         for number in numbers:
             at = number * len(columns) // total
-            fine = "o" if isinstance(self._events[number], (*_DONE, h.CellSet)) else "b"
-            letter = {"": fine, "retry": "r", "failed": "x"}[self._marks[number]]
+            ok_letter = "o" if isinstance(self._events[number], (*_DONE, h.CellSet)) else "b"
+            letter = {"": ok_letter, "retry": "r", "failed": "x"}[self._marks[number]]
             columns[at] = max(columns[at], letter)
         first = numbers[0] + 1 if numbers else total + 1
-        last = total + 1 if is_open else numbers[-1] + 1
-        labels, words = {}, ["under way" if kind == "compute" else "waiting"] * is_open
+        last = total + 1 if is_pending else numbers[-1] + 1
+        labels, summary = {}, ["under way" if kind == "compute" else "waiting"] * is_pending
         if kind == "checkpoint":
             labels = {
                 str(n + 1): short(self._events[n].value, 40).strip("'")
                 for n in numbers[:LABELS_MAX]
             }
         elif numbers:
-            words = self._summary(numbers) + (words or [took(self._duration(numbers))])
-        return LaneView(name, kind, place, first, last, "".join(columns), ", ".join(words), labels)
+            summary = self._summary(numbers) + (summary or [took(self._duration(numbers))])
+        return LaneView(
+            name, kind, place, first, last, "".join(columns), ", ".join(summary), labels
+        )
 
     def _summary(self, numbers: list[int]) -> list[str]:
         marks = Counter(
@@ -160,34 +166,36 @@ class Timeline:
         return ["failed"] if marks["failed"] else [f"{attempts:,} attempts"] * (attempts > 1)
 
     def _duration(self, numbers: list[int]) -> int:
-        asked = self._trace.asked_after if self._trace else {}
-        began = asked.get(self._events[numbers[0]].path, numbers[0])
-        return self._times[numbers[-1]] - self._times[max(0, began - 1)]
+        requested_at = self._trace.requested_at if self._trace else {}
+        start = requested_at.get(self._events[numbers[0]].path, numbers[0])
+        return self._times[numbers[-1]] - self._times[max(0, start - 1)]
 
     # -------------------------------------------------------------- stops
     def view(self, generation: int, first: int, last: int, *, whole: bool) -> ReplayView:
         """Return the stops from ``first`` to ``last``. Positions past the end are clamped."""
         total = len(self._events)
         first, last = min(first, total), min(last, total)
-        near = [each for each in self._open if each[0] <= last and each[1] > first]
-        stops = [self._stop(at, near, whole and at == first) for at in range(first, last + 1)]
+        nearby = [each for each in self._pending if each[0] <= last and each[1] > first]
+        stops = [self._stop(at, nearby, whole and at == first) for at in range(first, last + 1)]
         failures = [*islice((at for at, mark in enumerate(self._marks, 1) if mark), COLUMNS)]
         head = self._run_id, generation, total, self._workflow
         return ReplayView(
             *head, stops, self._lanes, self._reached, failures, self._problem, self._fault
         )
 
-    def _stop(self, position: int, near: list[tuple[int, int, int, str]], whole: bool) -> StopView:
+    def _stop(
+        self, position: int, nearby: list[tuple[int, int, int, str]], whole: bool
+    ) -> StopView:
         event, trace, branches = self._events[position - 1], self._trace, []
         if trace is not None and position <= len(trace.event_stops):
-            waits = [(at, path) for since, over, at, path in near if since <= position < over]
+            waits = [(at, path) for since, until, at, path in nearby if since <= position < until]
             branches = self._branches(trace, position, waits, whole)
         steps = {
             place: counts
-            for place, positions in self._tallies.items()
+            for place, positions in self._outcome_positions.items()
             if any(counts := [bisect_right(each, position) for each in positions]) and place
         }
-        title, detail = _told(event, self._step(event)[1])
+        title, detail = _title_and_detail(event, self._step(event)[1])
         at, mark = self._times[position - 1], self._marks[position - 1]
         return StopView(position, at, title, detail[:1_000], mark, branches, steps)
 
@@ -195,32 +203,41 @@ class Timeline:
         self, trace: Trace, position: int, waits: list[tuple[int, str]], whole: bool
     ) -> list[BranchView]:
         """Return the main branch, followed by the other pending steps."""
-        main, before = _main(trace, position), trace.stops[_main(trace, position - 1)].variables
+        main, before = (
+            _main_statement(trace, position),
+            trace.stops[_main_statement(trace, position - 1)].variables,
+        )
         if not waits and position == len(self._events) and trace.cause is not None:
             waits = [(trace.stops[trace.cause].statement, "")]
-        own = next((each for each in waits if each[0] == main), None)
-        waits = [own or (main, ""), *(each for each in waits if each != own)][:BRANCHES_MAX]
+        main_wait = next((each for each in waits if each[0] == main), None)
+        waits = [main_wait or (main, ""), *(each for each in waits if each != main_wait)][
+            :BRANCHES_MAX
+        ]
         texts = trace.visit(
-            [at for at, _ in waits] if whole else (), lambda scope: _whole(trace, scope)
+            [at for at, _ in waits] if whole else (), lambda scope: _full_values(trace, scope)
         )
-        found: list[BranchView] = []
+        branches: list[BranchView] = []
         for at, path in waits:
             stop, full = trace.stops[at], texts.get(at)
-            known: Mapping[str, str] = (
+            visible: Mapping[str, str] = (
                 stop.variables if full is None or isinstance(full, RaftoralError) else full
             )
-            values = {k: v for k, v in known.items() if not found or found[0].values.get(k) != v}
+            values = {
+                k: v for k, v in visible.items() if not branches or branches[0].values.get(k) != v
+            }
             changed = (
                 []
-                if found or position == 1
+                if branches or position == 1
                 else [k for k, v in stop.variables.items() if before.get(k) != v]
             )
-            asks = " ".join(self._steps[path][:2]) if path else ""
-            found.append(BranchView(stop.frame.name, self._place(trace, at), asks, values, changed))
-        return found
+            waiting_for = " ".join(self._steps[path][:2]) if path else ""
+            branches.append(
+                BranchView(stop.frame.name, self._place(trace, at), waiting_for, values, changed)
+            )
+        return branches
 
 
-def _main(trace: Trace, position: int) -> int:
+def _main_statement(trace: Trace, position: int) -> int:
     """Return the current statement of the main branch after ``position`` events."""
     at = trace.event_stops[position] if position < len(trace.event_stops) else len(trace.stops)
     thread = trace.threads[0]
@@ -228,7 +245,7 @@ def _main(trace: Trace, position: int) -> int:
     return thread.stops[count - 1] if count else 0
 
 
-def _whole(trace: Trace, scope: Any) -> dict[str, str]:
+def _full_values(trace: Trace, scope: Any) -> dict[str, str]:
     return {name: trace.code.text(one) for name, one in trace.code.variables(scope).items()}
 
 
@@ -239,18 +256,18 @@ def _mark(event: h.Event) -> str:
     return "failed" if has_failed else ""
 
 
-def _told(event: h.Event, name: str) -> tuple[str, str]:
+def _title_and_detail(event: h.Event, name: str) -> tuple[str, str]:
     """Return a title for an event and, separately, a detail that may contain the run's values."""
     match event:
         case h.RunStarted():
-            return "It began", short(event.input, LETTERS)
+            return "It began", short(event.input, VALUE_WIDTH)
         case h.CellSet():
-            return f"{name} was set", short(event.value, LETTERS)
+            return f"{name} was set", short(event.value, VALUE_WIDTH)
         case h.AttemptFailed():
             return f"Attempt {event.attempt} of {name} failed", error_line(as_error(event.error))
         case h.ActivityEnded() | h.ChildEnded() | h.CallbackEnded():
             if event.ok:
-                return f"{name} returned", short(event.value, LETTERS)
+                return f"{name} returned", short(event.value, VALUE_WIDTH)
             return f"{name} failed", error_line(as_error(event.value))
         case h.TimerStarted() | h.TimerFired():
             return (
@@ -258,9 +275,9 @@ def _told(event: h.Event, name: str) -> tuple[str, str]:
                 "",
             )
         case h.SignalReceived():
-            return f"The signal {name} came", short(event.value, LETTERS)
+            return f"The signal {name} came", short(event.value, VALUE_WIDTH)
         case h.RunEnded("completed"):
-            return "It completed", short(event.value, LETTERS)
+            return "It completed", short(event.value, VALUE_WIDTH)
         case h.RunEnded(status):
             return f"It {'was ' * (status != 'failed')}{status}", error_line(as_error(event.value))
         case _:

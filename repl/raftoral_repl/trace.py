@@ -19,7 +19,7 @@ from raftoral.replay.failures import as_error, recorded
 from raftoral.replay.history import ChildRequested, RunEnded, take
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
-from raftoral_repl.code import BRIEF, Frame
+from raftoral_repl.code import VALUE_WIDTH, Frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -69,7 +69,7 @@ class Thread:
     ended: int = 2 * STOPS_MAX
 
 
-class _Enough(BaseException):
+class _StopReplay(BaseException):
     """Aborts a replay from inside the workflow's code."""
 
 
@@ -77,23 +77,23 @@ class Trace:
     """The stops of a history replayed on ``code``. Raises `CorruptionError` if an event cannot be decoded."""
 
     def __init__(
-        self, code: Code, run_id: RunId, history: Sequence[bytes], brief: int = BRIEF
+        self, code: Code, run_id: RunId, history: Sequence[bytes], value_width: int = VALUE_WIDTH
     ) -> None:
-        self.brief = brief
+        self.value_width = value_width
         self.code, self.run_id, self.history = code, run_id, history
         self.events = [take(data) for data in history]
         self.stops: list[Stop] = []
         self.event_stops: list[int] = []
         self.threads: list[Thread] = []
-        self.asked: dict[str, tuple[int, Wait]] = {}
+        self.steps: dict[str, tuple[int, Wait]] = {}
         """Every step that the run waited for, by path and in order, with the statement that requested it."""
-        self.asked_after: dict[str, int] = {}
+        self.requested_at: dict[str, int] = {}
         """The position at which each step was requested."""
-        self.over_after: dict[str, int] = {}
+        self.finished_at: dict[str, int] = {}
         """The position at which the run stopped waiting for each step."""
-        self.requests: dict[str, int] = {}
+        self.child_stops: dict[str, int] = {}
         """The stop of each child's `ChildRequested` event, by path."""
-        self.calls: dict[int, str] = {}
+        self.child_calls: dict[int, str] = {}
         """The path of the child that each statement requested."""
         self.diverges = False
         self.problem: list[str] = []
@@ -102,46 +102,46 @@ class Trace:
             self._record(recorder)
             self.waits = dict(recorder.waits)
             """The steps that are pending at the end."""
-            self.bugs = [words for words, _ in recorder.bugs.values()]
+            self.bugs = [message for message, _ in recorder.bugs.values()]
             self.cause = recorder.cause()
             """The stop that raised the error that ended or parked the run, if any."""
-        self.doors = {at: path for path, at in self.requests.items()}
+        self.child_at_stop = {at: path for path, at in self.child_stops.items()}
         self._texts: dict[str, dict[int, str]] = {}
 
     def _record(self, recorder: _Recorder) -> None:
         try:
-            with self.code.listening(recorder):
+            with self.code.tracing(recorder):
                 for event, data in zip(self.events, self.history, strict=True):
                     self.event_stops.append(len(self.stops))
-                    recorder.mark("event", path_of(event))
+                    recorder.add_marker("event", path_of(event))
                     if isinstance(event, ChildRequested):
-                        self.requests[event.path] = self.event_stops[-1]
-                        self.calls[self.stops[-1].statement] = event.path
+                        self.child_stops[event.path] = self.event_stops[-1]
+                        self.child_calls[self.stops[-1].statement] = event.path
                     recorder.feed(data)
                 recorder.run_ahead()  # A bug may follow a checkpoint that was never settled.
         except NonDeterminismError as error:
             self.diverges = True
-            found = explain(self.run_id, self.code.begin(), self.history)
-            self.problem = str(error).splitlines() if found is None else render(found)
-        except _Enough:
+            divergence = explain(self.run_id, self.code.begin(), self.history)
+            self.problem = str(error).splitlines() if divergence is None else render(divergence)
+        except _StopReplay:
             self.problem = [
                 f"the debugger follows {STOPS_MAX:,} statements; does the code loop for ever?"
             ]
-        recorder.mark("end", next(iter(recorder.waits), ""))
+        recorder.add_marker("end", next(iter(recorder.waits), ""))
 
     def name_of(self, path: str) -> str:
         """Return the name of a step's activity, workflow, signal or update; empty for other steps."""
-        wait = self.asked[path][1] if path in self.asked else None
+        wait = self.steps[path][1] if path in self.steps else None
         if isinstance(wait, ComputeWait):
             return wait.effect.call.activity
         return wait.effect.name if isinstance(wait, ChildWait | SignalWait | UpdateWait) else ""
 
     def stack(self, at: int) -> list[int]:
         """Return a stop, followed by the current stops of its enclosing frames."""
-        found = [at]
-        while (caller := self.stops[found[-1]].caller) >= 0:
-            found.append(caller)
-        return found
+        stack = [at]
+        while (caller := self.stops[stack[-1]].caller) >= 0:
+            stack.append(caller)
+        return stack
 
     def branches(self, at: int) -> dict[int, int]:
         """Return the latest statement of each thread that is alive at a stop, by thread number."""
@@ -158,48 +158,48 @@ class Trace:
         return replay
 
     # -------------------------------------------------------------- access to live objects
-    def visit(self, stops: Iterable[int], look: Callable[[Any], T]) -> dict[int, T | RaftoralError]:
+    def visit(self, stops: Iterable[int], func: Callable[[Any], T]) -> dict[int, T | RaftoralError]:
         """Replay once, calling a function with the scope of each statement. Return its results or errors."""
-        wanted = {at for at in stops if at >= 0}
-        if not wanted:
+        targets = {at for at in stops if at >= 0}
+        if not targets:
             return {}
-        first = bisect_right(self.event_stops, min(wanted)) - 1
+        first = bisect_right(self.event_stops, min(targets)) - 1
         with (
-            closing(_Visitor(self, wanted, look)) as visitor,
-            suppress(_Enough, NonDeterminismError),
+            closing(_Visitor(self, targets, func)) as visitor,
+            suppress(_StopReplay, NonDeterminismError),
         ):
             visitor.feed_all(self.history[:first])
-            visitor.listens_in = self.stops[0].frame
-            with self.code.listening(visitor):
+            visitor.traced_frame = self.stops[0].frame
+            with self.code.tracing(visitor):
                 for visitor.at, data in zip(
                     self.event_stops[first:], self.history[first:], strict=False
                 ):
                     visitor.feed(data)
                 visitor.run_ahead()
-        return visitor.found
+        return visitor.results
 
-    def look(self, at: int, look: Callable[[Any], T]) -> T:
+    def with_scope(self, at: int, func: Callable[[Any], T]) -> T:
         """Call a function with the scope at one stop, and return its result."""
         statement = max(1, self.stops[at].statement)  # Before the start, use the first statement.
         # Wrap the result in a tuple, because the result may itself be an error.
-        visited = self.visit([statement], lambda scope: (look(scope),))
-        found = visited.get(statement, UsageError("no code runs here"))
-        if isinstance(found, RaftoralError):
-            raise found
-        return found[0]
+        visited = self.visit([statement], lambda scope: (func(scope),))
+        result = visited.get(statement, UsageError("no code runs here"))
+        if isinstance(result, RaftoralError):
+            raise result
+        return result[0]
 
-    def texts(self, expression: str) -> dict[int, str]:
+    def evaluate_everywhere(self, expression: str) -> dict[int, str]:
         """Format an expression at every statement where it is defined. Raises `UsageError` if there is none."""
         if expression not in self._texts:
             statements = (at for at, stop in enumerate(self.stops) if stop.kind == "statement")
-            found = self.visit(
+            results = self.visit(
                 statements,
                 lambda scope: self.code.text(self.code.evaluate(expression, scope), 1_000),
             )
-            texts = {at: text for at, text in found.items() if isinstance(text, str)}
+            texts = {at: text for at, text in results.items() if isinstance(text, str)}
             if not texts:
                 raise UsageError(
-                    f"it has a value at no statement: {next(reversed(found.values()), 'none runs')}"
+                    f"it has a value at no statement: {next(reversed(results.values()), 'none runs')}"
                 )
             self._texts[expression] = texts
         return self._texts[expression]
@@ -227,60 +227,60 @@ class _Recorder(Replay):
 
     def _thread(self, branch: Branch) -> Thread:
         if branch not in self._threads:
-            around = self._place(branch)
-            parent = self._trace.stops[around].frame if around >= 0 else None
+            outer = self._current_statement(branch)
+            parent = self._trace.stops[outer].frame if outer >= 0 else None
             self._threads[branch] = Thread(
                 Frame(branch.path or self._trace.code.definition.name, parent)
             )
             self._trace.threads.append(self._threads[branch])
         return self._threads[branch]
 
-    def _place(self, branch: Branch) -> int:
+    def _current_statement(self, branch: Branch) -> int:
         """Return a branch's current statement. For a compensation, return that of the step it compensates."""
         thread = self._threads.get(branch)
         if thread is not None and thread.stops:
             return thread.stops[-1]
-        if branch.takes_back is not None and branch.path in self._trace.asked:
-            return self._trace.asked[branch.path][0]
-        around = branch.caller or (branch.join.parent if branch.join else None)
-        return -1 if around is None else self._place(around)
+        if branch.takes_back is not None and branch.path in self._trace.steps:
+            return self._trace.steps[branch.path][0]
+        outer = branch.caller or (branch.join.parent if branch.join else None)
+        return -1 if outer is None else self._current_statement(outer)
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
         stops, code = self._trace.stops, self._trace.code
         if len(stops) >= STOPS_MAX:
-            raise _Enough
+            raise _StopReplay
         self._pure_stops += frame in self._pure
         variables = {}
-        for name, one in code.variables(scope).items():
-            known = self._texts.get(name)
-            if known is None or known[0] is not one.value or code.may_change(one.value):
-                text = code.text(one, self._trace.brief)
-                known = self._texts[name] = (
-                    one.value,
-                    known[1] if known and known[1] == text else text,
+        for name, typed in code.variables(scope).items():
+            cached = self._texts.get(name)
+            if cached is None or cached[0] is not typed.value or code.is_mutable(typed.value):
+                text = code.text(typed, self._trace.value_width)
+                cached = self._texts[name] = (
+                    typed.value,
+                    cached[1] if cached and cached[1] == text else text,
                 )
-            variables[name] = known[1]
+            variables[name] = cached[1]
         shared = stops[-1].variables if stops[-1].variables == variables else variables
         frame.last, caller = len(stops), frame.parent.last if frame.parent else -1
-        self.stands_in(frame)
+        self.set_frame(frame)
         stops.append(
             Stop("statement", self.position, frame, file, line, shared, frame.last, caller, column)
         )
 
     def calls(self, name: str) -> Frame | None:
-        at = self._place(self._branch)
+        at = self._current_statement(self._branch)
         if at < 0 or self._pure_stops >= PURE_STOPS_MAX:
             return None
         self._pure.add(frame := Frame(name, self._trace.stops[at].frame))
         return frame
 
-    def stands_in(self, frame: Frame) -> None:
+    def set_frame(self, frame: Frame) -> None:
         thread = self._thread(self._branch)
         thread.since.append(len(self._trace.stops))
         thread.stops.append(frame.last)
 
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
-        at = self._place(self._branch) if frame is None else frame.last
+        at = self._current_statement(self._branch) if frame is None else frame.last
         if id(error) not in self._errors and at >= 0 and isinstance(error, Exception | Cancelled):
             stops, failure = self._trace.stops, as_error(recorded(error))
             self._errors[id(error)] = len(stops), error
@@ -293,10 +293,10 @@ class _Recorder(Replay):
                 )
             )
 
-    def mark(self, kind: Literal["event", "end"], path: str) -> None:
+    def add_marker(self, kind: Literal["event", "end"], path: str) -> None:
         """Add an event or end stop, located at the current statement of the branch that owns ``path``."""
         stops, code = self._trace.stops, self._trace.code
-        at = self._place(self._owners.get(path, self.root))
+        at = self._current_statement(self._owners.get(path, self.root))
         if at < 0:
             stops.append(
                 Stop(
@@ -332,12 +332,12 @@ class _Recorder(Replay):
             self.running = None
 
     def _wait(self, branch: Branch, wait: Wait) -> None:
-        self._trace.asked[wait.path] = self._place(branch), wait
-        self._trace.asked_after[wait.path] = self.position
+        self._trace.steps[wait.path] = self._current_statement(branch), wait
+        self._trace.requested_at[wait.path] = self.position
         super()._wait(branch, wait)
 
     def _drop(self, path: str) -> None:
-        self._trace.over_after[path] = len(self._trace.event_stops)
+        self._trace.finished_at[path] = len(self._trace.event_stops)
         super()._drop(path)
 
     def _stand_still(self, branch: Branch, error: BaseException) -> None:
@@ -355,13 +355,18 @@ class _Recorder(Replay):
 class _Visitor(Replay):
     """A replay and `Listener` that revisits selected statements of a trace."""
 
-    def __init__(self, trace: Trace, wanted: set[int], look: Callable[[Any], Any]) -> None:
+    def __init__(self, trace: Trace, targets: set[int], func: Callable[[Any], Any]) -> None:
         self.running: Frame | None = None
-        self.listens_in: Frame | None = None
+        self.traced_frame: Frame | None = None
         super().__init__(trace.run_id, trace.code.begin(self), lockstep=True, known=trace.history)
         self.at = 0
-        self.found: dict[int, Any] = {}
-        self._stops, self._wanted, self._final, self._look = trace.stops, wanted, max(wanted), look
+        self.results: dict[int, Any] = {}
+        self._stops, self._targets, self._last_target, self._func = (
+            trace.stops,
+            targets,
+            max(targets),
+            func,
+        )
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
         # Search instead of taking the next stop: a memoized function ran only in the first replay.
@@ -372,18 +377,18 @@ class _Visitor(Replay):
             if (stop.kind, stop.line, stop.column, stop.file) == ("statement", line, column, file):
                 self.at = at
                 break
-        if self.at in self._wanted:
+        if self.at in self._targets:
             try:
-                self.found[self.at] = self._look(scope)
+                self.results[self.at] = self._func(scope)
             except RaftoralError as error:
-                self.found[self.at] = error.with_traceback(None)
-        if self.at >= self._final:
-            self.running = self.listens_in = None
-            raise _Enough
+                self.results[self.at] = error.with_traceback(None)
+        if self.at >= self._last_target:
+            self.running = self.traced_frame = None
+            raise _StopReplay
 
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
         # Mirror the recorder: a compensation's arguments are evaluated outside this method and have no stops.
-        self.running = self.listens_in
+        self.running = self.traced_frame
         try:
             super()._advance(branch, error, value)
         finally:
@@ -395,5 +400,5 @@ class _Visitor(Replay):
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
         """Do nothing: the trace already has the errors."""
 
-    def stands_in(self, frame: Frame) -> None:
+    def set_frame(self, frame: Frame) -> None:
         """Do nothing: the trace already has the frames."""

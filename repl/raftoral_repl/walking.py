@@ -11,42 +11,50 @@ if TYPE_CHECKING:
 
     from raftoral_repl.history import History, Route
 
-Enters: TypeAlias = "Callable[[Route, History, str], History | None]"
+ChildResolver: TypeAlias = "Callable[[Route, History, str], History | None]"
 """Returns the child of a step if the walk should descend into it, else None."""
 Walk: TypeAlias = "Iterator[tuple[Route, History, int]]"
 
 
-def walk(top: History, route: Route, at: int, direction: int, enters: Enters) -> Walk:
+def walk(top: History, route: Route, at: int, direction: int, resolve_child: ChildResolver) -> Walk:
     """Yield the stops after (1) or before (-1) ``at``, up to the end or start of the top-level run."""
-    yield from _within(route, top.at(route), at, direction, enters)
+    yield from _walk_run(route, top.at(route), at, direction, resolve_child)
     for depth in reversed(range(len(route))):
-        above, path = top.at(route[:depth]), route[depth]
-        door = len(above.trace.stops) - 1 if path == NEXT else above.trace.requests[path]
+        parent, path = top.at(route[:depth]), route[depth]
+        entry = len(parent.trace.stops) - 1 if path == NEXT else parent.trace.child_stops[path]
         if direction < 0:
-            yield route[:depth], above, door
-        yield from _within(route[:depth], above, door, direction, enters, skips=True)
+            yield route[:depth], parent, entry
+        yield from _walk_run(
+            route[:depth], parent, entry, direction, resolve_child, skip_child=True
+        )
 
 
-def _within(
-    route: Route, history: History, at: int, direction: int, enters: Enters, *, skips: bool = False
+def _walk_run(
+    route: Route,
+    history: History,
+    at: int,
+    direction: int,
+    resolve_child: ChildResolver,
+    *,
+    skip_child: bool = False,
 ) -> Walk:
-    """Yield the stops of one run and its children. With ``skips``, omit the child that starts at ``at``."""
+    """Yield the stops of one run and its children. With ``skip_child``, omit the child that starts at ``at``."""
     last = len(history.trace.stops) - 1
-    doors = history.trace.doors
+    entries = history.trace.child_at_stop
 
-    def below(stop: int) -> Walk:
-        path = doors.get(stop, NEXT)
-        child = history.children.get(NEXT) if path == NEXT else enters(route, history, path)
+    def walk_child(stop: int) -> Walk:
+        path = entries.get(stop, NEXT)
+        child = history.children.get(NEXT) if path == NEXT else resolve_child(route, history, path)
         if child is not None:
             start = 0 if direction > 0 else len(child.trace.stops)
-            yield from _within((*route, path), child, start, direction, enters)
+            yield from _walk_run((*route, path), child, start, direction, resolve_child)
 
-    if direction > 0 and not skips and (at in doors or at == last):
-        yield from below(at)
+    if direction > 0 and not skip_child and (at in entries or at == last):
+        yield from walk_child(at)
     for stop in range(at + 1, last + 1) if direction > 0 else range(at - 1, 0, -1):
-        is_door = stop in doors or stop == last
-        if is_door and direction < 0:
-            yield from below(stop)
+        is_entry = stop in entries or stop == last
+        if is_entry and direction < 0:
+            yield from walk_child(stop)
         yield route, history, stop
-        if is_door and direction > 0:
-            yield from below(stop)
+        if is_entry and direction > 0:
+            yield from walk_child(stop)

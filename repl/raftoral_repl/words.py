@@ -13,8 +13,8 @@ from raftoral.replay.history import ContinuedAsNew, RunEnded
 from raftoral.replay.text import text_of, visible
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.values import format_span, instant_of, span_of
-from raftoral_repl.hints import hint, open_steps
-from raftoral_repl.history import NEXT, steps_of
+from raftoral_repl.hints import hint, pending_steps
+from raftoral_repl.history import NEXT, without_restarts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -108,16 +108,16 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
     """Yield the current position, the reason for stopping, and the variables changed since ``before``."""
     trace, stop = session.trace, session.trace.stops[session.focus]
     for number, each in session.hit if session.focus == session.at else ():
-        words = each.hits(trace)[session.at]
-        yield Line(f"{each.kind} {number}, {each}{words and ': '}{words}", "note")
+        message = each.hits(trace)[session.at]
+        yield Line(f"{each.kind} {number}, {each}{message and ': '}{message}", "note")
     child, generation = (
-        "/".join(steps_of(session.run.route)),
+        "/".join(without_restarts(session.run.route)),
         session.run.current.started.generation,
     )
-    which = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
+    labels = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
         NEXT in session.run.route and generation > 0
     )
-    yield Line(f"> {place(stop)}" + f" ({', '.join(which)})" * bool(which), "place")
+    yield Line(f"> {place(stop)}" + f" ({', '.join(labels)})" * bool(labels), "place")
     yield Line(f"  {statement(trace, stop)}", "source")
     if before is not None:
         yield from changes(before.variables, stop.variables)
@@ -147,10 +147,11 @@ def ending(history: History) -> Iterator[Line]:
         return
     for route, each in history.tree():
         yield from (
-            Line(f"{_who(route)} is parked by a bug: {bug}", "error") for bug in each.trace.bugs
+            Line(f"{_run_label(route)} is parked by a bug: {bug}", "error")
+            for bug in each.trace.bugs
         )
-    steps, said = [*open_steps(history)], set()
-    first = next((each for each in steps if each.takes_answer), None)
+    steps, hinted = [*pending_steps(history)], set()
+    first = next((each for each in steps if each.needs_result), None)
     for step in steps[:10]:
         wait = step.wait
         attempt = (
@@ -158,24 +159,28 @@ def ending(history: History) -> Iterator[Line]:
             if isinstance(wait, ComputeWait) and wait.attempt > 1
             else ""
         )
-        yield Line(f"{_who(step.route)} waits for {describe_waiting(wait)}{attempt}", "note")
-        if (step.name or wait.path) not in said and (words := hint(step, is_first=step is first)):
-            said.add(step.name or wait.path)
-            yield Line(f"  {words}")
+        yield Line(f"{_run_label(step.route)} waits for {describe_waiting(wait)}{attempt}", "note")
+        if (step.name or wait.path) not in hinted and (
+            advice := hint(step, is_first=step is first)
+        ):
+            hinted.add(step.name or wait.path)
+            yield Line(f"  {advice}")
     if len(steps) > 10:
         yield Line(f"and for {len(steps) - 10} more steps", "note")
     trace = history.newest.trace
     if not trace.waits and not trace.bugs:
-        took = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
-        yield Line(f"the end{took}: {describe(trace.events[-1])}", "note")
+        elapsed = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
+        yield Line(f"the end{elapsed}: {describe(trace.events[-1])}", "note")
         if isinstance(trace.events[-1], ContinuedAsNew) and history.is_local:
             yield Line("the debugger follows no more generations", "note")
         if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
             yield from _traceback(as_error(last.value).traceback)
 
 
-def _who(route: tuple[str, ...]) -> str:
-    return f"the child {'/'.join(steps_of(route))}" if steps_of(route) else "the run"
+def _run_label(route: tuple[str, ...]) -> str:
+    return (
+        f"the child {'/'.join(without_restarts(route))}" if without_restarts(route) else "the run"
+    )
 
 
 def _traceback(text: str) -> Iterator[Line]:

@@ -84,7 +84,7 @@ def test_lines_and_paths_are_as_the_editor_has_announced():
     adapter = _Adapter(Session(Sources(Cluster("http://127.0.0.1:1"), None)))
 
     def ask(command, **arguments):
-        response = adapter.answer({"command": command, "arguments": arguments})[0]
+        response = adapter.handle({"command": command, "arguments": arguments})[0]
         assert response["success"], response
         return response["body"]
 

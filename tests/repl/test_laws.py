@@ -16,10 +16,10 @@ from raftoral.registry.files import beside
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World, run_trial
 from raftoral_repl import recording
-from raftoral_repl.code import BRIEF
+from raftoral_repl.code import VALUE_WIDTH
 from raftoral_repl.commands import execute
 from raftoral_repl.commands.table import COMMANDS
-from raftoral_repl.forks import Forking
+from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.opening import DEMO, Cluster, Sources
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
@@ -62,8 +62,9 @@ def test_an_expression_sees_the_variables_that_a_stop_shows(seed: int) -> None:
     assert not trace.problem
     code = trace.code
     for at, stop in [*enumerate(trace.stops)][1:80]:
-        seen = trace.look(
-            at, lambda scope: {n: code.text(v, BRIEF) for n, v in code.variables(scope).items()}
+        seen = trace.with_scope(
+            at,
+            lambda scope: {n: code.text(v, VALUE_WIDTH) for n, v in code.variables(scope).items()},
         )
         assert seen == stop.variables, at
 
@@ -73,8 +74,8 @@ def test_a_fork_without_a_change_is_the_history(seed: int) -> None:
     """So all that differs in a fork follows from its change."""
     recorded = by_chance(seed).run.current
     for cut in range(1, len(recorded.times), 1 + len(recorded.times) // 8):
-        with closing(Forking(recorded, cut)) as forking:
-            fork = forking.finish("", "")
+        with closing(ForkBuilder(recorded, cut)) as builder:
+            fork = builder.finish("", "")
         assert fork.trace.events[: len(recorded.times)] == recorded.trace.events, cut
         assert fork.times[: len(recorded.times)] == recorded.times
 

@@ -16,7 +16,7 @@ from raftoral.replay import history as h
 from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral_repl.app import Pipe, converse
 from raftoral_repl.commands import execute
-from raftoral_repl.hints import open_steps
+from raftoral_repl.hints import pending_steps
 from raftoral_repl.opening import Cluster, Sources, verdicts
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
@@ -108,10 +108,10 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
                 mail[key] = event.value
     sent = set()
     for _ in range(60):
-        steps = [*open_steps(session.run.root)]
-        if session.run.root.newest.is_over:
+        steps = [*pending_steps(session.run.root)]
+        if session.run.root.newest.has_ended:
             break
-        step = next((each for each in steps if each.takes_answer), None)
+        step = next((each for each in steps if each.needs_result), None)
         boxes = (s for s in steps if isinstance(s.wait, SignalWait | UpdateWait))
         if step is not None:
             code, value = step.history.trace.code, results.get(step.name or step.wait.path)
@@ -154,9 +154,9 @@ def test_a_mistake_changes_nothing_and_the_next_save_is_taken(file):
     session = opened(file, new, APPROVE.replace(": ", "="), 'answer result = "p-1"')
     events = session.trace.history
     edit(file, "1.3", "1.3 +")
-    assert session.is_saved
+    assert session.has_changed
     assert "nothing has changed" in typed(session, "reload")
-    assert not session.is_saved
+    assert not session.has_changed
     assert session.trace.history == events
     assert "1170" in typed(session, "p with_fee(total)")
     edit(file, "1.3 +", "1.3")
@@ -215,7 +215,7 @@ def test_an_import_is_watched_and_its_functions_are_frames():
     assert "fees.rwf:2 in share()" in typed(session, "goto cause")
     assert typed(session, "n + 1") == "1"
     edit("fees.rwf", "// n", "// (n + 1)")
-    assert session.is_saved
+    assert session.has_changed
     assert "completed 100" in typed(session, "reload", "continue")
 
 

@@ -9,7 +9,7 @@ from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay.effects import CallWorkflow, Compute, Flow, Race, Saga, Sleep, workflow
 from raftoral.replay.history import ActivityEnded
 from raftoral.testing import InTurn, Request, Signal, Takes, crash_at_every_event, run_twice, rwf
-from raftoral.testing.crashing import _told
+from raftoral.testing.crashing import _describe_difference
 from tests.testing import flows
 from tests.testing.test_running import MOCKS, WORKFLOWS
 
@@ -111,7 +111,9 @@ def test_a_saga_that_checks_a_lost_and_cancelled_attempt_is_no_difference():
 def test_the_report_shows_the_difference_that_counted():
     """Not the first one, if that is only the number of an attempt."""
     first, second = (ActivityEnded(path, pack(["f", [], {}]), True, 1, 1) for path in "ab")
-    report = _told([first, second], [first._replace(attempts=2), second._replace(value=2)])
+    report = _describe_difference(
+        [first, second], [first._replace(attempts=2), second._replace(value=2)]
+    )
     assert [line.split()[3] for line in report.splitlines()] == ["b", "b"]
 
 

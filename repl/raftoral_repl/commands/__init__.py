@@ -7,7 +7,7 @@ from textwrap import fill
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
-from raftoral_repl.breakpoints import near
+from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.commands import change, draft, keep, load, look, move, stop
 from raftoral_repl.commands.table import COMMANDS, command
 from raftoral_repl.words import printable
@@ -23,7 +23,7 @@ GROUPS: Final = [
     each.__name__.rpartition(".")[2] for each in (load, draft, move, stop, look, change, keep)
 ]
 _NOT_IN_SCRIPTS: Final = ("script", "export", "record-test", "help", "follow", "runs", "deploy")
-_IN_FULL: Final = ("new", "update", "cancel", "deploy")
+_NO_ABBREVIATION: Final = ("new", "update", "cancel", "deploy")
 """Commands that cannot be abbreviated."""
 _OPERATOR: Final = re.compile(r"[=!<>]=|[<>*+%-] |(and|or|in|is) ")
 
@@ -34,33 +34,35 @@ def execute(session: Session, line: str) -> Iterator[Line]:
     Raises `RaftoralError` if the command fails, and `EOFError` for `quit`.
     """
     line = line.strip() or next(
-        (each for each in reversed(session.typed) if move.is_move(each)), "step"
+        (each for each in reversed(session.command_log) if move.is_move(each)), "step"
     )
     if line.startswith("#"):
         return
-    found, rest = _parsed(session, re.sub(r"^\?\s*", "help ", line))
-    if found.name != "yes":
-        session.unconfirmed = None
-    if (rest and not found.usage) or (not rest and found.usage and found.usage[0] != "["):
-        raise UsageError(f"write: {found.name} {found.usage}".rstrip())
-    is_deploy = getattr(session.unconfirmed, "is_deploy", False)
-    yield from printable(found.run(session, rest))
-    if found.name not in _NOT_IN_SCRIPTS and not is_deploy:
-        session.typed.append(f"{found.name} {rest}".rstrip())
+    chosen, rest = _parse(session, re.sub(r"^\?\s*", "help ", line))
+    if chosen.name != "yes":
+        session.pending_action = None
+    if (rest and not chosen.usage) or (not rest and chosen.usage and chosen.usage[0] != "["):
+        raise UsageError(f"write: {chosen.name} {chosen.usage}".rstrip())
+    is_deploy = getattr(session.pending_action, "is_deploy", False)
+    yield from printable(chosen.run(session, rest))
+    if chosen.name not in _NOT_IN_SCRIPTS and not is_deploy:
+        session.command_log.append(f"{chosen.name} {rest}".rstrip())
 
 
-def named(word: str) -> list[Command]:
+def find_commands(word: str) -> list[Command]:
     """Return the command with this name or alias, or else all commands with this prefix."""
     exact = [each for each in COMMANDS.values() if word == each.name or word in each.aliases]
     return exact or [
-        each for name, each in COMMANDS.items() if name.startswith(word) and name not in _IN_FULL
+        each
+        for name, each in COMMANDS.items()
+        if name.startswith(word) and name not in _NO_ABBREVIATION
     ]
 
 
-def _parsed(session: Session, line: str) -> tuple[Command, str]:
+def _parse(session: Session, line: str) -> tuple[Command, str]:
     word, *more = line.split(None, 1)
-    found, rest = named(word), "".join(more)
-    is_exact = any(word == each.name or word in each.aliases for each in found)
+    matches, rest = find_commands(word), "".join(more)
+    is_exact = any(word == each.name or word in each.aliases for each in matches)
     is_variable = (
         session.opened is not None and word in session.trace.stops[session.focus].variables
     )
@@ -70,10 +72,10 @@ def _parsed(session: Session, line: str) -> tuple[Command, str]:
         )
     if is_variable and (not is_exact or _OPERATOR.match(rest)):
         return COMMANDS["print"], line
-    if len(found) == 1:
-        return found[0], rest
-    if found:
-        raise UsageError(f"`{word}` can be {', '.join(each.name for each in found)}")
+    if len(matches) == 1:
+        return matches[0], rest
+    if matches:
+        raise UsageError(f"`{word}` can be {', '.join(each.name for each in matches)}")
     names = session.code.names() if session.opened or session.sources.draft else []
     if re.fullmatch(r"[a-z_-]+", word) and word not in (
         "not",
@@ -84,7 +86,7 @@ def _parsed(session: Session, line: str) -> tuple[Command, str]:
         *names,
     ):
         raise UsageError(
-            f"`{word}` is no command and no variable here{near(word, COMMANDS) or '; try `help`'}"
+            f"`{word}` is no command and no variable here{did_you_mean(word, COMMANDS) or '; try `help`'}"
         )
     return COMMANDS["print"], line
 
@@ -99,10 +101,10 @@ def _help(session: Session, word: str) -> Output:
         yield "`help step` explains a command, `help move` a group. `quit` leaves."
         yield "Any other line is an expression. An empty line repeats the last move."
         return
-    found = [each for each in COMMANDS.values() if each.group == word] or named(word)
-    if not found:
-        raise UsageError(f"there is no command `{word}`{near(word, COMMANDS)}")
-    for each in found:
+    matches = [each for each in COMMANDS.values() if each.group == word] or find_commands(word)
+    if not matches:
+        raise UsageError(f"there is no command `{word}`{did_you_mean(word, COMMANDS)}")
+    for each in matches:
         yield f"{' | '.join([each.name, *each.aliases])} {each.usage}"
         yield fill(each.help, 78, initial_indent="    ", subsequent_indent="    ")
 

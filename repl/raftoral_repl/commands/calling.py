@@ -24,50 +24,54 @@ from raftoral_repl.words import Line
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
-    from raftoral_repl.hints import Open
+    from raftoral_repl.hints import PendingStep
     from raftoral_repl.history import Outcome
     from raftoral_repl.session import Session
 
 
 def function_of(session: Session, wait: ComputeWait) -> Callable[..., Any]:
     """Return the function of a step's activity. Raises `UsageError` if the application lacks it."""
-    asked = wait.effect.call
-    return (None if asked.unbound else asked.function) or session.sources.activity(asked.activity)
+    invocation = wait.effect.call
+    return (None if invocation.unbound else invocation.function) or session.sources.activity(
+        invocation.activity
+    )
 
 
-def call(session: Session, step: Open) -> Generator[Line | str, None, Outcome]:
+def call(session: Session, step: PendingStep) -> Generator[Line | str, None, Outcome]:
     """Run one attempt, yield its output, and return its result or error."""
     wait, run = step.wait, session.run
     assert isinstance(wait, ComputeWait)
-    asked, function = wait.effect.call, function_of(session, wait)
+    invocation, function = wait.effect.call, function_of(session, wait)
     fork = run.root.name if run.root.parent or run.root.is_local else run.next_name
     # Never reuse the real run's idempotency key, not even a key that the step sets explicitly.
-    own_id = run.ids.setdefault(fork, f"{run.view.run_id}-fork-{secrets.token_hex(4)}")
+    fork_id = run.ids.setdefault(fork, f"{run.view.run_id}-fork-{secrets.token_hex(4)}")
     context = ActivityContext(
-        RunId("/".join((own_id, *step.route))), 0, wait.path, wait.attempt, Epoch(0)
+        RunId("/".join((fork_id, *step.route))), 0, wait.path, wait.attempt, Epoch(0)
     )
-    context.memory.settle = _not_kept
-    yield f"calling {asked.activity} with the idempotency key {context.idempotency_key}"
-    variables = copy_context()
-    variables.run(attempt_context.set, context)
+    context.memory.settle = _discard_part
+    yield f"calling {invocation.activity} with the idempotency key {context.idempotency_key}"
+    context_vars = copy_context()
+    context_vars.run(attempt_context.set, context)
     try:
-        result = variables.run(function, *deepcopy(asked.args), **deepcopy(dict(asked.kwargs)))
+        result = context_vars.run(
+            function, *deepcopy(invocation.args), **deepcopy(dict(invocation.kwargs))
+        )
         if inspect.iscoroutine(result):
-            result = variables.run(asyncio.run, result)
+            result = context_vars.run(asyncio.run, result)
         definition, packed = (
             step.history.trace.code.definition,
             pack_result(wait.effect, result, wait.rules),
         )
-        return Loader(Registry()).checked_result(definition, asked.activity, packed)
+        return Loader(Registry()).checked_result(definition, invocation.activity, packed)
     except Exception as error:
         yield Line(
             str(error) if isinstance(error, RaftoralError) else traceback.format_exc().rstrip(),
             "error",
         )
-        return as_error(raised(error, asked.errors))
+        return as_error(raised(error, invocation.errors))
 
 
-def _not_kept(_part: str, _value: Any) -> Future[None]:
-    done: Future[None] = Future()
-    done.set_result(None)
-    return done
+def _discard_part(_part: str, _value: Any) -> Future[None]:
+    future: Future[None] = Future()
+    future.set_result(None)
+    return future

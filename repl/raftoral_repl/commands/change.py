@@ -15,12 +15,12 @@ from raftoral.replay.text import short
 from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, UpdateWait
 from raftoral.values import millis_of, parse_span
 from raftoral_repl import words
-from raftoral_repl.breakpoints import near, stops_at
+from raftoral_repl.breakpoints import did_you_mean, stops_at
 from raftoral_repl.commands.calling import call, function_of
 from raftoral_repl.commands.table import command, number
 from raftoral_repl.fork_run import FAILURES_MAX
-from raftoral_repl.forks import Forking
-from raftoral_repl.hints import Open, open_steps
+from raftoral_repl.forks import ForkBuilder
+from raftoral_repl.hints import PendingStep, pending_steps
 from raftoral_repl.history import BY_USER, NEXT
 from raftoral_repl.rwf import RwfCode
 from raftoral_repl.trace import path_of
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from raftoral_repl.trace import Trace
 
 _OUTCOME: Final = re.compile(r"(?:(\S+)\s+)??(result\s*=|returns\b|fails\b)\s*(.+)", re.DOTALL)
-_ANSWERS: Final = (
+_EDITABLE: Final = (
     h.ActivityEnded
     | h.AttemptFailed
     | h.ChildEnded
@@ -48,8 +48,8 @@ _ANSWERS: Final = (
 )
 
 
-def _change(
-    session: Session, route: Route, cut: int, change: str, do: Callable[[Forking], object]
+def _apply_change(
+    session: Session, route: Route, cut: int, change: str, action: Callable[[ForkBuilder], object]
 ) -> bool:
     """Apply a change to the run at ``route`` after ``cut`` events, and switch to the resulting history.
 
@@ -62,9 +62,9 @@ def _change(
     if isinstance(trace.events[cut - 1], h.RunEnded | h.ContinuedAsNew):
         raise UsageError("the run has ended here; go back first")
     change = " ".join(change.split())
-    with closing(Forking(old, cut, route)) as forking:
-        do(forking)
-        new = forking.finish(run.next_name, change)
+    with closing(ForkBuilder(old, cut, route)) as builder:
+        action(builder)
+        new = builder.finish(run.next_name, change)
     extends = cut == len(trace.events) and (old.parent is not None or old.is_local)
     if extends:
         new.name, new.parent = old.name, old.parent
@@ -72,7 +72,7 @@ def _change(
         vars(old).update(vars(new))  # Update in place: marks and other forks refer to it.
         new = old
     if new.is_local:
-        to_end(session, new, run.route if extends else route)
+        go_to_end(session, new, run.route if extends else route)
     else:
         trace = dict(new.tree()).get(route, new).trace
         at = [*trace.event_stops, len(trace.stops) - 1][min(cut, len(trace.event_stops))]
@@ -80,21 +80,21 @@ def _change(
     return not extends
 
 
-def to_end(session: Session, top: History, route: Route = ()) -> None:
+def go_to_end(session: Session, top: History, route: Route = ()) -> None:
     """Go to the end of the run at ``route``, in its latest generation. If that run has finished, use its parent."""
     tree = dict(top.tree())
-    while route and (route not in tree or tree[route].newest.is_over):
+    while route and (route not in tree or tree[route].newest.has_ended):
         route = route[:-1]
     while NEXT in tree[route].children:
         route = (*route, NEXT)
     session.switch(top, len(tree[route].trace.stops) - 1, route)
 
 
-def _changed(
-    session: Session, route: Route, cut: int, change: str, do: Callable[[Forking], object]
+def _apply_and_report(
+    session: Session, route: Route, cut: int, change: str, action: Callable[[ForkBuilder], object]
 ) -> Output:
-    is_new = _change(session, route, cut, change, do)
-    yield from call_allowed(session)
+    is_new = _apply_change(session, route, cut, change, action)
+    yield from call_allowed_activities(session)
     top = session.run.root
     if top.is_local:
         yield from [f"this changes the past, so it is the new fork {top.name}"] * is_new
@@ -104,48 +104,50 @@ def _changed(
         yield from words.ending(top)
 
 
-def _event(session: Session, which: str | None) -> int:
+def _event_number(session: Session, which: str | None) -> int:
     """Return the number of the event that ``which`` names: a number, a key (its last event), or the current one."""
     trace = session.trace
     if not which:
         return min(session.stop.position - (session.stop.kind == "raise"), len(trace.events) - 1)
     if which.isdecimal():
         return number(which, "an event", len(trace.events))
-    found = [
+    positions = [
         trace.stops[at].position for at in stops_at(trace, which) if trace.stops[at].kind == "event"
     ]
-    if len({path_of(trace.events[at]) for at in found}) != 1:
+    if len({path_of(trace.events[at]) for at in positions}) != 1:
         raise UsageError(
             f"`{which}` is not one step; `history {which}` shows the numbers of its events"
         )
-    return found[-1]
+    return positions[-1]
 
 
-def _split(name: str, rest: str) -> tuple[str | None, bool, str]:
+def _parse_outcome(name: str, rest: str) -> tuple[str | None, bool, str]:
     """Parse ``[KEY] result = EXPR`` or ``[KEY] fails EXPR`` into the key, whether it fails, and the expression."""
-    found = _OUTCOME.fullmatch(rest)
-    if found is None:
+    match = _OUTCOME.fullmatch(rest)
+    if match is None:
         raise UsageError(f'write `{name} result = VALUE` or `{name} fails Error(message: "...")`')
-    return found[1], found[2] == "fails", found[3]
+    return match[1], match[2] == "fails", match[3]
 
 
-def _outcome(trace: Trace, wait: Wait, fails: bool, text: str) -> Outcome:
+def _evaluate_outcome(trace: Trace, wait: Wait, fails: bool, text: str) -> Outcome:
     """Evaluate an expression in the scope of a step, as its result or (with ``fails``) its error."""
     code = trace.code
-    return trace.look(
-        trace.asked[wait.path][0],
-        lambda scope: _error(code, text, scope) if fails else code.answer(text, scope, wait),
+    return trace.with_scope(
+        trace.steps[wait.path][0],
+        lambda scope: (
+            _evaluate_error(code, text, scope) if fails else code.evaluate_result(text, scope, wait)
+        ),
     )
 
 
-def _error(code: Code, text: str, scope: Any) -> Exception:
+def _evaluate_error(code: Code, text: str, scope: Any) -> Exception:
     """Evaluate an expression as an error. An undeclared bare name denotes an exception of the activity."""
     if re.fullmatch(r"[A-Z]\w*", text):
         declared = (
             code.inspector.workflow.definitions.known.errors if isinstance(code, RwfCode) else {}
         )
-        if text not in declared and (meant := near(text, declared, 0.85)):
-            raise UsageError(f"no error {text} is declared{meant}")
+        if text not in declared and (suggestion := did_you_mean(text, declared, 0.85)):
+            raise UsageError(f"no error {text} is declared{suggestion}")
         if text not in declared or not declared[text].fields:
             return WorkflowFailed(text)
         text += "()"
@@ -158,73 +160,77 @@ def _error(code: Code, text: str, scope: Any) -> Exception:
 @command("edit", "[N|KEY] result = EXPR | fails ERROR")
 def _edit(session: Session, rest: str) -> Output:
     """Fork the run with a different result for an event. If the step fails, its retries fail too."""
-    which, fails, text = _split("edit KEY", rest)
-    at = _event(session, which)
+    which, fails, text = _parse_outcome("edit KEY", rest)
+    at = _event_number(session, which)
     event = session.trace.events[at]
-    if not isinstance(event, _ANSWERS):
+    if not isinstance(event, _EDITABLE):
         raise UsageError(
             f"event {at} is a {type(event).__name__}; only what came from outside has a result to edit"
         )
 
-    def edit(forking: Forking) -> None:
-        wait = forking.run.replay.waits.get(event.path)
+    def edit(builder: ForkBuilder) -> None:
+        wait = builder.run.replay.waits.get(event.path)
         if wait is None:
             raise UsageError(f"the code does not wait for `{event.path}` there")
-        forking.run.drop(event)
-        outcome = _outcome(session.trace, wait, fails, text)
-        forking.run.answer(wait, outcome, at=session.run.current.times[at])
+        builder.run.drop(event)
+        outcome = _evaluate_outcome(session.trace, wait, fails, text)
+        builder.run.resolve(wait, outcome, at=session.run.current.times[at])
 
-    return _changed(session, session.run.route, at, f"edit {rest}", edit)
+    return _apply_and_report(session, session.run.route, at, f"edit {rest}", edit)
 
 
 @command("drop", "[N|KEY]")
 def _drop(session: Session, which: str) -> Output:
     """Fork the run without an event: a signal or cancellation never arrives, or a step stays pending."""
-    at = _event(session, which)
+    at = _event_number(session, which)
     event = session.trace.events[at]
     if isinstance(event, h.Yielded | h.RunStarted | h.TimerStarted):
         raise UsageError(
             f"event {at} is a {type(event).__name__}; only what came from outside can be dropped"
         )
-    return _changed(session, session.run.route, at, f"drop {at}", lambda f: f.run.drop(event))
+    return _apply_and_report(
+        session, session.run.route, at, f"drop {at}", lambda builder: builder.run.drop(event)
+    )
 
 
-def _now(session: Session) -> tuple[Route, int]:
+def _change_point(session: Session) -> tuple[Route, int]:
     """Return the route and position at which a change applies.
 
     This is the current position, unless the user is at the end of a finished run and another run of the tree is
     still waiting. Then it is the end of that run.
     """
     run, cut = session.run, session.stop.position
-    if cut == len(run.current.times) and run.current.is_over:
-        for step in _open_steps(session):
+    if cut == len(run.current.times) and run.current.has_ended:
+        for step in _pending_steps(session):
             return step.route, len(step.history.times)
     return run.route, cut
 
 
-def _send(session: Session, noun: str, rest: str) -> Output:
+def _send(session: Session, kind: str, rest: str) -> Output:
     """Send a signal or update to the current run or, at the end of its history, to the run that waits for it."""
-    found = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?", rest, re.DOTALL)
-    if found is None:
-        raise UsageError(f"write it like a call: {noun} approved(...)")
-    name, (route, cut), top = found[1], _now(session), session.run.root
+    match = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?", rest, re.DOTALL)
+    if match is None:
+        raise UsageError(f"write it like a call: {kind} approved(...)")
+    name, (route, cut), top = match[1], _change_point(session), session.run.root
     if cut == len(top.at(route).times):
-        kind = SignalWait if noun == "signal" else UpdateWait
-        waiting = (each for each in _open_steps(session) if isinstance(each.wait, kind))
+        wait_type = SignalWait if kind == "signal" else UpdateWait
+        waiting = (each for each in _pending_steps(session) if isinstance(each.wait, wait_type))
         route = next((each.route for each in waiting if each.name == name), route)
         cut = len(top.at(route).times)
     trace = top.at(route).trace
     at = session.focus if route == session.run.route else len(trace.stops) - 1
-    payload = trace.look(at, lambda scope: trace.code.payload(name, found[2] or "", scope, noun))
+    payload = trace.with_scope(
+        at, lambda scope: trace.code.payload(name, match[2] or "", scope, kind)
+    )
 
-    def send(forking: Forking) -> None:
-        (forking.run.mail if noun == "signal" else forking.run.requests).append((name, payload))
+    def send(builder: ForkBuilder) -> None:
+        (builder.run.signals if kind == "signal" else builder.run.updates).append((name, payload))
 
-    lines = [*_changed(session, route, cut, f"{noun} {rest}", send)]
+    lines = [*_apply_and_report(session, route, cut, f"{kind} {rest}", send)]
     target = dict(session.run.root.tree()).get(route, session.run.current)
-    if (name, payload) in (*target.newest.mail, *target.newest.requests):
-        yield Line(f"the code has not taken the {noun}; see `mailbox`", "note")
-    elif noun == "update":
+    if (name, payload) in (*target.newest.signals, *target.newest.updates):
+        yield Line(f"the code has not taken the {kind}; see `mailbox`", "note")
+    elif kind == "update":
         for event in target.trace.events[cut:]:
             if isinstance(event, h.UpdateAnswered) and event.value == payload:
                 yield (
@@ -254,7 +260,9 @@ def _update(session: Session, rest: str) -> Output:
 def _cancel(session: Session, _: str) -> Output:
     """Cancel this run now. `Cancelled` is raised in its code, and its steps are compensated."""
     event = h.CancelRequested(BY_USER)
-    return _changed(session, *_now(session), "cancel", lambda forking: forking.run.add(event))
+    return _apply_and_report(
+        session, *_change_point(session), "cancel", lambda builder: builder.run.add(event)
+    )
 
 
 @command("advance", "[SPAN]")
@@ -267,30 +275,41 @@ def _advance(session: Session, span: str) -> Output:
         millis = millis_of(parse_span(span)) if span else None
     except (ValueError, OverflowError):
         raise UsageError(f"a span is written like 3d or 1h30m, not `{span}`") from None
-    return _changed(session, *_now(session), f"advance {span}", lambda f: f.advance(millis))
+    return _apply_and_report(
+        session, *_change_point(session), f"advance {span}", lambda builder: builder.advance(millis)
+    )
 
 
 @command("crash")
 def _crash(session: Session, _: str) -> Output:
     """Crash the run's owner now. Attempts in flight are lost, and another node replays the run."""
     lost: list[str] = []
-    lines = [*_changed(session, *_now(session), "crash", lambda f: lost.extend(f.run.crash()))]
+    lines = [
+        *_apply_and_report(
+            session,
+            *_change_point(session),
+            "crash",
+            lambda builder: lost.extend(builder.run.crash()),
+        )
+    ]
     yield f"attempts that are lost: {', '.join(lost) or 'none'}"
     yield from lines
 
 
 # ------------------------------------------------------------------ past the recorded end
-def _open_steps(session: Session) -> list[Open]:
+def _pending_steps(session: Session) -> list[PendingStep]:
     """Return the pending steps of the whole tree, those of the current run and its children first."""
     run = session.run
-    return sorted(open_steps(run.root), key=lambda each: each.route[: len(run.route)] != run.route)
+    return sorted(
+        pending_steps(run.root), key=lambda each: each.route[: len(run.route)] != run.route
+    )
 
 
-def _named(session: Session, name: str | None) -> list[Open]:
+def _matching_steps(session: Session, name: str | None) -> list[PendingStep]:
     return [
         each
-        for each in _open_steps(session)
-        if (each.takes_answer or (name and each.wait.path in each.history.children))
+        for each in _pending_steps(session)
+        if (each.needs_result or (name and each.wait.path in each.history.children))
         and (
             not name
             or name == each.name
@@ -299,32 +318,34 @@ def _named(session: Session, name: str | None) -> list[Open]:
     ]
 
 
-def _open_step(session: Session, name: str | None) -> Open:
-    found = _named(session, name)
-    if not found:
-        known = ", ".join(each.wait.path for each in _named(session, None)) or "none"
+def _select_step(session: Session, name: str | None) -> PendingStep:
+    steps = _matching_steps(session, name)
+    if not steps:
+        paths = ", ".join(each.wait.path for each in _matching_steps(session, None)) or "none"
         raise UsageError(
-            f"no such step is open at the end of this history (open: {known}); `edit` changes the past"
+            f"no such step is open at the end of this history (open: {paths}); `edit` changes the past"
         )
-    return found[0]
+    return steps[0]
 
 
-def _answering(step: Open, outcome: Outcome) -> Callable[[Forking], None]:
+def _result_action(step: PendingStep, outcome: Outcome) -> Callable[[ForkBuilder], None]:
     path = step.wait.path
-    return lambda forking: forking.run.answer(forking.run.replay.waits[path], outcome, once=True)
+    return lambda builder: builder.run.resolve(builder.run.replay.waits[path], outcome, once=True)
 
 
-def _end_of(step: Open) -> tuple[Route, int]:
+def _end_position(step: PendingStep) -> tuple[Route, int]:
     return step.route, step.history.trace.stops[-1].position
 
 
 @command("answer", "[KEY] result = EXPR | fails ERROR")
 def _answer(session: Session, rest: str) -> Output:
     """Give a result or an error to one attempt of a pending step. The default is the first pending step."""
-    which, fails, text = _split("answer KEY", rest)
-    step = _open_step(session, which)
-    outcome = _outcome(step.history.trace, step.wait, fails, text)
-    return _changed(session, *_end_of(step), f"answer {rest}", _answering(step, outcome))
+    which, fails, text = _parse_outcome("answer KEY", rest)
+    step = _select_step(session, which)
+    outcome = _evaluate_outcome(step.history.trace, step.wait, fails, text)
+    return _apply_and_report(
+        session, *_end_position(step), f"answer {rest}", _result_action(step, outcome)
+    )
 
 
 @command("mock", "ACTIVITY returns EXPR | fails ERROR | real")
@@ -333,28 +354,40 @@ def _mock(session: Session, rest: str) -> Output:
 
     With `real`, the activity itself is called each time, after you confirm once.
     """
-    if found := re.fullmatch(r"(\S+)\s+real", rest):
-        return _ask_for_all(session, found[1])
-    which, fails, text = _split("mock ACTIVITY", rest)
-    steps = [each for each in _named(session, which) if not isinstance(each.wait, CallbackWait)]
+    if match := re.fullmatch(r"(\S+)\s+real", rest):
+        return _confirm_all_calls(session, match[1])
+    which, fails, text = _parse_outcome("mock ACTIVITY", rest)
+    steps = [
+        each for each in _matching_steps(session, which) if not isinstance(each.wait, CallbackWait)
+    ]
     if steps:
         step, trace = steps[0], steps[0].history.trace
-        name, code, where = step.name, trace.code, _end_of(step)
-        look = partial(trace.look, trace.asked[step.wait.path][0])
+        name, code, where = step.name, trace.code, _end_position(step)
+        with_scope = partial(trace.with_scope, trace.steps[step.wait.path][0])
     else:
-        name, code, where = which or "", _caller_of(session, which or ""), _last(session)
-        look = partial(_outside, code)
-    mock = look(lambda scope: _error(code, text, scope) if fails else code.mock(name, text, scope))
-    session.real.discard(name)
-    return _changed(session, *where, f"mock {rest}", lambda f: f.mocks.update({name: mock}))
+        name, code, where = (
+            which or "",
+            _caller_of(session, which or ""),
+            _pending_position(session),
+        )
+        with_scope = partial(_in_empty_scope, code)
+    mock = with_scope(
+        lambda scope: _evaluate_error(code, text, scope) if fails else code.mock(name, text, scope)
+    )
+    session.allowed_activities.discard(name)
+    return _apply_and_report(
+        session, *where, f"mock {rest}", lambda builder: builder.mocks.update({name: mock})
+    )
 
 
-def _outside(code: Code, look: Callable[[Any], object]) -> object:
-    return look(code.outside())
+def _in_empty_scope(code: Code, func: Callable[[Any], object]) -> object:
+    return func(code.empty_scope())
 
 
-def _last(session: Session) -> tuple[Route, int]:
-    return next(map(_end_of, _open_steps(session)), (session.run.route, len(session.trace.events)))
+def _pending_position(session: Session) -> tuple[Route, int]:
+    return next(
+        map(_end_position, _pending_steps(session)), (session.run.route, len(session.trace.events))
+    )
 
 
 def _caller_of(session: Session, name: str) -> Code:
@@ -364,14 +397,14 @@ def _caller_of(session: Session, name: str) -> Code:
         *(each.trace.code for _, each in session.run.root.tree()),
         *(draft.codes if draft else ()),
     ]
-    known: dict[str, Code] = {each: code for code in reversed(codes) for each in code.mockable()}
-    if name not in known:
+    callers: dict[str, Code] = {each: code for code in reversed(codes) for each in code.mockable()}
+    if name not in callers:
         raise UsageError(
-            f"the code calls no activity or workflow `{name}`{near(name, known)}"
+            f"the code calls no activity or workflow `{name}`{did_you_mean(name, callers)}"
             if name
             else "no activity is open; name one"
         )
-    return known[name]
+    return callers[name]
 
 
 @command("real", "[KEY]")
@@ -380,7 +413,7 @@ def _real(session: Session, which: str) -> Output:
 
     The call has an idempotency key that is unique to the fork.
     """
-    step = _open_step(session, which)
+    step = _select_step(session, which)
     if not isinstance(step.wait, ComputeWait):
         raise UsageError(f"`{step.wait.path}` is no activity; give it an `answer`")
     function_of(session, step.wait)
@@ -388,50 +421,58 @@ def _real(session: Session, which: str) -> Output:
     def confirmed() -> Output:
         outcome = yield from call(session, step)
         change = f"real {step.wait.path}"
-        yield from _changed(session, *_end_of(step), change, _answering(step, outcome))
+        yield from _apply_and_report(
+            session, *_end_position(step), change, _result_action(step, outcome)
+        )
 
-    session.unconfirmed = confirmed
+    session.pending_action = confirmed
     called = describe_call(step.wait.call)
     yield Line(f"this calls {called} with all its effects; type `yes` to do it", "note")
 
 
-def _ask_for_all(session: Session, name: str) -> Output:
-    waits = [each.wait for each in _named(session, name) if isinstance(each.wait, ComputeWait)]
+def _confirm_all_calls(session: Session, name: str) -> Output:
+    waits = [
+        each.wait for each in _matching_steps(session, name) if isinstance(each.wait, ComputeWait)
+    ]
     if waits:
         function_of(session, waits[0])
         name = waits[0].effect.call.activity
     else:
         session.sources.activity(name)
-    where = _last(session)
+    where = _pending_position(session)
 
     def confirmed() -> Output:
-        session.real.add(name)
-        return _changed(session, *where, f"mock {name} real", lambda f: f.mocks.pop(name, None))
+        session.allowed_activities.add(name)
+        return _apply_and_report(
+            session, *where, f"mock {name} real", lambda builder: builder.mocks.pop(name, None)
+        )
 
-    session.unconfirmed = confirmed
+    session.pending_action = confirmed
     yield Line(f"each call of {name} will have all its effects; type `yes` to allow that", "note")
 
 
-def call_allowed(session: Session) -> Output:
+def call_allowed_activities(session: Session) -> Output:
     """Call the pending activities that `mock ... real` has allowed."""
     while step := next(
         (
             each
-            for each in _open_steps(session)
+            for each in _pending_steps(session)
             if isinstance(each.wait, ComputeWait)
-            and each.name in session.real
+            and each.name in session.allowed_activities
             and each.wait.attempt <= FAILURES_MAX
         ),
         None,
     ):
         outcome = yield from call(session, step)
-        _change(session, *_end_of(step), f"real {step.wait.path}", _answering(step, outcome))
+        _apply_change(
+            session, *_end_position(step), f"real {step.wait.path}", _result_action(step, outcome)
+        )
 
 
 @command("yes")
 def _yes(session: Session, _: str) -> Output:
     """Confirm the preceding `real` or `deploy`."""
-    confirmed, session.unconfirmed = session.unconfirmed, None
+    confirmed, session.pending_action = session.pending_action, None
     if confirmed is None:
         raise UsageError("there is nothing to confirm")
     return confirmed()
@@ -442,7 +483,7 @@ def _yes(session: Session, _: str) -> Output:
 def _forks(session: Session, _: str) -> Output:
     """Show the tree of forks."""
 
-    def below(history: History, indent: str) -> Output:
+    def subtree(history: History, indent: str) -> Output:
         last = history.newest.trace.events[-1]
         state = (
             "diverges"
@@ -455,16 +496,18 @@ def _forks(session: Session, _: str) -> Output:
         yield f"{mark} {indent}{history.name} ({len(history.times)} events, {state})  {history.change}"
         for each in session.run.histories:
             if each.parent is history:
-                yield from below(each, f"{indent}  ")
+                yield from subtree(each, f"{indent}  ")
 
-    return below(session.run.histories[0], "")
+    return subtree(session.run.histories[0], "")
 
 
 @command("fork", "NAME")
 def _fork(session: Session, name: str) -> Output:
     """Switch to another fork. `fork recorded` returns to the recorded history."""
-    known = {each.name: each for each in session.run.histories}
-    if name not in known:
-        raise UsageError(f"there is no fork `{name}`{near(name, known) or '; `forks` lists them'}")
-    session.switch(known[name], session.at, session.run.route)
+    histories = {each.name: each for each in session.run.histories}
+    if name not in histories:
+        raise UsageError(
+            f"there is no fork `{name}`{did_you_mean(name, histories) or '; `forks` lists them'}"
+        )
+    session.switch(histories[name], session.at, session.run.route)
     yield from words.stopped(session)

@@ -16,10 +16,10 @@ from raftoral.errors import UsageError
 from raftoral.runtime.history.rhx import exported
 from raftoral.testing.world import BEGINNING
 from raftoral_repl import words
-from raftoral_repl.commands.change import call_allowed, to_end
+from raftoral_repl.commands.change import call_allowed_activities, go_to_end
 from raftoral_repl.commands.table import command
-from raftoral_repl.fork_run import first_event, fresh
-from raftoral_repl.forks import Forking
+from raftoral_repl.fork_run import initial_history, start_event
+from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.opening import Cluster, verdicts
 from raftoral_repl.reloading import reload
 from raftoral_repl.rwf import source_of
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 _NEW: Final = re.compile(r"([\w.-]+)(?:@(\d{1,9}))?\s*(?:\((.*)\)|\s@(.+))?", re.DOTALL)
-_TAKEN: Final = re.compile(r"([\w.-]+) version (\d+) is deployed with other code")
+_VERSION_CONFLICT: Final = re.compile(r"([\w.-]+) version (\d+) is deployed with other code")
 
 
 @command("new", "[NAME(ARGUMENTS) | NAME @FILE.json]")
@@ -47,8 +47,8 @@ def _new(session: Session, rest: str) -> Output:
     if draft.problem and not draft.codes:
         raise UsageError(draft.problem)
     if rest or session.last_new:
-        code, given = _input(session, rest or session.last_new)
-        stored = code.stored_input(given)
+        code, arguments = _parse_input(session, rest or session.last_new)
+        stored = code.stored_input(arguments)
     elif old is not None:  # Reuse the input of the open test or run.
         started = old.root.started
         code = draft.workflow(started.name, started.version)
@@ -60,26 +60,28 @@ def _new(session: Session, rest: str) -> Output:
         raise UsageError(f"write: {calls}" if calls else f"{draft.path} has no workflow yet")
     name, mocks = code.definition.name, {} if rest or old is None else old.root.mocks
     first = replace(
-        fresh(code, code.test_id, first_event(stored, BEGINNING)), mocks=mocks, is_local=True
+        initial_history(code, code.test_id, start_event(stored, BEGINNING)),
+        mocks=mocks,
+        is_local=True,
     )
-    with closing(Forking(first, 1)) as forking:
-        top = replace(forking.finish(name.rpartition(".")[2], ""), parent=None)
+    with closing(ForkBuilder(first, 1)) as builder:
+        top = replace(builder.finish(name.rpartition(".")[2], ""), parent=None)
     view = exported(code.test_id, code.definition, top.trace.history, top.times)
     session.opened, session.last_new = Run(view, False, [top], top), rest or session.last_new
     if rest:
-        session.real.clear()
-    to_end(session, top)
+        session.allowed_activities.clear()
+    go_to_end(session, top)
     if draft.problem:
         yield Line(f"{draft.path} has mistakes; this is its last text that had none", "note")
-    yield from call_allowed(session)
+    yield from call_allowed_activities(session)
     yield from words.stopped(session)
 
 
-def _input(session: Session, text: str) -> tuple[Code, object]:
-    found = _NEW.fullmatch(text)
-    if found is None:
+def _parse_input(session: Session, text: str) -> tuple[Code, object]:
+    match = _NEW.fullmatch(text)
+    if match is None:
         raise UsageError("write: new NAME(ARGUMENTS), or new NAME @input.json")
-    name, version, arguments, file = found.groups()
+    name, version, arguments, file = match.groups()
     code = session.draft.workflow(name, int(version or 0))
     if version and code.definition.version != int(version):
         raise UsageError(f"{session.draft.path} has no version {version} of {name}")
@@ -100,17 +102,17 @@ def _tests(session: Session, _: str) -> Output:
     path = session.draft.path
     if not path.endswith(".rwf"):
         raise UsageError("pytest runs the tests of Python workflows; `record-test` writes one")
-    found = verdicts(path)
-    for one in found:
-        yield f'{"ok    " if one.passed else "FAILED"} "{one.trial.title}"'
-        yield from (Line(f"  {what}", "error") for _, what in one.wrong)
-    if not found:
+    results = verdicts(path)
+    for verdict in results:
+        yield f'{"ok    " if verdict.passed else "FAILED"} "{verdict.trial.title}"'
+        yield from (Line(f"  {message}", "error") for _, message in verdict.wrong)
+    if not results:
         yield f"{path} has no tests; `record-test` adds one"
 
 
 # ------------------------------------------------------------------ deploy
 @dataclass
-class _Deploy:
+class _DeployAction:
     """Runs `raftoral deploy` on the saved file, in a subprocess so that the file is imported as usual."""
 
     is_deploy: ClassVar[bool] = True
@@ -121,18 +123,18 @@ class _Deploy:
     """If the version is already deployed: the workflow's name, that version, and the next free one."""
 
     def option(self, name: str, default: str) -> str:
-        found = [part for word in self.options for part in word.split("=", 1)]
-        return found[found.index(name) + 1] if name in found[:-1] else default
+        words = [part for word in self.options for part in word.split("=", 1)]
+        return words[words.index(name) + 1] if name in words[:-1] else default
 
     @property
     def node(self) -> str:
         return self.option("--node", self.session.sources.cluster.url)
 
-    def _run(self, *more: str) -> Generator[Line | str, None, str | None]:
+    def _run(self, *extra: str) -> Generator[Line | str, None, str | None]:
         """Run the command and yield its output. Return its stderr if it failed, else None."""
         node = [] if self.option("--node", "") else ["--node", self.node]
-        arguments = ["deploy", self.session.draft.spec, *self.options, *node, *more]
-        done = subprocess.run(  # noqa: S603 - no shell; the user's own options
+        arguments = ["deploy", self.session.draft.spec, *self.options, *node, *extra]
+        process = subprocess.run(  # noqa: S603 - no shell; the user's own options
             [sys.executable, "-m", "raftoral", *arguments],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -140,30 +142,33 @@ class _Deploy:
             errors="replace",
             check=False,
         )
-        yield from done.stdout.splitlines()
+        yield from process.stdout.splitlines()
         yield from (
-            Line(each, "error" if done.returncode else "note") for each in done.stderr.splitlines()
+            Line(each, "error" if process.returncode else "note")
+            for each in process.stderr.splitlines()
         )
-        return done.stderr if done.returncode else None
+        return process.stderr if process.returncode else None
 
     def check(self) -> Output:
         """Do a dry run, then prompt for confirmation."""
         session, draft = self.session, self.session.draft
-        if session.is_saved:
+        if session.has_changed:
             yield from reload(session)
         failure = yield from self._run("--dry-run")
         if failure is None and "--dry-run" not in self.options:
             percent = self.option("--percent", "100")
             share = f", for {percent} % of the new runs" * (percent != "100")
-            session.unconfirmed = self
+            session.pending_action = self
             yield Line(f"deploy {draft.path} to {self.node}{share}? type `yes` to do it", "note")
-        elif taken := _TAKEN.search(failure or ""):
+        elif conflict := _VERSION_CONFLICT.search(failure or ""):
             with closing(Cluster(self.node)) as cluster:
-                free = cluster.newest_version(taken[1]) + 1
+                free = cluster.newest_version(conflict[1]) + 1
             if draft.path.endswith(".rwf"):
-                session.unconfirmed = replace(self, renumber=(taken[1], int(taken[2]), free))
+                session.pending_action = replace(
+                    self, renumber=(conflict[1], int(conflict[2]), free)
+                )
                 yield Line(
-                    f"type `yes` to write version {free} of {taken[1]} into {draft.path} and check again",
+                    f"type `yes` to write version {free} of {conflict[1]} into {draft.path} and check again",
                     "note",
                 )
             else:
@@ -175,7 +180,7 @@ class _Deploy:
     def __call__(self) -> Output:
         """Carry out the confirmed action: deploy, or write the new version number and check again."""
         path = Path(self.session.draft.path)
-        if self.session.is_saved:
+        if self.session.has_changed:
             raise UsageError(f"{path} has changed since it was checked; type `deploy` again")
         if self.renumber is None:
             yield from self._run()
@@ -198,4 +203,4 @@ def _deploy(session: Session, rest: str) -> Output:
         options = [each for each in system.split_words(rest) if each != "--confirm"]
     except ValueError as error:
         raise UsageError(f"the options cannot be read: {error}") from None
-    return _Deploy(session, options).check()
+    return _DeployAction(session, options).check()

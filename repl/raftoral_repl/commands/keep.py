@@ -12,9 +12,9 @@ from raftoral import system
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
 from raftoral.runtime.history.rhx import exported, with_children, write_rhx
 from raftoral_repl import words
-from raftoral_repl.breakpoints import line_of, stops_at
-from raftoral_repl.commands.table import Unexpected, command, number
-from raftoral_repl.recording import test_of, untested
+from raftoral_repl.breakpoints import parse_line, stops_at
+from raftoral_repl.commands.table import ExpectationFailed, command, number
+from raftoral_repl.recording import test_of, untested_branches
 from raftoral_repl.redacting import redacted
 
 if TYPE_CHECKING:
@@ -48,17 +48,17 @@ def _record_test(session: Session, rest: str) -> Output:
         )
     text = test_of(session.run.root, title, Path(files[0]) if files else None)
     if files:
-        draft, was_saved = session.sources.draft, session.is_saved
+        draft, had_changed = session.sources.draft, session.has_changed
         _write(files[0], text.encode(), "ab")
-        if draft and session.is_saved and not was_saved and draft.path.endswith(".rwf"):
+        if draft and session.has_changed and not had_changed and draft.path.endswith(".rwf"):
             draft.load()  # Only a test was added, so the open run needs no reload.
     yield words.Line(text.strip(), "source")
     yield words.Line(
         f"this test passes{''.join(f'; it is added to {each}' for each in files)}", "note"
     )
-    if files and files[0].endswith(".rwf") and (ways := untested(files[0])):
-        more = f" and {len(ways) - 3} more" * (len(ways) > 3)
-        yield words.Line(f"no test reaches {', '.join(ways[:3])}{more}", "note")
+    if files and files[0].endswith(".rwf") and (branches := untested_branches(files[0])):
+        more = f" and {len(branches) - 3} more" * (len(branches) > 3)
+        yield words.Line(f"no test reaches {', '.join(branches[:3])}{more}", "note")
 
 
 @command("export", "FILE.rhx [--redact FIELD,...]")
@@ -83,8 +83,10 @@ def _export(session: Session, rest: str) -> Output:
     if not names:
         view = with_children(view, partial(_exported_child, session))
     _write(file, write_rhx(view))
-    below = len(getattr(view, "below", ()))
-    yield f"{len(events):,} events written to {file}" + f", with {below:,} more runs" * bool(below)
+    descendants = len(getattr(view, "below", ()))
+    yield f"{len(events):,} events written to {file}" + f", with {descendants:,} more runs" * bool(
+        descendants
+    )
 
 
 def _exported_child(session: Session, run_id: str) -> HistoryView | None:
@@ -98,7 +100,9 @@ def _exported_child(session: Session, run_id: str) -> HistoryView | None:
         with suppress(UnknownRun, ResultExpired):
             if run.attached:
                 return session.sources.cluster.history(run_id)
-        return next((one for one in getattr(run.view, "below", ()) if one.run_id == run_id), None)
+        return next(
+            (view for view in getattr(run.view, "below", ()) if view.run_id == run_id), None
+        )
     for _, each in run.root.tree():
         if each.trace.run_id == run_id and each is each.newest:
             return exported(run_id, each.trace.code.definition, each.trace.history, each.times)
@@ -108,38 +112,38 @@ def _exported_child(session: Session, run_id: str) -> HistoryView | None:
 @command("script save", "FILE")
 def _script(session: Session, file: str) -> Output:
     """Write the commands of this session to a file, for `raftoral debug --script`."""
-    _write(file, "".join(f"{line}\n" for line in session.typed).encode())
-    yield f"{len(session.typed)} commands written to {file}"
+    _write(file, "".join(f"{line}\n" for line in session.command_log).encode())
+    yield f"{len(session.command_log)} commands written to {file}"
 
 
 @command("expect", "EXPR")
 def _expect(session: Session, text: str) -> Output:
     """Fail the script unless an expression is true here."""
     code = session.code
-    if session.look(lambda scope: code.evaluate(text, scope).value is not True):
+    if session.with_scope(lambda scope: code.evaluate(text, scope).value is not True):
         variables = session.trace.stops[session.focus].variables if session.opened else {}
-        seen = "".join(
+        values = "".join(
             f"; {name} = {variables[name]}"
             for name in re.findall(r"\w+", text)
             if name in variables
         )
-        raise Unexpected(f"this is not true{seen}")
+        raise ExpectationFailed(f"this is not true{values}")
     yield "ok"
 
 
 @command("expect-stop", "break:N|LINE|KEY|raise|end")
 def _expect_stop(session: Session, where: str) -> Output:
     """Fail the script unless the last move stopped at this location."""
-    if found := re.fullmatch(r"(?:break|watch|catch):(\d+)", where):
-        holds = found[1] in (str(which) for which, _ in session.hit)
+    if match := re.fullmatch(r"(?:break|watch|catch):(\d+)", where):
+        passed = match[1] in (str(which) for which, _ in session.hit)
     elif where in ("raise", "end"):
-        holds = session.stop.kind == where
+        passed = session.stop.kind == where
     else:
-        holds = (session.stop.statement if line_of(where) else session.at) in stops_at(
+        passed = (session.stop.statement if parse_line(where) else session.at) in stops_at(
             session.trace, where
         )
-    if not holds:
-        raise Unexpected(
+    if not passed:
+        raise ExpectationFailed(
             f"the run stands at {words.place(session.stop)}, after {session.stop.position} events"
         )
     yield "ok"
@@ -149,10 +153,10 @@ def _expect_stop(session: Session, where: str) -> Output:
 def _expect_diverge(session: Session, rest: str) -> Output:
     """Fail the script unless the code diverges from this history (at event N, if given)."""
     at = session.trace.stops[-1].position
-    wanted = number(rest.removeprefix("at").strip(), "an event") if rest else at
+    expected = number(rest.removeprefix("at").strip(), "an event") if rest else at
     if not session.trace.diverges:
-        raise Unexpected("the code follows the whole history")
+        raise ExpectationFailed("the code follows the whole history")
     session.run.current.may_diverge = True
-    if wanted != at:
-        raise Unexpected(f"it diverges at event {at}")
+    if expected != at:
+        raise ExpectationFailed(f"it diverges at event {at}")
     yield "ok"

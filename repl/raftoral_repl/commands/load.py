@@ -11,7 +11,7 @@ from raftoral.errors import InvalidInput, UsageError
 from raftoral.runtime.views import Status
 from raftoral_repl import words
 from raftoral_repl.commands.table import command, number
-from raftoral_repl.history import steps_of
+from raftoral_repl.history import without_restarts
 from raftoral_repl.opening import Cluster
 from raftoral_repl.trace import Trace
 
@@ -30,7 +30,7 @@ def _open(session: Session, rest: str) -> Output:
         if not session.draft.path.endswith(".rwf"):
             raise UsageError("only a `.rwf` file has tests that can be opened")
         session.open_draft(rest[1:-1])
-    elif (found := _child_named(session, rest)) is not None:
+    elif (found := _find_child(session, rest)) is not None:
         session.child(*found)
         session.enter((*found[0], found[1]))
         yield from words.stopped(session)
@@ -41,15 +41,17 @@ def _open(session: Session, rest: str) -> Output:
     yield from words.opened(session)
 
 
-def _child_named(session: Session, name: str) -> tuple[Route, str] | None:
+def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
     """Find a child by key, path or id, and return its parent's route and its step. Searches the current run first."""
     if session.opened is None:
         return None
     run = session.run
     for route, history in (*run.current.tree(run.route), *run.root.tree()):
-        for path, at in history.trace.requests.items():
+        for path, at in history.trace.child_stops.items():
             event: Any = history.trace.events[history.trace.stops[at].position]
-            if name == event.id or "/".join(("", *steps_of(route), path)).endswith(f"/{name}"):
+            if name == event.id or "/".join(("", *without_restarts(route), path)).endswith(
+                f"/{name}"
+            ):
                 return route, path
     return None
 
@@ -82,11 +84,11 @@ def _runs(session: Session, rest: str) -> Output:
                 filters["attributes"][name] = from_json(value)
             except InvalidInput:
                 filters["attributes"][name] = value
-    found = session.sources.cluster.runs(**filters)
-    for run in found:
-        why = run.error.name if run.error else run.reason or run.waiting_for
-        yield f"{run.id}  {run.name}@{run.version}  {run.status}  {why}"
-    if not found:
+    runs = session.sources.cluster.runs(**filters)
+    for run in runs:
+        reason = run.error.name if run.error else run.reason or run.waiting_for
+        yield f"{run.id}  {run.name}@{run.version}  {run.status}  {reason}"
+    if not runs:
         yield "no such runs"
 
 
@@ -97,10 +99,10 @@ def _follow(session: Session, _: str) -> Output:
         raise UsageError("only the recorded history of a run on a cluster can grow")
     while session.is_live:
         before = session.run.view.events
-        if (view := session.news()) is None:
+        if (view := session.fetch_update()) is None:
             time.sleep(FOLLOW_EVERY_S)
             continue
-        session.take(view)
+        session.apply_update(view)
         session.go(len(session.trace.stops) - 1)
         first = len(before) if view.events[: len(before)] == before else 0
         yield from (words.event(session.run.current, at) for at in range(first, len(view.events)))

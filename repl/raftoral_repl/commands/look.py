@@ -16,7 +16,7 @@ from raftoral.replay.waits import describe_waiting
 from raftoral.values import format_span, span_of
 from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
-from raftoral_repl.commands.move import stop_of
+from raftoral_repl.commands.move import resolve_target
 from raftoral_repl.commands.table import command, number
 from raftoral_repl.history import NEXT
 from raftoral_repl.trace import path_of
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from raftoral_repl.history import History, Route
     from raftoral_repl.session import Session
 
-AROUND: Final = 20
+CONTEXT: Final = 20
 """Number of events or steps to list on each side of the current one."""
-BAR: Final = 30
+BAR_WIDTH: Final = 30
 
 
 @command("vars v a args locals")
@@ -47,34 +47,36 @@ def _vars(session: Session, _: str) -> Output:
 def _print(session: Session, text: str) -> Output:
     """Show the value of an expression, written in the workflow's language."""
     code = session.code
-    yield session.look(lambda scope: code.text(code.evaluate(text, scope)))
+    yield session.with_scope(lambda scope: code.text(code.evaluate(text, scope)))
 
 
 @command("pp", "EXPR")
 def _pp(session: Session, text: str) -> Output:
     """Pretty-print a large value, with one line per field or item."""
     code = session.code
-    yield from session.look(lambda scope: [*_tree(code, text, code.evaluate(text, scope), "")])
+    yield from session.with_scope(
+        lambda scope: [*_pretty_lines(code, text, code.evaluate(text, scope), "")]
+    )
 
 
-def _tree(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
+def _pretty_lines(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
     parts = [*code.parts(value)] if len(code.text(value, 60)) > 60 and len(indent) < 12 else []
     yield f"{indent}{name}: {code.type_of(value) if parts else code.text(value)}"
     for key, part in parts:
-        yield from _tree(code, key, part, f"{indent}  ")
+        yield from _pretty_lines(code, key, part, f"{indent}  ")
 
 
 @command("whatis", "EXPR")
 def _whatis(session: Session, text: str) -> Output:
     """Show the type of an expression."""
     code = session.code
-    yield session.look(lambda scope: code.type_of(code.evaluate(text, scope)))
+    yield session.with_scope(lambda scope: code.type_of(code.evaluate(text, scope)))
 
 
 @command("display", "[EXPR]")
 def _display(session: Session, text: str) -> Output:
     """Show an expression after each move."""
-    if text and session.trace.texts(text) and text not in session.displays:
+    if text and session.trace.evaluate_everywhere(text) and text not in session.displays:
         session.displays.append(text)
     values = session.displayed()
     yield from (f"{each}: {values.get(each, 'no value here')}" for each in session.displays)
@@ -92,8 +94,8 @@ def _list(session: Session, rest: str) -> Output:
     """Show the source around this statement, or around a line."""
     stop = session.trace.stops[session.focus]
     lines = session.trace.code.lines(stop.file)
-    given = [number(each, "a line") for each in rest.replace(",", " ").split()] or [stop.line]
-    first, last = given[:2] if len(given) > 1 else (given[0] - 5, given[0] + 5)
+    bounds = [number(each, "a line") for each in rest.replace(",", " ").split()] or [stop.line]
+    first, last = bounds[:2] if len(bounds) > 1 else (bounds[0] - 5, bounds[0] + 5)
     if first > len(lines):
         raise UsageError(f"{stop.file} has {len(lines)} lines")
     for at in range(max(1, first), min(len(lines), last) + 1):
@@ -109,9 +111,9 @@ def _where(session: Session, _: str) -> Output:
     run = session.run
     for depth, path in reversed([*enumerate(run.route)]):
         if path != NEXT:
-            above = run.root.at(run.route[:depth]).trace
-            stop = above.stops[above.requests[path]]
-            yield f"  called at {words.place(stop)}: {words.statement(above, stop)}"
+            parent = run.root.at(run.route[:depth]).trace
+            stop = parent.stops[parent.child_stops[path]]
+            yield f"  called at {words.place(stop)}: {words.statement(parent, stop)}"
 
 
 @command("children")
@@ -119,24 +121,24 @@ def _children(session: Session, _: str) -> Output:
     """Show the run and its children as a tree. `open STEP` enters a child."""
     run = session.run
 
-    def below(route: Route, history: History, label: str, indent: str) -> Output:
+    def subtree(route: Route, history: History, label: str, indent: str) -> Output:
         last = history.trace.events[-1]
-        state = describe(last).removeprefix("RunEnded ") if history.is_over else "running"
+        state = describe(last).removeprefix("RunEnded ") if history.has_ended else "running"
         yield f"{'>' if route == run.route else ' '} {indent}{label}  {history.trace.code.definition}  {state}"
-        for path, at in history.trace.requests.items():
+        for path, at in history.trace.child_stops.items():
             if path in history.children:
-                yield from below((*route, path), history.children[path], path, f"{indent}  ")
+                yield from subtree((*route, path), history.children[path], path, f"{indent}  ")
                 continue
-            asked: Any = history.trace.events[history.trace.stops[at].position]
+            request: Any = history.trace.events[history.trace.stops[at].position]
             ends = (
                 e for e in history.trace.events if isinstance(e, h.ChildEnded) and e.path == path
             )
             state = next(("completed" if each.ok else "failed" for each in ends), "no end")
-            yield f"  {indent}  {path}  {asked.name}  {state} ({'not fetched' if run.attached else 'not here'})"
+            yield f"  {indent}  {path}  {request.name}  {state} ({'not fetched' if run.attached else 'not here'})"
         if NEXT in history.children:
-            yield from below((*route, NEXT), history.children[NEXT], label, indent)
+            yield from subtree((*route, NEXT), history.children[NEXT], label, indent)
 
-    return below((), run.root, run.root.name if run.root.is_local else run.view.run_id, "")
+    return subtree((), run.root, run.root.name if run.root.is_local else run.view.run_id, "")
 
 
 @command("history", "[all|/TEXT|KEY|event:KIND]")
@@ -145,7 +147,7 @@ def _history(session: Session, rest: str) -> Output:
     trace, here = session.trace, session.stop.position
     chosen: Sequence[int] = range(len(trace.events))
     if not rest:
-        chosen = chosen[max(0, here - AROUND) : here + AROUND]
+        chosen = chosen[max(0, here - CONTEXT) : here + CONTEXT]
     elif rest[0] == "/":
         chosen = [at for at in chosen if rest[1:].lower() in describe(trace.events[at]).lower()]
     elif rest != "all":
@@ -176,14 +178,19 @@ def _timeline(session: Session, _: str) -> Output:
     """Draw the start and duration of the steps around the current one."""
     history = session.run.current
     spans = history.spans()
-    behind = sum(at < session.at for at, _ in history.trace.asked.values())
-    shown = [*spans.items()][max(0, behind - AROUND) : behind + AROUND]
-    start = min((began for _, (began, _) in shown), default=0)
-    whole = max(1, max((ended for _, (_, ended) in shown), default=0) - start)
-    for path, (began, ended) in shown:
-        left, right = (min(BAR - 1, (each - start) * BAR // whole) for each in (began, ended))
-        took = "open" if path in history.trace.waits else format_span(span_of(ended - began))
-        yield f"{words.since_start(history, began):>9} |{' ' * left + '#' * (right - left + 1):{BAR}}| {path} {took}"
+    started = sum(at < session.at for at, _ in history.trace.steps.values())
+    shown = [*spans.items()][max(0, started - CONTEXT) : started + CONTEXT]
+    start = min((start_time for _, (start_time, _) in shown), default=0)
+    total = max(1, max((end_time for _, (_, end_time) in shown), default=0) - start)
+    for path, (start_time, end_time) in shown:
+        left, right = (
+            min(BAR_WIDTH - 1, (each - start) * BAR_WIDTH // total)
+            for each in (start_time, end_time)
+        )
+        duration = (
+            "open" if path in history.trace.waits else format_span(span_of(end_time - start_time))
+        )
+        yield f"{words.since_start(history, start_time):>9} |{' ' * left + '#' * (right - left + 1):{BAR_WIDTH}}| {path} {duration}"
     if not shown:
         yield "the run has waited for nothing"
 
@@ -195,16 +202,16 @@ def _mailbox(session: Session, _: str) -> Output:
     A recorded history contains only those that the code receives later.
     """
     history = session.run.current
-    found = [
+    lines = [
         f"taken later: {words.event(history, at).strip()}"
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.SignalReceived | h.UpdateAnswered)
     ]
-    found += [
+    lines += [
         f"never taken: {name} {short(payload)}"
-        for name, payload in (*history.mail, *history.requests)
+        for name, payload in (*history.signals, *history.updates)
     ]
-    yield from found or ["the code takes no more signals or updates in this history"]
+    yield from lines or ["the code takes no more signals or updates in this history"]
 
 
 @command("timers")
@@ -212,13 +219,13 @@ def _timers(session: Session, _: str) -> Output:
     """List the active timers, deadlines and retry delays."""
     history = session.run.current
     with closing(session.trace.replay(session.stop.position)) as replay:
-        found = [
-            f"{words.instant(due)} ({words.since_start(history, due)}) {what} {describe_waiting(wait)}"
+        lines = [
+            f"{words.instant(due)} ({words.since_start(history, due)}) {verb} {describe_waiting(wait)}"
             for wait in replay.waits.values()
-            for field, what in (("due", "ends"), ("not_before", "retries"))
+            for field, verb in (("due", "ends"), ("not_before", "retries"))
             if (due := getattr(wait, field, None))
         ]
-    yield from sorted(found) or ["no timer runs"]
+    yield from sorted(lines) or ["no timer runs"]
 
 
 @command("retries", "[KEY]")
@@ -228,14 +235,17 @@ def _retries(session: Session, key: str) -> Output:
     for stop in stops_at(trace, key) if key else trace.event_stops:
         at = min(trace.stops[stop].position, len(trace.events) - 1)
         match event := trace.events[at]:
-            case h.AttemptFailed(_, attempt, failed, again):
-                error, then = as_error(failed), f"again at {words.since_start(history, again)}"
+            case h.AttemptFailed(_, attempt, failed, retry_at):
+                error, outlook = (
+                    as_error(failed),
+                    f"again at {words.since_start(history, retry_at)}",
+                )
             case h.ActivityEnded(_, _, False, value, attempt):
-                error, then = as_error(value), "the last one"
+                error, outlook = as_error(value), "the last one"
             case _:
                 continue
         count += 1
-        yield f"{path_of(event)}: attempt {attempt} at {words.since_start(history, history.times[at])}, {then}"
+        yield f"{path_of(event)}: attempt {attempt} at {words.since_start(history, history.times[at])}, {outlook}"
         yield Line(f"  {error} {text_of(error.details) if error.details else ''}", "error")
         if error.where:
             yield f"  raised at {error.where}"
@@ -266,17 +276,17 @@ def _diff(session: Session, rest: str) -> Output:
     else:
         code = session.trace.code
         sides = [
-            session.trace.look(
+            session.trace.with_scope(
                 at,
                 lambda scope: [f"{n} = {code.text(v)}" for n, v in code.variables(scope).items()],
             )
-            for at in [*(stop_of(session, name) for name in names), session.focus][:2]
+            for at in [*(resolve_target(session, name) for name in names), session.focus][:2]
         ]
-    found = [
+    lines = [
         line for line in [*unified_diff(sides[0], sides[1], n=0, lineterm="")][2:] if line[0] != "@"
     ]
     yield from (
-        Line(f"{line[0]} {line[1:]}", "error" if line[0] == "-" else "changed") for line in found
+        Line(f"{line[0]} {line[1:]}", "error" if line[0] == "-" else "changed") for line in lines
     )
-    if not found:
+    if not lines:
         yield "no difference"

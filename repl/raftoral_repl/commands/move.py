@@ -44,19 +44,19 @@ def is_move(line: str) -> bool:
     return line.split()[0].removeprefix("reverse-") in _MOVES
 
 
-def _moving(how: Move, direction: int) -> Handler:
+def _move_handler(how: Move, direction: int) -> Handler:
     def run(session: Session, rest: str) -> Output:
-        given = number(rest, "a line" if how == "until" else "a count") if rest else 0
+        argument = number(rest, "a line" if how == "until" else "a count") if rest else 0
         before, trace = session.trace.stops[session.focus], session.run.current
         if direction > 0 and session.is_live and (how == "continue" or session.stop.kind == "end"):
             try:
-                if (view := session.news()) is not None:
-                    session.take(view)
+                if (view := session.fetch_update()) is not None:
+                    session.apply_update(view)
             except RaftoralError as error:
                 yield Line(f"{error}; this is the history as it was read before", "error")
-        for _ in range(1 if how == "until" else given or 1):
+        for _ in range(1 if how == "until" else argument or 1):
             start = session.run.route, session.at
-            session.move(how, direction, given)
+            session.move(how, direction, argument)
             if (session.run.route, session.at) == start or (session.hit and how != "continue"):
                 break
         yield from words.stopped(session, before if session.run.current is trace else None)
@@ -67,9 +67,9 @@ def _moving(how: Move, direction: int) -> Handler:
 
 
 for _how, (_short, _, _usage, _help) in _MOVES.items():
-    command(f"{_how} {_short}", _usage, _help)(_moving(_how, 1))
+    command(f"{_how} {_short}", _usage, _help)(_move_handler(_how, 1))
 for _how, (_, _short, _usage, _) in _MOVES.items():
-    command(f"reverse-{_how} {_short}", _usage, f"`{_how}`, backwards.")(_moving(_how, -1))
+    command(f"reverse-{_how} {_short}", _usage, f"`{_how}`, backwards.")(_move_handler(_how, -1))
 
 
 @command("run restart")
@@ -91,15 +91,15 @@ def _reverse_run(session: Session, _: str) -> Output:
 @command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
 def _goto(session: Session, target: str) -> Output:
     """Go to an event by number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of a failure."""
-    before, inside = session.stop, session.run.current
+    before, history_before = session.stop, session.run.current
     if target[0] == "'" and target[1:] in session.run.marks:
         history, route, at = session.run.marks[target[1:]]
         session.switch(history, at, route)
     elif target == "cause":
         yield from _to_cause(session)
     else:
-        session.go(stop_of(session, target))
-    yield from words.stopped(session, before if session.run.current is inside else None)
+        session.go(resolve_target(session, target))
+    yield from words.stopped(session, before if session.run.current is history_before else None)
 
 
 def _to_cause(session: Session) -> Output:
@@ -111,7 +111,7 @@ def _to_cause(session: Session) -> Output:
         session.enter(
             newest if run.current.newest.trace.cause else next(parked, run.route), session.at
         )
-        session.go(stop_of(session, "cause"))
+        session.go(resolve_target(session, "cause"))
     while path := session.failed_child():
         try:
             child = session.child(run.route, path).newest
@@ -121,7 +121,7 @@ def _to_cause(session: Session) -> Output:
         session.enter(next(route for route, each in run.root.tree() if each is child))
 
 
-def stop_of(session: Session, target: str) -> int:
+def resolve_target(session: Session, target: str) -> int:
     """Resolve a `goto` target to a stop of the current history. If several stops match, return the next."""
     history, trace = session.run.current, session.trace
     by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
@@ -140,15 +140,15 @@ def stop_of(session: Session, target: str) -> int:
         return at
     if target.isdecimal():
         return by_event[number(target, "a position", len(by_event))]
-    if (moment := _moment(target, history.times[0])) is not None:
-        return by_event[min(bisect_left(history.times, moment), len(by_event) - 1)]
-    found = stops_at(trace, target.replace("line ", ":", 1))
-    if not found:
+    if (timestamp := _parse_time(target, history.times[0])) is not None:
+        return by_event[min(bisect_left(history.times, timestamp), len(by_event) - 1)]
+    stops = stops_at(trace, target.replace("line ", ":", 1))
+    if not stops:
         raise UsageError(f"this history never comes to {target}")
-    return next((at for at in found if at > session.at), found[0])
+    return next((at for at in stops if at > session.at), stops[0])
 
 
-def _moment(text: str, start: int) -> int | None:
+def _parse_time(text: str, start: int) -> int | None:
     with suppress(ValueError, OverflowError):
         if text.startswith("+"):
             return start + millis_of(parse_span(text[1:]))
@@ -168,9 +168,11 @@ def _mark(session: Session, name: str) -> Output:
 def _frame(session: Session, which: str) -> Output:
     """Select one of the frames that `where` lists."""
     frames = session.frames()
-    named = [at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{which}")]
+    matches = [
+        at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{which}")
+    ]
     if which:
-        session.focus = named[0] if named else frames[number(which, "a frame", len(frames))]
+        session.focus = matches[0] if matches else frames[number(which, "a frame", len(frames))]
     yield from words.stopped(session)
 
 
@@ -183,8 +185,8 @@ def _up(session: Session, _: str) -> Output:
     if (caller := session.trace.stops[session.focus].caller) >= 0:
         session.focus = caller
     elif route:
-        above = session.run.root.at(route[:-1]).trace
-        session.enter(route[:-1], above.stops[above.requests[route[-1]]].statement)
+        parent = session.run.root.at(route[:-1]).trace
+        session.enter(route[:-1], parent.stops[parent.child_stops[route[-1]]].statement)
     else:
         raise UsageError("this is the outermost frame")
     yield from words.stopped(session)
@@ -197,7 +199,7 @@ def _down(session: Session, _: str) -> Output:
     inner = [at for at in session.frames() if stops[at].frame.parent is stops[session.focus].frame]
     if inner:
         session.focus = inner[0]
-    elif path := session.trace.calls.get(stops[session.focus].statement):
+    elif path := session.trace.child_calls.get(stops[session.focus].statement):
         session.child(session.run.route, path)
         session.enter((*session.run.route, path))
     else:

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 
-def _listed(session: Session, which: int) -> str:
+def _describe(session: Session, which: int) -> str:
     each = session.breakpoints[which]
-    count = sum(len(each.hits(one.trace)) for _, one in session.run.root.tree())
+    count = sum(len(each.hits(history.trace)) for _, history in session.run.root.tree())
     state = (
         f"{count:,} {'hit' if count == 1 else 'hits'} in this history"
         if each.enabled
@@ -28,7 +28,7 @@ def _listed(session: Session, which: int) -> str:
 
 def _add(session: Session, rest: str, *, once: bool) -> Output:
     place, *condition = re.split(r"\s+if\s+|,\s*", rest, maxsplit=1)
-    yield _listed(session, session.add(Breakpoint("break", place, "".join(condition), once)))
+    yield _describe(session, session.add(Breakpoint("break", place, "".join(condition), once)))
 
 
 @command("break b", "[[FILE:]LINE|FUNCTION|KEY|ACTIVITY|event:KIND [if EXPR]]")
@@ -49,48 +49,48 @@ def _tbreak(session: Session, rest: str) -> Output:
 @command("watch", "EXPR")
 def _watch(session: Session, expression: str) -> Output:
     """Stop at each statement that changes a value. To find the last change: `watch status`, then `rc`."""
-    yield _listed(session, session.add(Breakpoint("watch", expression)))
+    yield _describe(session, session.add(Breakpoint("watch", expression)))
 
 
 @command("catch", "[ERROR]")
 def _catch(session: Session, name: str) -> Output:
     """Stop where an error is raised, even if the code handles it."""
-    yield _listed(session, session.add(Breakpoint("catch", name)))
+    yield _describe(session, session.add(Breakpoint("catch", name)))
 
 
 @command("info i", "[breakpoints]")
 def _info(session: Session, _: str) -> Output:
     """List breakpoints and marks."""
-    yield from [_listed(session, each) for each in session.breakpoints] or ["no breakpoints"]
+    yield from [_describe(session, each) for each in session.breakpoints] or ["no breakpoints"]
     for name, (history, route, at) in session.run.marks.items():
         yield f"mark {name}: {words.place(history.at(route).trace.stops[at])} of {history.name}"
 
 
-def _chosen(session: Session, rest: str) -> list[int]:
-    chosen = {number(word, "a breakpoint") for word in rest.split()}
-    if unknown := chosen - session.breakpoints.keys():
+def _parse_numbers(session: Session, rest: str) -> list[int]:
+    numbers = {number(word, "a breakpoint") for word in rest.split()}
+    if unknown := numbers - session.breakpoints.keys():
         raise UsageError(f"there is no breakpoint {min(unknown)}; `info` lists them")
-    return sorted(chosen or session.breakpoints)
+    return sorted(numbers or session.breakpoints)
 
 
 @command("delete clear", "[N...]")
 def _delete(session: Session, rest: str) -> Output:
     """Remove the given breakpoints, or all."""
-    for each in _chosen(session, rest):
+    for each in _parse_numbers(session, rest):
         yield f"{session.breakpoints.pop(each).kind} {each} is removed"
 
 
 @command("disable", "[N...]")
 def _disable(session: Session, rest: str) -> Output:
     """Disable the given breakpoints, or all, until you `enable` them."""
-    for each in _chosen(session, rest):
+    for each in _parse_numbers(session, rest):
         session.breakpoints[each].enabled = False
-        yield _listed(session, each)
+        yield _describe(session, each)
 
 
 @command("enable", "[N...]")
 def _enable(session: Session, rest: str) -> Output:
     """Enable the given breakpoints, or all."""
-    for each in _chosen(session, rest):
+    for each in _parse_numbers(session, rest):
         session.breakpoints[each].enabled = True
-        yield _listed(session, each)
+        yield _describe(session, each)

@@ -27,7 +27,7 @@ class Command(NamedTuple):
     run: Handler
 
 
-class Unexpected(RaftoralError):
+class ExpectationFailed(RaftoralError):
     """An `expect` command failed."""
 
 
@@ -37,13 +37,13 @@ COMMANDS: dict[str, Command] = {}
 def command(names: str, usage: str = "", help: str = "") -> Callable[[Handler], Handler]:
     """Return a decorator that registers a command. ``names`` is its name, followed by its aliases."""
 
-    def enter(run: Handler) -> Handler:
+    def register(run: Handler) -> Handler:
         name, *aliases = names.split()
         text = " ".join((help or run.__doc__ or "").split())
         COMMANDS[name] = Command(name, aliases, usage, text, run.__module__.rpartition(".")[2], run)
         return run
 
-    return enter
+    return register
 
 
 def number(text: str, what: str, below: int = 10**9) -> int:

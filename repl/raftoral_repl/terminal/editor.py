@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
     from raftoral_repl.words import Line
 
-WATCH_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """Interval at which a prompt polls the draft for changes."""
 
 # Use only the 16 ANSI colours, so that light and dark themes both work. Colour is never the only cue.
@@ -60,14 +60,14 @@ def _lexer(is_python: bool) -> Lexer:
     return PygmentsLexer.from_filename("a.py") if is_python else PygmentsLexer(RwfLexer)
 
 
-def painted(session: Session, line: Line) -> StyleAndTextTuples:
+def highlight(session: Session, line: Line) -> StyleAndTextTuples:
     """Return a line of output with its colours."""
     if line.style == "source":
         return lexer_of(session).lex_document(Document(line.text))(0)
     return [(f"class:{line.style}", line.text)]
 
 
-class Suggestions(Completer):
+class SessionCompleter(Completer):
     """Adapts `suggest` to prompt-toolkit."""
 
     def __init__(self, session: Session) -> None:
@@ -76,11 +76,15 @@ class Suggestions(Completer):
     def get_completions(
         self, document: Document, complete_event: CompleteEvent
     ) -> Iterator[Completion]:
-        for one in suggest(self._session, document.text_before_cursor):
-            yield Completion(one.text, -one.replaces, display_meta=visible(one.about[:60]))
+        for suggestion in suggest(self._session, document.text_before_cursor):
+            yield Completion(
+                suggestion.text,
+                -suggestion.replaces,
+                display_meta=visible(suggestion.description[:60]),
+            )
 
 
-def entering() -> KeyBindings:
+def enter_binding() -> KeyBindings:
     """Return the binding for Enter: submit complete input, otherwise insert a newline."""
     keys = KeyBindings()
 
@@ -94,7 +98,7 @@ def entering() -> KeyBindings:
     return keys
 
 
-def typed_lines() -> History:
+def input_history() -> History:
     """Return the persistent input history, or an in-memory one if its file cannot be created."""
     base = os.environ.get("XDG_STATE_HOME")
     try:
@@ -112,35 +116,37 @@ class LineMode:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._begun = Document()
+        self._partial_input = Document()
         self._prompt: PromptSession[str] = PromptSession(
-            history=typed_lines(),
-            completer=Suggestions(session),
+            history=input_history(),
+            completer=SessionCompleter(session),
             auto_suggest=AutoSuggestFromHistory(),
             complete_while_typing=False,
             lexer=DynamicLexer(lambda: lexer_of(session)),
-            key_bindings=entering(),
+            key_bindings=enter_binding(),
             multiline=True,
             style=STYLE,
             include_default_pygments_style=False,
         )
 
     def read(self) -> str:
-        begun, self._begun = self._begun, Document()
-        return self._prompt.prompt(self._session.prompt, default=begun, pre_run=self._start_watch)
+        partial_input, self._partial_input = self._partial_input, Document()
+        return self._prompt.prompt(
+            self._session.prompt, default=partial_input, pre_run=self._start_watch
+        )
 
     def _start_watch(self) -> None:
         self._prompt.app.create_background_task(self._watch())
 
     async def _watch(self) -> None:
         """Submit `reload` when the draft is saved. The next prompt restores any partial input."""
-        while not self._session.is_saved:  # noqa: ASYNC110 - no event to await
-            await asyncio.sleep(WATCH_S)
+        while not self._session.has_changed:  # noqa: ASYNC110 - no event to await
+            await asyncio.sleep(POLL_INTERVAL_S)
         if not self._prompt.app.is_done:
             buffer = self._prompt.default_buffer
-            self._begun, buffer.document = buffer.document, Document("reload")
+            self._partial_input, buffer.document = buffer.document, Document("reload")
             self._prompt.app.exit(result="reload")
 
     def write(self, line: Line) -> None:
-        text = FormattedText(painted(self._session, line))
+        text = FormattedText(highlight(self._session, line))
         print_formatted_text(text, style=STYLE, include_default_pygments_style=False)

@@ -39,16 +39,16 @@ from raftoral import system
 from raftoral.errors import RaftoralError
 from raftoral.replay.text import visible
 from raftoral_repl import words
-from raftoral_repl.breakpoints import line_of
+from raftoral_repl.breakpoints import parse_line
 from raftoral_repl.rwf import source_of
 from raftoral_repl.terminal.editor import (
+    POLL_INTERVAL_S,
     STYLE,
-    WATCH_S,
-    Suggestions,
-    entering,
+    SessionCompleter,
+    enter_binding,
+    highlight,
+    input_history,
     lexer_of,
-    painted,
-    typed_lines,
 )
 from raftoral_repl.words import Line
 
@@ -102,8 +102,8 @@ class Pane(UIControl):
         )
 
     def _head(self) -> StyleAndTextTuples:
-        is_chosen = get_app().layout.has_focus(self.window)
-        return [("", "─"), ("class:bar" if is_chosen else "class:title", f" {self._title} ")]
+        is_focused = get_app().layout.has_focus(self.window)
+        return [("", "─"), ("class:bar" if is_focused else "class:title", f" {self._title} ")]
 
     def is_focusable(self) -> bool:
         return True
@@ -132,11 +132,11 @@ class FullScreen:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._typed: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
+        self._submitted: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
         self._output: list[Line] = []
         self._visited: list[tuple[History, int, Route]] = []
         self._visit = -1
-        self._bar = self._prompt = self._silence = ""
+        self._bar = self._prompt = self._follow_error = ""
         self._shown: object = None
         self._busy = False
         self._panes = self._source, self._state, self._events, self._log = tuple(
@@ -147,10 +147,10 @@ class FullScreen:
         self._input = TextArea(
             prompt=lambda: self._prompt,
             lexer=DynamicLexer(lambda: lexer_of(session)),
-            completer=Suggestions(session),
+            completer=SessionCompleter(session),
             complete_while_typing=False,
             auto_suggest=AutoSuggestFromHistory(),
-            history=typed_lines(),
+            history=input_history(),
             accept_handler=self._accept,
             search_field=search,
             dont_extend_height=True,
@@ -200,7 +200,7 @@ class FullScreen:
                 pass  # The terminal was closed.
             finally:
                 running.set()
-                self._typed.put("quit")
+                self._submitted.put("quit")
 
         self._thread = threading.Thread(target=draw, name="raftoral-screen", daemon=True)
         self._thread.start()
@@ -219,44 +219,44 @@ class FullScreen:
         idle = 0
         while True:
             try:
-                typed = self._typed.get(timeout=WATCH_S)
+                submitted = self._submitted.get(timeout=POLL_INTERVAL_S)
             except Empty:
                 idle += 1
-                if idle % round(1 / WATCH_S) == 0:
+                if idle % round(1 / POLL_INTERVAL_S) == 0:
                     self._follow()
-                if not self._session.is_saved:
+                if not self._session.has_changed:
                     continue
-                typed = "reload"
-            if isinstance(typed, str):
-                self.write(Line(visible(self._prompt + typed), "faint"))
+                submitted = "reload"
+            if isinstance(submitted, str):
+                self.write(Line(visible(self._prompt + submitted), "faint"))
                 self._busy = True
-                return typed
-            typed()
+                return submitted
+            submitted()
             self._refresh()
 
     def write(self, line: Line) -> None:
         self._output.append(line)
         size = len(self._output)
-        self._log.rows = Rows(size, lambda at: painted(self._session, self._output[at]), size - 1)
+        self._log.rows = Rows(size, lambda at: highlight(self._session, self._output[at]), size - 1)
         self._app.invalidate()
 
     def _follow(self) -> None:
         """Load the new events of a live run. If the user is at the end of the run, move to the new end."""
         session = self._session
         try:
-            if session.is_live and (view := session.news()) is not None:
+            if session.is_live and (view := session.fetch_update()) is not None:
                 at_end = session.stop.kind == "end"
-                session.take(view)
+                session.apply_update(view)
                 if at_end:
                     session.go(len(session.trace.stops) - 1)
                 self._refresh()
-            self._silence = ""
+            self._follow_error = ""
         except RaftoralError as error:
-            if not self._silence:
-                self._silence = visible(f"{error}; this is the history as it was read before")
-                self.write(Line(self._silence, "error"))
+            if not self._follow_error:
+                self._follow_error = visible(f"{error}; this is the history as it was read before")
+                self.write(Line(self._follow_error, "error"))
 
-    def _revisit(self, by: int) -> None:
+    def _navigate(self, by: int) -> None:
         """Go back or forward in the list of visited positions."""
         if (
             0 <= self._visit + by < len(self._visited)
@@ -287,23 +287,27 @@ class FullScreen:
                 return [(style, f"{'▶' if at == here else ' '}{words.event(history, at)}")]
 
             self._events.rows = Rows(total, event, min(here, total - 1))
-            source, shown = _source(session), session.trace.stops[session.focus]
+            source, shown = _source_rows(session), session.trace.stops[session.focus]
             if shown is self._shown:  # Keep the cursor where the user set a breakpoint.
                 source = source._replace(current=self._source.rows.current)
-            self._source.rows, self._state.rows, self._shown = source, _state(session), shown
+            self._source.rows, self._state.rows, self._shown = source, _state_rows(session), shown
         elif (draft := session.sources.draft) is not None:
             self._bar = visible(
                 f" {draft.path}  {'has mistakes' if draft.problem else 'no run yet'}"
             )
-            self._source.rows, self._state.rows, self._events.rows = _text(session), Rows(), Rows()
+            self._source.rows, self._state.rows, self._events.rows = (
+                _draft_rows(session),
+                Rows(),
+                Rows(),
+            )
         self._app.invalidate()
 
-    def _toggle(self, line: int) -> None:
+    def _toggle_breakpoint(self, line: int) -> None:
         if self._session.opened is not None:
             file = self._session.trace.stops[self._session.focus].file
             place = line if file == self._session.trace.code.file else f"{file}:{line}"
-            known = _breakpoints(self._session).get(line)
-            self._typed.put(f"delete {known}" if known else f"break {place}")
+            number = _breakpoints(self._session).get(line)
+            self._submitted.put(f"delete {number}" if number else f"break {place}")
 
     # -------------------------------------------------------------- the drawing thread
     def _accept(self, buffer: Buffer) -> bool:
@@ -311,7 +315,7 @@ class FullScreen:
             self._searched.find(buffer.text[1:])
             self._app.layout.focus(self._searched.window)
         else:
-            self._typed.put(buffer.text)
+            self._submitted.put(buffer.text)
         return False
 
     def _pane(self) -> Pane:
@@ -320,54 +324,54 @@ class FullScreen:
             (each for each in self._panes if self._app.layout.has_focus(each.window)), self._log
         )
 
-    def _begin(self, text: str) -> None:
+    def _start_input(self, text: str) -> None:
         self._searched = self._pane()
         self._app.layout.focus(self._input)
         self._input.document = Document(text)
 
     def _interrupt(self) -> None:
-        self._begin("")
+        self._start_input("")
         if self._busy:
             system.interrupt()
 
-    def _choose(self) -> None:
+    def _go_to_cursor(self) -> None:
         """Go to the line or event under the cursor."""
         pane = self._pane()
         if pane is self._events:
-            self._typed.put(f"goto {pane.rows.current}")
+            self._submitted.put(f"goto {pane.rows.current}")
         elif pane is self._source and self._session.opened:
-            self._typed.put(
+            self._submitted.put(
                 f"goto {self._session.trace.stops[self._session.focus].file}:{pane.rows.current + 1}"
             )
 
     def _keys(self) -> KeyBindings:
-        keys, put = entering(), self._typed.put
+        keys, put = enter_binding(), self._submitted.put
         in_pane = Condition(lambda: self._app.layout.current_buffer is None)
         empty = has_focus(self._input) & Condition(lambda: not self._input.text)
 
-        def bind(names: str, do: Callable[[], object], when: Any = True) -> None:
+        def bind(names: str, action: Callable[[], object], when: Any = True) -> None:
             def pressed(_event: KeyPressEvent) -> None:
-                do()
+                action()
 
             for name in names.split():
                 keys.add(*name.split(","), filter=when)(pressed)
 
         for key, command in KEYS.items():
             bind(key, partial(put, command))
-        bind("f9", lambda: put(lambda: self._toggle(self._source.rows.current + 1)))
-        bind("escape,left", lambda: put(partial(self._revisit, -1)))
-        bind("escape,right", lambda: put(partial(self._revisit, 1)))
+        bind("f9", lambda: put(lambda: self._toggle_breakpoint(self._source.rows.current + 1)))
+        bind("escape,left", lambda: put(partial(self._navigate, -1)))
+        bind("escape,right", lambda: put(partial(self._navigate, 1)))
         bind("c-c", self._interrupt, in_pane | has_focus(self._input))
         bind("c-d", partial(put, "quit"), in_pane | empty)
-        bind("c-g", partial(self._begin, "goto "), in_pane | empty)
+        bind("c-g", partial(self._start_input, "goto "), in_pane | empty)
         bind("tab", lambda: self._app.layout.focus_next(), in_pane | empty)
         bind("pageup", lambda: self._pane().scroll(-6))
         bind("pagedown", lambda: self._pane().scroll(6))
         bind("up k", lambda: self._pane().scroll(-1), in_pane)
         bind("down j", lambda: self._pane().scroll(1), in_pane)
-        bind("enter", self._choose, in_pane)
-        bind(": escape", partial(self._begin, ""), in_pane)
-        bind("/", partial(self._begin, "/"), in_pane)
+        bind("enter", self._go_to_cursor, in_pane)
+        bind(": escape", partial(self._start_input, ""), in_pane)
+        bind("/", partial(self._start_input, "/"), in_pane)
         return keys
 
 
@@ -375,7 +379,7 @@ def _breakpoints(session: Session) -> dict[int, int]:
     """Return the numbers of the breakpoints in the displayed file, by line."""
     file = session.trace.stops[session.focus].file
     places = (
-        (number, line_of(each.what))
+        (number, parse_line(each.what))
         for number, each in session.breakpoints.items()
         if each.kind == "break"
     )
@@ -386,11 +390,11 @@ def _breakpoints(session: Session) -> dict[int, int]:
     }
 
 
-def _source(session: Session) -> Rows:
+def _source_rows(session: Session) -> Rows:
     stops = session.trace.stops
     stop, breakpoints = stops[session.focus], _breakpoints(session)
     lines = session.trace.code.lines(stop.file)
-    paint = _painted_file(lexer_of(session), "\n".join(lines))
+    highlight_line = _highlight_file(lexer_of(session), "\n".join(lines))
     marks = {stops[at].line: "▷" for at in session.frames() if stops[at].file == stop.file} | {
         stop.line: "▶"
     }
@@ -400,28 +404,30 @@ def _source(session: Session) -> Rows:
         return [
             ("class:error", "●" if at + 1 in breakpoints else " "),
             ("class:bar" if is_here else "class:faint", f"{at + 1:>3} {marks.get(at + 1, ' ')}"),
-            *((f"{part[0]} {'bold' * is_here}", part[1]) for part in paint(at)),
+            *((f"{part[0]} {'bold' * is_here}", part[1]) for part in highlight_line(at)),
         ]
 
     return Rows(len(lines), row, max(0, min(stop.line, len(lines)) - 1))
 
 
-def _text(session: Session) -> Rows:
+def _draft_rows(session: Session) -> Rows:
     """Return the rows of the draft, for when no run is open."""
     try:
         text = source_of(session.draft.path).text
     except RaftoralError:
         return Rows()
-    paint = _painted_file(lexer_of(session), text)
-    return Rows(text.count("\n") + 1, lambda at: [("class:faint", f" {at + 1:>3}  "), *paint(at)])
+    highlight_line = _highlight_file(lexer_of(session), text)
+    return Rows(
+        text.count("\n") + 1, lambda at: [("class:faint", f" {at + 1:>3}  "), *highlight_line(at)]
+    )
 
 
 @lru_cache(8)
-def _painted_file(lexer: Lexer, text: str) -> Callable[[int], StyleAndTextTuples]:
+def _highlight_file(lexer: Lexer, text: str) -> Callable[[int], StyleAndTextTuples]:
     return lexer.lex_document(Document(visible(text.expandtabs(4), keep="\n")))
 
 
-def _state(session: Session) -> Rows:
+def _state_rows(session: Session) -> Rows:
     stops = session.trace.stops
     stop = stops[session.focus]
     before = stops[max(0, stop.statement - 1)].variables
@@ -431,4 +437,4 @@ def _state(session: Session) -> Rows:
         is_new = name in stop.variables and before.get(name) != text
         lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" * is_new))
     shown = [*words.printable(lines)]
-    return Rows(len(shown), lambda at: painted(session, shown[at]))
+    return Rows(len(shown), lambda at: highlight(session, shown[at]))
