@@ -186,7 +186,7 @@ class _Spans:
             else:
                 continue
             for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
-                unknown = ["Interrupted", "the history has no end of this attempt", {}]
+                unknown = ["Interrupted", "the history does not record how this attempt ended", {}]
                 yield self._span(name, path, lost, self._id(path), start, at, unknown)
             yield self._span(name, path, number, self._id(path), start, at, failure)
             last_number, start = number, getattr(event, "next_at", at)

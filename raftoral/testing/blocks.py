@@ -374,7 +374,9 @@ class _Trying:
             return
         if run_id is None:
             if self.fault is None:
-                raise UsageError(f"no child {event.child} runs when the test sends it {event.name}")
+                raise UsageError(
+                    f"no child {event.child} is running when the test sends it {event.name}"
+                )
             self.deferred_events.append(event)
             return
         match event.what:
@@ -414,8 +416,8 @@ class _Trying:
     def compare(self, elapsed: int) -> None:
         last = self.events[-1]
         if not isinstance(last, RunEnded):
-            waits = "; ".join(self.world.waits(_RUN)) or "nothing, it is paused"
-            self.wrong.append((self.trial.span, f"the run does not end, it waits for {waits}"))
+            waits = "; ".join(self.world.waits(_RUN)) or "nothing (it is paused)"
+            self.wrong.append((self.trial.span, f"the run does not end; it waits for {waits}"))
             return
         failure = None
         if last.status != "completed":
@@ -480,7 +482,7 @@ class _Trying:
         if test[0] == "do" and len(test[2]) == 2:
             left, right = (text(self.value(side, frame)) for side in test[2])
             return f"left is {left:.200}, right is {right:.200}"
-        return "this does not hold"
+        return "the expectation is false"
 
 
 def _as_failure(value: Any) -> WorkflowFailed:

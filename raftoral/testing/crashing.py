@@ -66,7 +66,7 @@ def crash_at_every_event(
     baseline = plan.run(record_events)
     for number, (run, event) in enumerate(settled, 1):
         if not isinstance(event, AttemptClaimed):
-            where = f"behind event {number} ({describe(event)} of {run})"
+            where = f"following event {number} ({describe(event)} of {run})"
             _require_same(baseline, _run_with_crash(plan, where, after_event=number), where)
     for number, (name, _) in enumerate(baseline.calls):
         where = f"in attempt {number + 1} of an activity ({name})"
@@ -83,7 +83,7 @@ def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[st
     """
     for number, (run, event) in enumerate(whole.settled, 1):
         report = _compare_verdicts(whole, run_trial(trial, compiled, crash_behind=number))
-        where = f"after a crash behind event {number} ({describe(event)} of {run})"
+        where = f"after a crash following event {number} ({describe(event)} of {run})"
         yield f"{where}\n{report}" if report else ""
 
 
@@ -92,7 +92,11 @@ def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
         return "\n".join(f"  {message}" for _, message in crashed.wrong)
     if comparable(crashed.events) == comparable(baseline.events):
         times = [text(span_of(verdict.elapsed)) for verdict in (baseline, crashed)]
-        return "" if times[0] == times[1] else "  it takes {} without it, {} with it".format(*times)
+        return (
+            ""
+            if times[0] == times[1]
+            else "  the run takes {} without the crash, {} with it".format(*times)
+        )
     if _is_expected_difference(baseline.events, crashed.events):
         return ""
     return _describe_difference(baseline.events, crashed.events)
@@ -131,7 +135,7 @@ def _run_with_crash(
         divergence = explain(error.run_id, begin_of(plan.workflow), worlds[0].history(RUN))
         report = str(error) if divergence is None else "\n".join(render(divergence))
         raise AssertionError(
-            f"after a crash {where}, the code does not repeat what it had done\n{report}"
+            f"after a crash {where}, the code diverges from its history\n{report}"
         ) from None
 
 
@@ -229,7 +233,7 @@ def _require_same(baseline: Tested[Any], crashed: Tested[Any], where: str) -> No
     if same or _is_expected_difference(baseline.events, crashed.events):
         return
     difference = _describe_difference(baseline.events, crashed.events)
-    raise AssertionError(f"after a crash {where}, run {RUN} had another history\n{difference}")
+    raise AssertionError(f"after a crash {where}, run {RUN} had a different history\n{difference}")
 
 
 def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> str:

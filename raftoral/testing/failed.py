@@ -34,12 +34,12 @@ def keep(title: str, history: HistoryView, code: object) -> str:
         (FOLDER / ".gitignore").write_text("*\n")
         file.write_bytes(write_rhx(history))
     except OSError as error:
-        return f"cannot keep the history in {FOLDER}: {error.strerror}"
+        return f"cannot save the history in {FOLDER}: {error.strerror}"
     words = ["raftoral", "repl", str(file)]
     if isinstance(code, Workflow):
         function = code.function
         if "<locals>" in function.__qualname__:
-            return f"{file} has the history; to open it, define {code.name} at the top of a module"
+            return f"{file} has the history; to open it, define {code.name} at module level"
         module = (
             function.__module__
             if "." in function.__module__

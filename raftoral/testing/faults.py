@@ -74,7 +74,7 @@ def _undeclared_failure(verdict: Verdict, declared: set[str]) -> str:
     name = getattr(failure, "name", "Cancelled")
     if name in declared:
         return ""
-    return f"the run ends with {name}; catch it, or let the workflow say `raises {name}`"
+    return f"the run ends with {name}; catch it, or declare `raises {name}` on the workflow"
 
 
 def _failures(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:

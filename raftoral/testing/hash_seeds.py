@@ -84,8 +84,8 @@ def locate(workflow: Tests[Any]) -> Where:
     file = inspect.getsourcefile(function)
     if module is None or file is None or workflow not in vars(module).values():
         raise UsageError(
-            f"another process cannot find the workflow {workflow.name}: let it stand at the top of "
-            f"its module, not inside of {function.__qualname__.rpartition('.')[0] or 'a prompt'}"
+            f"another process cannot find the workflow {workflow.name}: define it at module level, "
+            f"not inside {function.__qualname__.rpartition('.')[0] or 'an interactive session'}"
         )
     return Where("", module.__name__, file, workflow.name, workflow.version)
 

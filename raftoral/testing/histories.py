@@ -48,7 +48,7 @@ def replay(path: str | Path, code: Code = None) -> None:
     difference = departure(load(path), code)
     if difference is not None:
         report = "\n".join(render(difference))
-        raise AssertionError(f"the history in {path} does not fit the code\n{report}")
+        raise AssertionError(f"the code diverges from the history in {path}\n{report}")
 
 
 def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
@@ -63,7 +63,7 @@ def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except CorruptionError as error:
-        raise UsageError(f"{path} is no history that can be read: {error}") from None
+        raise UsageError(f"{path} is not a readable history: {error}") from None
     return readable(view, codec)
 
 
@@ -98,7 +98,7 @@ def misfit(
         first, *more = render(difference)
         return [f"{first} ({difference.line})" if difference.line else first, *more]
     except StepTooLong:
-        return ["the code computes without end between two steps"]
+        return ["the code runs too long between two steps; it may have an infinite loop"]
     except Exception as error:
         return [f"the replay fails: {type(error).__name__}: {error}"]
     finally:
@@ -163,12 +163,14 @@ def chosen(view: HistoryView, code: Code) -> Workflow[..., Any] | Definition:
         code = None if carries_code else found
     if code is not None:
         if code.name != view.name:
-            raise UsageError(f"run {view.run_id} is one of {view.name}, not of {code.name}")
+            raise UsageError(
+                f"run {view.run_id} belongs to the workflow {view.name}, not to {code.name}"
+            )
         return code
     if not carries_code:
         raise UsageError(
-            f"run {view.run_id} is one of the Python workflow {view.name} version {view.version}; "
-            "give its workflow, or the registry that has it"
+            f"run {view.run_id} belongs to the Python workflow {view.name} version {view.version}; "
+            "pass that workflow, or a registry that has it"
         )
     stored = (view.meaning_hash, "", view.source, view.ir)
     return Definition(view.name, view.version, "rwf", *stored)

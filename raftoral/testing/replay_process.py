@@ -46,7 +46,7 @@ def main(argv: Sequence[str]) -> int:
         if difference is not None:
             diverged = True
             report = "\n".join(render(difference))
-            print(f"the history {Path(path).stem} does not fit the code\n{report}\n")  # noqa: T201
+            print(f"the code diverges from the history {Path(path).stem}\n{report}\n")  # noqa: T201
     return DIVERGED if diverged else 0
 
 
@@ -68,7 +68,7 @@ def _load_code(where: Where) -> Code:
         ):
             return each
     raise UsageError(
-        f"{where.file} has no workflow {where.name} version {where.version} at its top"
+        f"{where.file} has no workflow {where.name} version {where.version} at module level"
     )
 
 

@@ -107,7 +107,7 @@ class Tested(Generic[R]):
         last = decode(self.history[-1])
         if not isinstance(last, RunEnded):
             waits = "; ".join(self.waits) or "nothing"
-            raise UsageError(f"the run has not ended, it waits for: {waits}")
+            raise UsageError(f"the run has not ended; it waits for: {waits}")
         if last.status != "completed":
             raise thrown(last.value)
         result: R = result_as(last.value, self.kind)
@@ -132,8 +132,8 @@ class Tested(Generic[R]):
                 file.write(write_rhx(view))
         except FileExistsError:
             raise UsageError(
-                f"{path} exists, and a stored history is never rewritten: later releases have to "
-                "replay it as it is. Give the new one another name"
+                f"{path} exists, and a stored history is never overwritten, because later releases must "
+                "replay it unchanged; choose another name"
             ) from None
 
 
@@ -153,7 +153,7 @@ def rwf(path: str | Path, name: str = "") -> Definition:
     units = [unit for unit in compiled.units if name in ("", unit.name)]
     if len({unit.name for unit in units}) != 1:
         names = ", ".join(sorted({unit.name for unit in compiled.units})) or "none"
-        raise UsageError(f"say which workflow of {path} is meant; it has {names}")
+        raise UsageError(f"name the workflow of {path} to use; it has {names}")
     return rwf_definition(max(units, key=lambda unit: unit.version))
 
 
@@ -203,7 +203,7 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
         signals = [Signal(name, payload) for name, payload in signals.items()]
     clock = options.get("clock")
     if clock is not None and clock.tzinfo is None:
-        raise UsageError("clock needs a zone, such as datetime(2026, 1, 1, tzinfo=UTC)")
+        raise UsageError("clock needs a time zone, such as datetime(2026, 1, 1, tzinfo=UTC)")
     return Plan(
         workflow,
         dict(options["input"]) if "input" in options else list(args),
@@ -316,7 +316,7 @@ def _with_context(what: str, after: Span, action: Callable[[], object]) -> Calla
             return action()
         except UsageError as error:
             at = format_span(as_span(after))
-            raise UsageError(f"the {what} that the test has at {at}: {error}") from None
+            raise UsageError(f"the test's {what} at {at}: {error}") from None
 
     return wrapper
 

@@ -237,7 +237,7 @@ class World:
         definition = versions.get(version or max(versions, default=0))
         if definition is None:
             which = f" version {version}" if version else ""
-            raise UnknownDefinition(f"no workflow {name}{which} is in this world")
+            raise UnknownDefinition(f"this world has no workflow {name}{which}")
         return definition
 
     def _start_command(
@@ -290,7 +290,7 @@ class World:
         """Return the response to an update. Raises `WorkflowFailed` if the update was rejected."""
         response = mail.answer_of(self._store, RunId(run_id), update_id)
         if response is None:
-            raise UsageError(f"run {run_id} has not answered update {update_id}")
+            raise UsageError(f"run {run_id} has not responded to update {update_id}")
         ok, value = response
         if not ok:
             raise as_error(value)
@@ -333,7 +333,9 @@ class World:
                 return
             if not self._step() and not self._advance_clock():
                 return
-        raise UsageError(f"nothing came to rest within {STEPS_MAX:,} steps")
+        raise UsageError(
+            f"the world is still busy after {STEPS_MAX:,} steps; a run may loop forever"
+        )
 
     def _advance_clock(self) -> bool:
         """Advance the clock to the next time at which something is due. Return False if nothing is."""
@@ -406,7 +408,7 @@ class World:
         """Carry out the owner's pending actions without starting an attempt. Return False if there are none."""
         ready = live.core.ready()
         if ready.hand_over:
-            raise UsageError(f"run {live.core.run.id} cannot go on: {ready.hand_over}")
+            raise UsageError(f"run {live.core.run.id} cannot continue: {ready.hand_over}")
         for path, at in ready.wake:
             heapq.heappush(self._timers, (at, (live.core.run.id, path)))
         for path in ready.drop:
@@ -420,7 +422,7 @@ class World:
         for wait in ready.begin:
             self._enqueue(live, wait)
         for command in ready.aside:
-            raise UsageError(f"signal {command.signal_id} does not fit: {command.reason}")
+            raise UsageError(f"signal {command.signal_id} has an invalid payload: {command.reason}")
         if ready.park is not None:
             self._apply(commands.Park(live.core.run.id, live.core.run.epoch, ready.park))
         if ready.settle is not None:
@@ -437,8 +439,8 @@ class World:
         run = live.core.run
         if wait.attempt > ATTEMPTS_MAX:
             raise UsageError(
-                f"`{wait.path}` of run {run.id} failed {ATTEMPTS_MAX:,} times: have its mock succeed "
-                "some time, or give it a `retry` with fewer attempts"
+                f"`{wait.path}` of run {run.id} failed {ATTEMPTS_MAX:,} times; make its mock succeed "
+                "eventually, or give it a `retry` with fewer attempts"
             )
         if self._rejoins and wait.effect.options.outcome_of is None:
             wait.unsure = outcome_unknown(wait.failure)  # This attempt replaces the lost one.
@@ -691,7 +693,7 @@ class World:
         self.propose(commands.Publish(_NODE, f"world-{self._crashes}"))
         for run_id in list(runs.live_ids(self._store)):
             run = runs.find(self._store, run_id)
-            assert run is not None, "an index names a run that is not there"
+            assert run is not None, "the index of live runs lists a missing run"
             self._open(run)
 
     def close(self) -> None:
@@ -707,7 +709,7 @@ class World:
     def _run(self, run_id: str) -> Run:
         run = runs.find(self._store, RunId(run_id))
         if run is None:
-            raise UsageError(f"no run is called {run_id!r} in this world")
+            raise UsageError(f"run {run_id!r} not found in this world")
         return run
 
     def history(self, run_id: str = "run") -> list[bytes]:

@@ -76,16 +76,20 @@ def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
     if session.opened or (session.sources.draft and not problem):
         write_lines(terminal, words.opened(session))
     elif session.sources.draft:
-        write_lines(terminal, [Line("correct it and save; in a pipe, type `reload`", "note")])
+        write_lines(
+            terminal, [Line("fix the file and save it; in a pipe, then type `reload`", "note")]
+        )
     else:
-        write_lines(terminal, ["`open` opens a run, `runs` and `help` list more"])
+        write_lines(
+            terminal, ["`open` opens a run, `runs` lists the runs, and `help` lists the commands"]
+        )
     while True:
         try:
             write_lines(terminal, execute(session, terminal.read()))
         except EOFError:
             return
         except KeyboardInterrupt:
-            write_lines(terminal, [Line("interrupted; `quit` or Ctrl-D leaves", "note")])
+            write_lines(terminal, [Line("interrupted; `quit` or Ctrl-D exits", "note")])
         except RaftoralError as error:
             write_lines(terminal, [Line(f"error: {error}", "error")])
 

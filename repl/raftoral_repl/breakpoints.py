@@ -58,7 +58,9 @@ class Breakpoint:
                 lambda scope: bool(trace.code.evaluate(self.condition, scope).value),
             )
             if results and not any(isinstance(each, bool) for each in results.values()):
-                raise UsageError(f"the condition fails there: {next(iter(results.values()))}")
+                raise UsageError(
+                    f"the condition cannot be evaluated at that location: {next(iter(results.values()))}"
+                )
             hits = {
                 at: message
                 for at, message in hits.items()
@@ -108,7 +110,8 @@ def stops_at(trace: Trace, place: str) -> list[int]:
     found = found or [*called.values()]
     if not found and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):
         raise UsageError(
-            f"no event of this history is called `{place}`{did_you_mean(place, [*places(trace), *trace.code.callables()])}"
+            f"no step, activity or function `{place}` in this history"
+            f"{did_you_mean(place, [*places(trace), *trace.code.callables()])}"
         )
     return found
 
@@ -144,7 +147,7 @@ def _watch_hits(trace: Trace, expression: str) -> dict[int, str]:
         if stop.kind == "statement":
             before, last[stop.frame] = last.get(stop.frame), at
             if before is not None and at in texts and texts.get(before) != texts[at]:
-                hits[before] = f"this statement makes it {texts[at]:.80}" + (
+                hits[before] = f"this statement sets it to {texts[at]:.80}" + (
                     f" (was {texts[before]:.80})" if before in texts else ""
                 )
     return hits

@@ -122,6 +122,13 @@ class Code(ABC):
         """Return the name of a step's result type."""
 
     @abstractmethod
+    def example(self, wait: Wait) -> str | None:
+        """Return sample source for a step's result, or for the arguments of its signal or update.
+
+        Returns None if no valid sample is known.
+        """
+
+    @abstractmethod
     def mock(self, name: str, text: str, scope: Any) -> object:
         """Evaluate an expression as the mocked result of the activity or workflow ``name``."""
 

@@ -65,7 +65,7 @@ def _requests(reader: BinaryIO) -> Iterator[Json]:
                 )
         except (ValueError, TypeError, RecursionError):
             raise UsageError(
-                "this is no message of the Debug Adapter Protocol; an editor starts `dap`"
+                "not a Debug Adapter Protocol message; `raftoral dap` must be started by an editor"
             ) from None
 
 
@@ -96,13 +96,13 @@ class _Adapter:
             if name in _MOVES:
                 response |= {"body": self._move(*_MOVES[name], arguments), "success": True}
             elif handler is None:
-                response["message"] = f"a recorded run has no `{name}`"
+                response["message"] = f"the request `{name}` is not supported for a recorded run"
             else:
                 response |= {"body": handler(arguments) or {}, "success": True}
         except RaftoralError as error:
             response["message"] = str(error)
         except (LookupError, TypeError, AttributeError) as error:
-            response["message"] = f"the arguments do not fit `{name}`: {error!r}"
+            response["message"] = f"invalid arguments for `{name}`: {error!r}"
         return [response, *self._events]
 
     def _send_event(self, name: str, **body: Any) -> None:
@@ -310,7 +310,7 @@ class _Adapter:
             )
             return {"result": shown.pop("value"), **shown}
         if text.split()[:1] == ["follow"]:
-            raise UsageError("`follow` needs a terminal; `continue` here reads the new events")
+            raise UsageError("`follow` needs a terminal; use `continue` to load new events here")
         before, session.focus = (session.trace, session.at), at
         try:
             result = "\n".join(line.text for line in execute(session, text))

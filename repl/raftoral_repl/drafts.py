@@ -49,7 +49,7 @@ class Draft:
     def code(self) -> Code:
         """Code in which expressions can be evaluated without a run."""
         if self._expression_code is None:
-            raise UsageError(f"{self.path} has mistakes; correct and save it, or type `reload`")
+            raise UsageError(f"{self.path} has errors; fix and save it, or type `reload`")
         return self._expression_code
 
     def workflow(self, name: str, version: int = 0) -> Code:

@@ -213,7 +213,9 @@ class ForkRun:
             case NoteWait() if ok:
                 self.add(h.ValueRecorded(wait.path, type(wait.effect).__name__.lower(), value))
             case _:
-                raise UsageError(f"`{wait.path}` cannot {'have another result' if ok else 'fail'}")
+                raise UsageError(
+                    f"`{wait.path}` cannot {'have a different result' if ok else 'fail'}"
+                )
 
     def crash(self) -> list[str]:
         """Simulate the loss of the owner. Return the paths of the steps that had attempts in flight."""
@@ -289,7 +291,7 @@ class ForkRun:
         """Carry out an owner's decision if it needs neither time nor user input. Return whether it did."""
         mocks = self._shared.mocks
         if isinstance(decision, SetAside):
-            raise UsageError(f"the signal does not fit: {decision.reason}")
+            raise UsageError(f"the signal's payload is invalid: {decision.reason}")
         if isinstance(decision, Settle):
             if isinstance(decision.event, h.SignalReceived) and isinstance(wait, SignalWait):
                 self.signals.remove((wait.effect.name, decision.event.value))

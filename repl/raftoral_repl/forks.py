@@ -47,9 +47,7 @@ class ForkBuilder:
         self._top = self.run = ForkRun(self._shared, base, cut_of)
         for path in route:
             if path not in self.run.children:
-                raise UsageError(
-                    "this child cannot be forked: its history is not here from its start"
-                )
+                raise UsageError("cannot fork this child: its complete history is not available")
             self.run = self.run.children[path]
         self.mocks = self._shared.mocks
         for each in [*self._top.tree()]:
@@ -66,7 +64,7 @@ class ForkBuilder:
         """
         until = self._next_due_time() if millis is None else self._shared.clock + millis
         if until > h.DUE_MAX:
-            raise UsageError("the clock ends with the year 9999")
+            raise UsageError("the clock cannot advance past the year 9999")
         while self._step(until):
             pass
         self._shared.clock = until
@@ -74,7 +72,7 @@ class ForkBuilder:
     def _next_due_time(self) -> int:
         due_times = _due_times(self._candidates(recorded=False)[1])
         if not due_times:
-            raise UsageError("no timer runs; give a span, such as `advance 3h`")
+            raise UsageError("no timer is active; give a duration, such as `advance 3h`")
         return min(due_times)
 
     def run_until_blocked(self) -> None:

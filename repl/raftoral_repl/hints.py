@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay.waits import (
     CallbackWait,
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
     from raftoral.replay.waits import Wait
     from raftoral_repl.history import History, Route
+
+REPEATED_MAX: Final = 40
+"""A longer sample value is shown only for `answer`, not again for `mock`."""
 
 
 class PendingStep(NamedTuple):
@@ -48,25 +51,37 @@ def pending_steps(history: History, route: Route = ()) -> Iterator[PendingStep]:
 
 
 def hint(step: PendingStep, *, is_first: bool) -> str:
-    """Return the commands to suggest for a step. ``is_first``: `answer` selects this step without a key."""
+    """Return the commands to suggest for a step. ``is_first``: `answer` selects this step without a key.
+
+    Each command works as printed. If there is no valid sample value, its type is shown in angle brackets.
+    """
     wait, code = step.wait, step.history.trace.code
-    due = getattr(wait, "due", None) or getattr(wait, "not_before", None) or 0
-    remaining = due - step.history.clock
-    advance = [f"`advance` ({format_span(span_of(remaining))})"] if remaining > 0 else []
     if isinstance(wait, SignalWait | UpdateWait):
-        command = "signal" if isinstance(wait, SignalWait) else "update"
-        commands = [f"`{command} {code.call_text(step.name, code.message_fields(wait))}`"]
+        verb = "signal" if isinstance(wait, SignalWait) else "update"
+        if (arguments := code.example(wait)) is None:
+            fields = {name: f"<{kind}>" for name, kind in code.message_fields(wait).items()}
+            commands = [f"`{verb} {code.call_text(step.name, fields)}`"]
+        else:
+            commands = [f"`{verb} {step.name}({arguments})`"]
     elif isinstance(wait, TimerWait):
         commands = []
     elif step.needs_result:
-        key = "" if is_first else f"{wait.path} "
-        commands = [
-            f"`answer {key}result = {code.result_text(wait)}`",
-            f"`answer {key}fails ERROR`",
-        ]
-        commands += ["`mock`"] * (not isinstance(wait, CallbackWait))
-        commands += ["`real`"] * isinstance(wait, ComputeWait)
+        commands = _result_commands(step, "" if is_first else "/".join((*step.route, wait.path)))
     else:
         return ""
-    *most, last = commands + advance or [""]
+    due = getattr(wait, "due", None) or getattr(wait, "not_before", None) or 0
+    if (remaining := due - step.history.clock) > 0:
+        commands.append(f"`advance` ({format_span(span_of(remaining))})")
+    *most, last = commands or [""]
     return last and f"type {', '.join(most)}{' or ' * bool(most)}{last}"
+
+
+def _result_commands(step: PendingStep, key: str) -> list[str]:
+    wait, code = step.wait, step.history.trace.code
+    value, selector = code.example(wait) or f"<{code.result_text(wait)}>", key and f" {key}"
+    commands = [f"`answer{selector} result = {value}`", f'`answer{selector} fails "reason"`']
+    if not isinstance(wait, CallbackWait) and len(value) <= REPEATED_MAX:
+        commands.append(f"`mock {step.name} returns {value}`")
+    if isinstance(wait, ComputeWait) and wait.effect.call.function and not wait.effect.call.unbound:
+        commands.append(f"`real{selector}`")
+    return commands

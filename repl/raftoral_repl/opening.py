@@ -95,7 +95,7 @@ class Sources:
         if not is_file(target):
             return self.cluster.history(target, generation)
         if generation is not None:
-            raise UsageError(f"--generation belongs to a run on a node, not to {target}")
+            raise UsageError(f"--generation applies only to a run on a cluster, not to {target}")
         return run_of_test(target) if target.endswith(".rwf") else load(target)
 
     def code(self, view: HistoryView, on: str | None = None) -> Code:
@@ -119,7 +119,7 @@ class Sources:
         stored = view if version == view.version else self.cluster.definition(name, version)
         if not stored.ir:
             raise UnknownDefinition(
-                f"the code of {name} version {version} is gone; name a file with it: --on FILE"
+                f"the code of {name} version {version} is no longer stored; name a file that has it: --on FILE"
             )
         return RwfCode(
             Inspector(Source(decode(stored.ir).path, stored.source), None, name, version)
@@ -141,7 +141,7 @@ class Sources:
             if self.app is not None:
                 return load_app(self.app).activities[name].function
         raise UsageError(
-            f"the activity {name} is not here; name the file that has it: --app FILE.py"
+            f"the activity {name} is not loaded; name the file that has it: --app FILE.py"
         )
 
 

@@ -28,10 +28,11 @@ from raftoral.registry.python import check_started, python_input
 from raftoral.replay.effects import Activity, Cell, Compute, Workflow, workflow
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import text_of
-from raftoral.replay.waits import CallbackWait, ChildWait, ComputeWait, SignalWait
+from raftoral.replay.waits import CallbackWait, ChildWait, ComputeWait, SignalWait, UpdateWait
 from raftoral.testing.histories import begin_of
 from raftoral.values import Money
 from raftoral_repl.code import Code, Frame
+from raftoral_repl.samples import sample_arguments, sample_of_python
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Flow
     from raftoral.replay.history import RunStarted
     from raftoral.replay.scheduler import Begin
-    from raftoral.replay.waits import UpdateWait, Wait
+    from raftoral.replay.waits import Wait
     from raftoral.values import Value
     from raftoral_repl.code import Listener
 
@@ -155,7 +156,7 @@ class PythonCode(Code):
             return dict(self.workflow.signature.bind(*args, **named).arguments)
         except TypeError as error:
             usage = self.call_text(self.workflow.name, self.inputs())
-            raise UsageError(f"{error}; write {usage}") from None
+            raise UsageError(f"{error}; expected {usage}") from None
 
     def stored_input(self, value: object) -> Value:
         return python_input(self.workflow, value)
@@ -172,14 +173,23 @@ class PythonCode(Code):
         return {} if kind is Any else {"": shape(kind)}
 
     def result_text(self, wait: Wait) -> str:
-        kind: Any = Any
-        if isinstance(wait, ComputeWait) and wait.effect.call.function is not None:
-            kind = hints_of(wait.effect.call.function).get("return", Any)
-        elif isinstance(wait, ChildWait) and wait.effect.target is not None:
-            kind = flow_result(wait.effect.target)
-        elif isinstance(wait, CallbackWait):
-            kind = wait.kind
+        kind = _result_type(wait)
         return "VALUE" if kind is Any else shape(kind)
+
+    def example(self, wait: Wait) -> str | None:
+        scope, names = self.empty_scope(), _BUILTIN_NAMES | self.workflow.function.__globals__
+        try:
+            if isinstance(wait, SignalWait | UpdateWait):
+                kind = wait.effect.kind
+                text = sample_arguments(kind, names)
+                stored = self.payload(wait.effect.name, text, scope)
+            else:
+                kind = _result_type(wait)
+                text = sample_of_python(kind, names)
+                stored = self.evaluate_result(text, scope, wait)
+            return None if fits(kind, stored) else text
+        except Exception:  # The application's own validators may raise anything.
+            return None
 
     def mock(self, name: str, text: str, scope: Any) -> object:
         return self.evaluate(text, scope).value
@@ -219,10 +229,11 @@ class PythonCode(Code):
 
     def evaluate(self, text: str, scope: FrameType) -> Typed:
         code = _compile(text)
-        names = {**_BUILTIN_NAMES, **scope.f_globals, **scope.f_locals}
+        names = _BUILTIN_NAMES | self.workflow.function.__globals__ | scope.f_globals
+        names.update(scope.f_locals)
         for name in code.co_names:
             if isinstance(names.get(name), Activity):
-                raise UsageError(f"`{name}` is an activity; only the command `real` calls one")
+                raise UsageError(f"`{name}` is an activity; use the command `real` to call it")
         try:
             # Support both `status == "paid"` and `status.get()` on a checkpoint.
             with suppress(AttributeError, TypeError):
@@ -276,6 +287,14 @@ def define_workflow(text: str, name: str) -> Workflow[Any, Any]:
     exec(compile(text, file, "exec"), names)  # noqa: S102
     found: Workflow[Any, Any] = names[name]
     return found
+
+
+def _result_type(wait: Wait) -> Any:
+    if isinstance(wait, ComputeWait) and wait.effect.call.function is not None:
+        return hints_of(wait.effect.call.function).get("return", Any)
+    if isinstance(wait, ChildWait) and wait.effect.target is not None:
+        return flow_result(wait.effect.target)
+    return wait.kind if isinstance(wait, CallbackWait) else Any
 
 
 def _empty_workflow() -> Flow[None]:
@@ -339,7 +358,7 @@ def _compile(text: str) -> CodeType:
     try:
         return compile(text, "<debugger>", "eval")
     except (SyntaxError, ValueError, RecursionError) as error:
-        raise UsageError(f"this is no Python expression: {error.args[0]}") from None
+        raise UsageError(f"not a valid Python expression: {error.args[0]}") from None
 
 
 def _unwrap_checkpoint(value: object) -> object:

@@ -94,7 +94,7 @@ def test_of(history: History, title: str, file: Path | None) -> str:
     code, tree = history.trace.code, _Tree(history)
     if history.trace.problem or not isinstance(history.newest.trace.events[-1], h.RunEnded):
         raise UsageError(
-            "a test needs a run that has ended; go on with `answer`, `signal` or `advance`, or `export` it"
+            "a test needs a finished run; continue with `answer`, `signal` or `advance`, or `export` the run"
         )
     assert isinstance(code, RwfCode | PythonCode)
     writer = (
@@ -126,8 +126,9 @@ def test_of(history: History, title: str, file: Path | None) -> str:
                 break
     raise UsageError(
         writer.obstacle()
-        or "mocks cannot repeat this run: it depends on its id, the clock, random numbers, or the timing of single "
-        "calls. Keep it with `export FILE.rhx`; `raftoral replay` and `raftoral.testing.replay` test that"
+        or "mocks cannot reproduce this run: it depends on its id, the clock, random numbers, or the timing of "
+        "individual calls. Save it with `export FILE.rhx`, and test that file with `raftoral replay` or "
+        "`raftoral.testing.replay`"
     )
 
 
@@ -264,11 +265,11 @@ class _TestBlockWriter:
         other = (
             f"version {in_file.version}"
             if in_file.version != recorded.version
-            else "other code for it"
+            else "different code for that version"
         )
         return (
-            f"this is a run of {recorded}, but {self._code.file} has {other}, which goes another way. "
-            f"`replay {self._code.file}` shows where; leave the file out to print a test for version {recorded.version}"
+            f"this is a run of {recorded}, but {self._code.file} has {other}, which behaves differently. "
+            f"`replay {self._code.file}` shows where; omit the file to print a test for version {recorded.version}"
         )
 
     def attempt(
@@ -349,7 +350,7 @@ class _TestBlockWriter:
             clause = self._outcome_clause(timed.run, trace.steps[event.path][1], _outcome(event))
             return f"{at} callback {to}{event.path.rpartition('/')[2]} {clause}"
         if timed.child:
-            raise UsageError("a test cannot cancel a child; keep this run with `export FILE.rhx`")
+            raise UsageError("a test cannot cancel a child; save this run with `export FILE.rhx`")
         return f"{at} cancel"
 
     def _expect_lines(self) -> Iterator[str]:
@@ -424,7 +425,7 @@ class _PytestWriter:
     def obstacle(self) -> str:
         """Explain why the run's children prevent a test; empty if they do not."""
         if any(each.child for each in self._tree.external_events(spread=False)):
-            return "`raftoral.testing.run` sends signals only to the top run; use a `World`, or `export` this run"
+            return "`raftoral.testing.run` sends signals only to the top-level run; use a `World`, or `export` this run"
         return ""
 
     def attempt(
@@ -512,7 +513,7 @@ class _PytestWriter:
         file = self._file or Path("test.py")
         existing = source_of(str(file)).text if self._file and file.exists() else ""
         if head in existing:
-            raise UsageError(f"{file} has a test of this name; choose another title")
+            raise UsageError(f"{file} already has a test with this name; choose another title")
         workflow_imports = [
             _import_of(each.function, file) for each in (self._code.workflow, *self._real_children)
         ]

@@ -52,9 +52,7 @@ def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
         if not isinstance(event, h.Yielded):
             masker.event(event)
     if unknown := names - masker.seen_names:
-        raise UsageError(
-            f"no input, answer or field of one is called `{min(unknown)}`; nothing is written"
-        )
+        raise UsageError(f"no input, step or field is named `{min(unknown)}`; nothing was written")
     masker.finish()
     events, run_id = [*map(masker.event, trace.events)], RunId(masker.value(trace.run_id))
     children = [
@@ -68,8 +66,8 @@ def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
                 replay.feed(written[-1])
         except NonDeterminismError as error:
             raise UsageError(
-                f"with made-up values the code takes another way at event {error.position}; redact only what it does "
-                "not decide by. Nothing is written"
+                f"the code diverges at event {error.position} with the dummy values, so nothing was written; "
+                "redact only values that it does not branch on"
             ) from None
     return run_id, written
 

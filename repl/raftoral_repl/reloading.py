@@ -33,7 +33,7 @@ def reload(session: Session) -> Iterator[Line | str]:
     draft.load()
     if draft.problem:
         yield Line(draft.problem, "error")
-        yield Line("nothing has changed; correct it and save", "note")
+        yield Line("the run is unchanged; fix the file and save it", "note")
         return
     if session.opened is None:
         session.open_draft()
@@ -54,10 +54,12 @@ def reload(session: Session) -> Iterator[Line | str]:
     )
     _move_breakpoints(session, old, map_line)
     count = sum(len(each.times) for _, each in old.tree())
-    summary = f"all {count:,} events fit" if count > 1 else "its input fits"
+    summary = f"all {count:,} events replay" if count > 1 else "the input is still valid"
     if difference is not None:
         old_event = old.at(difference[0]).trace.events[difference[1]]
-        summary = f"the code goes another way at event {difference[1]}, which was {describe(old_event):.80}"
+        summary = (
+            f"the new code diverges at event {difference[1]}, which was {describe(old_event):.80}"
+        )
     if old.parent is None and not old.is_local and (difference or len(new.times) != len(old.times)):
         new.name, new.parent, new.change = run.next_name, old, "reload"
     else:
@@ -65,8 +67,10 @@ def reload(session: Session) -> Iterator[Line | str]:
             kept = replace(old, name=run.next_name, parent=old, change="before a reload")
             run.histories.append(kept)
             summary += f"; the old run is {kept.name}"
-        for name, (history, *place) in [*run.marks.items()]:
-            if history is old and (found := _matching_stop(old, new, *place, map_line)):  # type: ignore[arg-type,call-arg]
+        for name, (history, mark_route, mark_at) in [*run.marks.items()]:
+            if history is old and (
+                found := _matching_stop(old, new, mark_route, mark_at, map_line)
+            ):
                 run.marks[name] = old, *found
             elif history is old:
                 del run.marks[name]

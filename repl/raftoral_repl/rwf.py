@@ -13,20 +13,21 @@ from raftoral.lang.evaluate.notes import Notes
 from raftoral.lang.evaluate.program import Program
 from raftoral.lang.evaluate.run import begin
 from raftoral.lang.imports import bundled
-from raftoral.lang.inspecting import InFunction
+from raftoral.lang.inspecting import InFunction, Typed
 from raftoral.lang.source import Source
 from raftoral.registry.definition import Definition
 from raftoral.registry.files import read_file
 from raftoral.replay.history import ActivityEnded, SignalReceived, UpdateAnswered
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
 from raftoral_repl.code import Code
+from raftoral_repl.samples import sample_of_rwf
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftoral.lang.check.functions import Compiled
     from raftoral.lang.definitions import Field
-    from raftoral.lang.inspecting import Inspector, Typed
+    from raftoral.lang.inspecting import Inspector
     from raftoral.replay.history import Event, RunStarted
     from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import Wait
@@ -114,7 +115,7 @@ class RwfCode(Code):
         for position, argument in enumerate(_split_arguments(text)):
             named = re.fullmatch(r"(\w+)\s*[:=](?!=)(.*)", argument, re.DOTALL)
             if not named and position >= len(fields):
-                raise UsageError(f"there are too many arguments; it takes ({', '.join(fields)})")
+                raise UsageError(f"too many arguments; expected ({', '.join(fields)})")
             name, value = named.groups() if named else ([*fields][position], argument)
             if name in values:
                 raise UsageError(f"`{name}` is given twice")
@@ -137,6 +138,19 @@ class RwfCode(Code):
 
     def result_text(self, wait: Wait) -> str:
         return types.show(self.result_type(wait))
+
+    def example(self, wait: Wait) -> str | None:
+        kind = self.result_type(wait)
+        text = self.text(Typed(sample_of_rwf(kind, self.inspector.workflow), kind))
+        try:
+            if isinstance(wait, SignalWait | UpdateWait):
+                text, noun = text[1:-1], "signal" if isinstance(wait, SignalWait) else "update"
+                self.payload(wait.effect.name, text, self.empty_scope(), noun)
+            else:
+                self.evaluate_result(text, self.empty_scope(), wait)
+        except RaftoralError:
+            return None
+        return text
 
     def mock(self, name: str, text: str, scope: Any) -> object:
         workflow = self.inspector.workflow

@@ -67,13 +67,13 @@ class DeployedVersion:
                 )
             code = PythonCode(reduce(getattr, self.qualname.split("."), self._import_module()))
         except (Exception, SystemExit) as error:  # Importing runs application code.
-            return f"Its code cannot be loaded: {error}"
+            return f"The workflow's code cannot be loaded: {error}"
         changed = changes(definition, code.definition)
-        return f"Its file has other code now: {changed}" if changed else code
+        return f"The workflow's file has changed: {changed}" if changed else code
 
     def _import_module(self) -> Any:
         if not self.module or "<" in self.qualname:
-            raise UsageError("this node does not have it at the top level of a module")
+            raise UsageError("this node does not define it at the top level of a module")
         django_support.set_up()
         if self.module != "__main__":
             return importlib.import_module(self.module)

@@ -229,7 +229,8 @@ class Session:
                 parent.children[path] = self._build_child(parent, view, descendants)
             return parent.children[path]
         raise UsageError(
-            f"the history of the child `{path}` is not here: it is mocked, or {event.name} is not in this file or export"
+            f"the history of the child `{path}` is not available: "
+            f"it is mocked, or {event.name} is not in this file or export"
         )
 
     def enter(self, route: Route, at: int | None = None) -> None:
@@ -435,7 +436,7 @@ def _recorded_history(view: HistoryView, code: Code) -> History:
         or len(view.times) != len(view.events)
     ):
         raise CorruptionError(
-            f"the history of {view.run_id} lacks its start or its times; export it again"
+            f"the history of {view.run_id} has no start event or is missing timestamps; export it again"
         )
     return History(
         RECORDED, Trace(code, RunId(view.run_id), view.events), view.times, view.times[-1]

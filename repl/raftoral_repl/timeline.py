@@ -82,9 +82,9 @@ class Timeline:
         try:
             trace = Trace(code, self._run_id, history, VALUE_WIDTH)
         except (Exception, SystemExit) as error:  # This runs application code.
-            return None, "raised", f"The replay has failed: {type(error).__name__}: {error}"
+            return None, "raised", f"The replay failed: {type(error).__name__}: {error}"
         if trace.problem:
-            return trace, "diverged", f"The code leaves the history: {trace.problem[0]}"
+            return trace, "diverged", f"The code diverges from the history: {trace.problem[0]}"
         return trace, "", ""
 
     def _index(self, trace: Trace) -> None:
@@ -144,7 +144,7 @@ class Timeline:
             columns[at] = max(columns[at], letter)
         first = numbers[0] + 1 if numbers else total + 1
         last = total + 1 if is_pending else numbers[-1] + 1
-        labels, summary = {}, ["under way" if kind == "compute" else "waiting"] * is_pending
+        labels, summary = {}, ["in flight" if kind == "compute" else "waiting"] * is_pending
         if kind == "checkpoint":
             labels = {
                 str(n + 1): short(self._events[n].value, 40).strip("'")
@@ -260,7 +260,7 @@ def _title_and_detail(event: h.Event, name: str) -> tuple[str, str]:
     """Return a title for an event and, separately, a detail that may contain the run's values."""
     match event:
         case h.RunStarted():
-            return "It began", short(event.input, VALUE_WIDTH)
+            return "The run started", short(event.input, VALUE_WIDTH)
         case h.CellSet():
             return f"{name} was set", short(event.value, VALUE_WIDTH)
         case h.AttemptFailed():
@@ -271,15 +271,17 @@ def _title_and_detail(event: h.Event, name: str) -> tuple[str, str]:
             return f"{name} failed", error_line(as_error(event.value))
         case h.TimerStarted() | h.TimerFired():
             return (
-                f"The timer of {name} {'began' if type(event) is h.TimerStarted else 'ended'}",
+                f"The timer of {name} {'started' if type(event) is h.TimerStarted else 'fired'}",
                 "",
             )
         case h.SignalReceived():
-            return f"The signal {name} came", short(event.value, VALUE_WIDTH)
+            return f"The signal {name} was received", short(event.value, VALUE_WIDTH)
         case h.RunEnded("completed"):
-            return "It completed", short(event.value, VALUE_WIDTH)
+            return "The run completed", short(event.value, VALUE_WIDTH)
         case h.RunEnded(status):
-            return f"It {'was ' * (status != 'failed')}{status}", error_line(as_error(event.value))
+            return f"The run {'was ' * (status != 'failed')}{status}", error_line(
+                as_error(event.value)
+            )
         case _:
             kind, _, rest = describe(event).partition(" ")
             return kind, rest

@@ -125,7 +125,7 @@ class Trace:
             self.problem = str(error).splitlines() if divergence is None else render(divergence)
         except _StopReplay:
             self.problem = [
-                f"the debugger follows {STOPS_MAX:,} statements; does the code loop for ever?"
+                f"the debugger stopped after {STOPS_MAX:,} statements; the code may have an infinite loop"
             ]
         recorder.add_marker("end", next(iter(recorder.waits), ""))
 
@@ -183,7 +183,7 @@ class Trace:
         statement = max(1, self.stops[at].statement)  # Before the start, use the first statement.
         # Wrap the result in a tuple, because the result may itself be an error.
         visited = self.visit([statement], lambda scope: (func(scope),))
-        result = visited.get(statement, UsageError("no code runs here"))
+        result = visited.get(statement, UsageError("no statement has run at this position"))
         if isinstance(result, RaftoralError):
             raise result
         return result[0]
@@ -199,7 +199,8 @@ class Trace:
             texts = {at: text for at, text in results.items() if isinstance(text, str)}
             if not texts:
                 raise UsageError(
-                    f"it has a value at no statement: {next(reversed(results.values()), 'none runs')}"
+                    f"the expression has no value at any statement: "
+                    f"{next(reversed(results.values()), 'no statement runs')}"
                 )
             self._texts[expression] = texts
         return self._texts[expression]

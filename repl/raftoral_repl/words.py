@@ -100,7 +100,7 @@ def opened(session: Session) -> Iterator[Line | str]:
     view = session.run.view
     yield f"run {view.run_id} of {view.name} version {view.version}, {len(view.events):,} events"
     if not _is_recorded_code(session.trace.code.definition, view):
-        yield Line("this is other code than the run was recorded with", "note")
+        yield Line("this code differs from the code that the run was recorded with", "note")
     yield from stopped(session)
 
 
@@ -129,7 +129,7 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
         yield from _traceback(stop.traceback)
         if failed := session.failed_child():
             yield Line(
-                f"  it comes from the child `{failed}`; `goto cause` or `open {failed}` goes there",
+                f"  the error comes from the child `{failed}`; type `goto cause` or `open {failed}` to go there",
                 "note",
             )
     elif stop.kind == "end":
@@ -141,7 +141,7 @@ def ending(history: History) -> Iterator[Line]:
     trace = history.trace
     if trace.problem:
         yield Line(
-            f"the code does not follow the history at event {trace.stops[-1].position}:", "error"
+            f"the code diverges from the history at event {trace.stops[-1].position}:", "error"
         )
         yield from (Line(f"  {line}") for line in trace.problem)
         return
@@ -172,7 +172,7 @@ def ending(history: History) -> Iterator[Line]:
         elapsed = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
         yield Line(f"the end{elapsed}: {describe(trace.events[-1])}", "note")
         if isinstance(trace.events[-1], ContinuedAsNew) and history.is_local:
-            yield Line("the debugger follows no more generations", "note")
+            yield Line("the debugger has reached its limit on generations", "note")
         if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
             yield from _traceback(as_error(last.value).traceback)
 

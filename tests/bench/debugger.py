@@ -71,7 +71,7 @@ def _reload(file: Path) -> float:
         began = time.perf_counter()
         told, *_ = execute(session, "reload")
         times.append((time.perf_counter() - began) * 1000)
-        assert "events fit" in told.text, told
+        assert "events replay" in told.text, told
     return sorted(times)[4]
 
 

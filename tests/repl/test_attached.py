@@ -58,7 +58,7 @@ def test_a_run_of_a_cluster_is_debugged_and_followed_until_the_cluster_dies(
         client.signal("o-2", "approved", {"by": "eve"})
         assert "RunEnded completed 'p-1'" in answer("follow")
         answer("open o-3")
-    assert "the history as it was read before" in answer("continue")
+    assert "the history as it was last fetched" in answer("continue")
     with pytest.raises(Unavailable):
         answer("open o-2")
     assert answer("p email") == '"cy"'

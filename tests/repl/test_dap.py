@@ -43,7 +43,7 @@ def test_an_editor_sets_breakpoints_steps_back_and_reads_variables() -> None:
 
         try:
             assert ask("initialize", adapterID="raftoral")["supportsStepBack"]
-            with pytest.raises(MessageHandlingError, match="no history that can be read"):
+            with pytest.raises(MessageHandlingError, match="not a readable history"):
                 ask("launch", history="cut.rhx")
             ask("launch", history="checkout.rwf")
             source = {"path": str(Path("checkout.rwf").resolve())}

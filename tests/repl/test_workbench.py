@@ -155,12 +155,12 @@ def test_a_mistake_changes_nothing_and_the_next_save_is_taken(file):
     events = session.trace.history
     edit(file, "1.3", "1.3 +")
     assert session.has_changed
-    assert "nothing has changed" in typed(session, "reload")
+    assert "the run is unchanged" in typed(session, "reload")
     assert not session.has_changed
     assert session.trace.history == events
     assert "1170" in typed(session, "p with_fee(total)")
     edit(file, "1.3 +", "1.3")
-    assert "events fit" in typed(session, "reload")
+    assert "events replay" in typed(session, "reload")
 
 
 def test_a_file_with_mistakes_or_without_a_workflow_opens(raftoral):
@@ -187,7 +187,7 @@ def test_a_reload_keeps_later_answers_and_moves_breakpoints():
         '  compute _ = post.label("first")\n  compute paid'.replace("_", "early"),
     )
     shown = typed(session, "reload")
-    assert "goes another way at event 3" in shown
+    assert "the new code diverges at event 3" in shown
     assert "the old run is fork1" in shown
     assert session.breakpoints[1].what == "18"
     assert "completed 'p-1, L-7'" in typed(session, 'answer result = "x"')
@@ -198,7 +198,7 @@ def test_a_reload_asks_again_when_a_timeout_or_a_type_has_changed():
     """An answer holds only for the same question."""
     session = opened("order.rwf", ORDER, "advance 3h", APPROVE, 'answer result = "p-1"')
     edit("order.rwf", "money<EUR>) -> string timeout", "money<EUR>) -> int timeout")
-    assert "`answer result = int`" in typed(session, "reload")
+    assert "`answer result = 1`" in typed(session, "reload")
     edit("order.rwf", "timeout 2d", "timeout 1h")
     assert "the end after 1h: RunEnded failed" in typed(session, "reload")
 
@@ -252,7 +252,7 @@ def test_children_are_frames_in_local_runs_exports_and_tests():
     assert "n.rwf:13" in typed(session, "next")
     assert "n.rwf:13" in typed(session, "open outer", "finish")
     shown = typed(session, "open inner", "edit done#0 result = (n: 8)")
-    assert "the new fork fork1" in shown
+    assert "created fork1" in shown
     assert "completed 5" in shown
     assert "completed 4" in typed(session, "fork top", "children").splitlines()[0]
 
@@ -295,7 +295,7 @@ def test_a_run_that_restarts_goes_on():
         ('new order(id: "o", total: 9USD)', "total: "), ('new order(id: "o")', "total"),
         ("new ordr()", "did you mean `order`"), ("new order @none.json", "cannot read"),
         ("signal approved(by: 3)", "by: "), ("signal aproved()", "approved"), ("deploy", "only in"),
-        ("dep", "no command"), ("mock card.chrge returns 1", "did you mean"), ("mock ship returns 1", "string"),
+        ("dep", "not a command"), ("mock card.chrge returns 1", "did you mean"), ("mock ship returns 1", "string"),
     ],
 )  # fmt: skip
 def test_what_does_not_fit_is_refused(line, words):

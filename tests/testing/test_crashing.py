@@ -122,8 +122,8 @@ def test_state_that_outlives_a_run_is_found() -> None:
     with pytest.raises(AssertionError) as found:
         crash_at_every_event(flows.remembers, registry=flows.careless, real=True)
     text = str(found.value)
-    assert text.startswith("after a crash behind event 1 (RunStarted remembers v1")
-    assert "had another history" in text
+    assert text.startswith("after a crash following event 1 (RunStarted remembers v1")
+    assert "had a different history" in text
     assert "`step-1` is called `step-3` now" in text
     assert "flows.py:" not in text.splitlines()[0]
 
@@ -138,7 +138,7 @@ def test_state_that_changes_between_replays_is_found() -> None:
         yield from Compute(f"step-{'even' if len(seen) % 2 else 'odd'}", flows.plain, "x")
 
     flows.careless.add_workflow(grows)
-    with pytest.raises(AssertionError, match=r"after a crash behind event") as found:
+    with pytest.raises(AssertionError, match=r"after a crash following event") as found:
         crash_at_every_event(grows, registry=flows.careless, real=True)
     assert "step-" in str(found.value)
 
@@ -165,5 +165,5 @@ def test_a_workflow_that_no_other_process_finds_is_refused() -> None:
     def inner() -> Flow[None]:
         yield from Compute("x", flows.plain, "x")
 
-    with pytest.raises(UsageError, match="let it stand at the top of its module"):
+    with pytest.raises(UsageError, match="define it at module level"):
         run_twice(inner, real=True)

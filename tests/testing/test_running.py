@@ -59,7 +59,7 @@ def test_a_mock_is_a_value_an_error_a_function_or_takes_time() -> None:
 
 def test_what_comes_too_late_is_named() -> None:
     """A test that has something for a run that has ended by then is told what it is, and when."""
-    said = "the {} that the test has at 2d: run_ended: run run has ended"
+    said = "the test's {} at 2d: run_ended: run run has ended"
     with pytest.raises(UsageError, match=said.format("signal go")):
         run(flows.order, "o", mocks=MOCKS, signals=[Signal("go", after="48h")])
     with pytest.raises(UsageError, match=said.format("update add")):
@@ -129,7 +129,7 @@ def test_a_workflow_of_the_language() -> None:
     """A `.rwf` file runs in the same way, its activities mocked by name."""
     hello = rwf(WORKFLOWS / "hello.rwf")
     assert run(hello, "Ann", mocks={"people.greet": "Hi, Ann"}).result == "Hi, Ann"
-    with pytest.raises(UsageError, match=r"say which workflow of .* it has hello"):
+    with pytest.raises(UsageError, match=r"name the workflow of .* it has hello"):
         rwf(WORKFLOWS / "hello.rwf", "nobody")
     with pytest.raises(UsageError, match="cannot read"):
         rwf("nothing.rwf")
@@ -147,7 +147,9 @@ def test_a_signal_that_does_not_fit_a_declaration_reaches_no_code(tmp_path: Path
     )
     assert run(rwf(path), signals={"go": {"by": "ann"}}).result == "ann"
     for payload in ({"by": 1}, {}, "ann"):
-        with pytest.raises(UsageError, match=r"does not fit: signal go.* takes go\(by: string\)"):
+        with pytest.raises(
+            UsageError, match=r"has an invalid payload: signal go.* takes go\(by: string\)"
+        ):
             run(rwf(path), signals={"go": payload})
 
 

@@ -42,7 +42,7 @@ def execute(session: Session, line: str) -> Iterator[Line]:
     if chosen.name != "yes":
         session.pending_action = None
     if (rest and not chosen.usage) or (not rest and chosen.usage and chosen.usage[0] != "["):
-        raise UsageError(f"write: {chosen.name} {chosen.usage}".rstrip())
+        raise UsageError(f"usage: {chosen.name} {chosen.usage}".rstrip())
     is_deploy = getattr(session.pending_action, "is_deploy", False)
     yield from printable(chosen.run(session, rest))
     if chosen.name not in _NOT_IN_SCRIPTS and not is_deploy:
@@ -68,14 +68,14 @@ def _parse(session: Session, line: str) -> tuple[Command, str]:
     )
     if is_variable and re.match(r"=[^=]", rest):
         raise UsageError(
-            "variables follow from the history; change an answer in it: edit KEY result = ..."
+            "variables cannot be assigned; to change a step's result, type `edit KEY result = VALUE`"
         )
     if is_variable and (not is_exact or _OPERATOR.match(rest)):
         return COMMANDS["print"], line
     if len(matches) == 1:
         return matches[0], rest
     if matches:
-        raise UsageError(f"`{word}` can be {', '.join(each.name for each in matches)}")
+        raise UsageError(f"`{word}` is ambiguous: {', '.join(each.name for each in matches)}")
     names = session.code.names() if session.opened or session.sources.draft else []
     if re.fullmatch(r"[a-z_-]+", word) and word not in (
         "not",
@@ -86,7 +86,7 @@ def _parse(session: Session, line: str) -> tuple[Command, str]:
         *names,
     ):
         raise UsageError(
-            f"`{word}` is no command and no variable here{did_you_mean(word, COMMANDS) or '; try `help`'}"
+            f"`{word}` is not a command or a variable{did_you_mean(word, COMMANDS) or '; try `help`'}"
         )
     return COMMANDS["print"], line
 
@@ -98,12 +98,12 @@ def _help(session: Session, word: str) -> Output:
         for group in GROUPS:
             names = " ".join(name for name, each in COMMANDS.items() if each.group == group)
             yield fill(f"{group:7} {names}", 78, subsequent_indent=" " * 8, break_on_hyphens=False)
-        yield "`help step` explains a command, `help move` a group. `quit` leaves."
+        yield "`help step` explains a command, `help move` a group. `quit` exits."
         yield "Any other line is an expression. An empty line repeats the last move."
         return
     matches = [each for each in COMMANDS.values() if each.group == word] or find_commands(word)
     if not matches:
-        raise UsageError(f"there is no command `{word}`{did_you_mean(word, COMMANDS)}")
+        raise UsageError(f"unknown command `{word}`{did_you_mean(word, COMMANDS)}")
     for each in matches:
         yield f"{' | '.join([each.name, *each.aliases])} {each.usage}"
         yield fill(each.help, 78, initial_indent="    ", subsequent_indent="    ")

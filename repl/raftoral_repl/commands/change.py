@@ -57,10 +57,12 @@ def _apply_change(
     """
     run, old = session.run, session.run.root
     trace = old.at(route).trace
-    if cut > trace.stops[-1].position or (trace.problem and not trace.diverges):
-        raise UsageError("the code does not come to this event")
+    if trace.problem and not trace.diverges:
+        raise UsageError(f"cannot fork this run: {trace.problem[0]}")
+    if cut > trace.stops[-1].position:
+        raise UsageError(_divergence_advice(session, trace))
     if isinstance(trace.events[cut - 1], h.RunEnded | h.ContinuedAsNew):
-        raise UsageError("the run has ended here; go back first")
+        raise UsageError("the run has already ended; go back to an earlier event to fork it")
     change = " ".join(change.split())
     with closing(ForkBuilder(old, cut, route)) as builder:
         action(builder)
@@ -80,6 +82,17 @@ def _apply_change(
     return not extends
 
 
+def _divergence_advice(session: Session, trace: Trace) -> str:
+    """Explain that a change lies beyond a divergence, and how to proceed."""
+    at, draft = trace.stops[-1].position, session.sources.draft
+    meaning = session.run.root.trace.code.definition.meaning_hash
+    if draft and any(code.definition.meaning_hash == meaning for code in draft.codes):
+        advice = "type `reload` to continue on it in a fork"
+    else:
+        advice = f"only earlier events can be changed (`goto {at}` goes to the divergence)"
+    return f"the new code differs from the history at event {at}; {advice}"
+
+
 def go_to_end(session: Session, top: History, route: Route = ()) -> None:
     """Go to the end of the run at ``route``, in its latest generation. If that run has finished, use its parent."""
     tree = dict(top.tree())
@@ -97,7 +110,7 @@ def _apply_and_report(
     yield from call_allowed_activities(session)
     top = session.run.root
     if top.is_local:
-        yield from [f"this changes the past, so it is the new fork {top.name}"] * is_new
+        yield from [f"created {top.name}, because this changes earlier events"] * is_new
         yield from words.stopped(session)
     else:
         yield f"{top.name} has {len(session.run.current.times)} events; you are at event {cut}"
@@ -116,16 +129,22 @@ def _event_number(session: Session, which: str | None) -> int:
     ]
     if len({path_of(trace.events[at]) for at in positions}) != 1:
         raise UsageError(
-            f"`{which}` is not one step; `history {which}` shows the numbers of its events"
+            f"`{which}` does not name exactly one step; `history {which}` lists the event numbers"
         )
     return positions[-1]
+
+
+def _describe_kind(event: h.Event) -> str:
+    if isinstance(event, h.CellSet):
+        return f"sets the checkpoint `{event.path}`"
+    return f"is of the kind {type(event).__name__}"
 
 
 def _parse_outcome(name: str, rest: str) -> tuple[str | None, bool, str]:
     """Parse ``[KEY] result = EXPR`` or ``[KEY] fails EXPR`` into the key, whether it fails, and the expression."""
     match = _OUTCOME.fullmatch(rest)
     if match is None:
-        raise UsageError(f'write `{name} result = VALUE` or `{name} fails Error(message: "...")`')
+        raise UsageError(f'usage: `{name} result = VALUE` or `{name} fails Error(message: "...")`')
     return match[1], match[2] == "fails", match[3]
 
 
@@ -153,7 +172,7 @@ def _evaluate_error(code: Code, text: str, scope: Any) -> Exception:
         text += "()"
     error = code.evaluate(text, scope).value
     if not isinstance(error, str | Exception):
-        raise UsageError("a step fails with an error or a text")
+        raise UsageError("`fails` needs an error or a string")
     return WorkflowFailed("Failed", error) if isinstance(error, str) else error
 
 
@@ -165,13 +184,13 @@ def _edit(session: Session, rest: str) -> Output:
     event = session.trace.events[at]
     if not isinstance(event, _EDITABLE):
         raise UsageError(
-            f"event {at} is a {type(event).__name__}; only what came from outside has a result to edit"
+            f"event {at} {_describe_kind(event)}; only results, errors and signals can be edited"
         )
 
     def edit(builder: ForkBuilder) -> None:
         wait = builder.run.replay.waits.get(event.path)
         if wait is None:
-            raise UsageError(f"the code does not wait for `{event.path}` there")
+            raise UsageError(f"the code is not waiting for `{event.path}` at that event")
         builder.run.drop(event)
         outcome = _evaluate_outcome(session.trace, wait, fails, text)
         builder.run.resolve(wait, outcome, at=session.run.current.times[at])
@@ -186,7 +205,7 @@ def _drop(session: Session, which: str) -> Output:
     event = session.trace.events[at]
     if isinstance(event, h.Yielded | h.RunStarted | h.TimerStarted):
         raise UsageError(
-            f"event {at} is a {type(event).__name__}; only what came from outside can be dropped"
+            f"event {at} {_describe_kind(event)}; only events from outside the code can be dropped"
         )
     return _apply_and_report(
         session, session.run.route, at, f"drop {at}", lambda builder: builder.run.drop(event)
@@ -210,7 +229,7 @@ def _send(session: Session, kind: str, rest: str) -> Output:
     """Send a signal or update to the current run or, at the end of its history, to the run that waits for it."""
     match = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?", rest, re.DOTALL)
     if match is None:
-        raise UsageError(f"write it like a call: {kind} approved(...)")
+        raise UsageError(f"usage: {kind} NAME(ARGUMENTS)")
     name, (route, cut), top = match[1], _change_point(session), session.run.root
     if cut == len(top.at(route).times):
         wait_type = SignalWait if kind == "signal" else UpdateWait
@@ -229,15 +248,15 @@ def _send(session: Session, kind: str, rest: str) -> Output:
     lines = [*_apply_and_report(session, route, cut, f"{kind} {rest}", send)]
     target = dict(session.run.root.tree()).get(route, session.run.current)
     if (name, payload) in (*target.newest.signals, *target.newest.updates):
-        yield Line(f"the code has not taken the {kind}; see `mailbox`", "note")
+        yield Line(f"the code has not received the {kind}; see `mailbox`", "note")
     elif kind == "update":
         for event in target.trace.events[cut:]:
             if isinstance(event, h.UpdateAnswered) and event.value == payload:
                 yield (
-                    f"the update is answered: {short(event.answer, 200)}"
+                    f"the update returned {short(event.answer, 200)}"
                     if event.ok
                     else Line(
-                        f"the update is rejected: {error_line(as_error(event.answer))}", "error"
+                        f"the update was rejected: {error_line(as_error(event.answer))}", "error"
                     )
                 )
                 break
@@ -265,7 +284,7 @@ def _cancel(session: Session, _: str) -> Output:
     )
 
 
-@command("advance", "[SPAN]")
+@command("advance", "[DURATION]")
 def _advance(session: Session, span: str) -> Output:
     """Advance the clock by a duration (`3d`, `90m`), or to the next timer if you give none.
 
@@ -274,7 +293,7 @@ def _advance(session: Session, span: str) -> Output:
     try:
         millis = millis_of(parse_span(span)) if span else None
     except (ValueError, OverflowError):
-        raise UsageError(f"a span is written like 3d or 1h30m, not `{span}`") from None
+        raise UsageError(f"expected a duration such as 3d or 1h30m, not `{span}`") from None
     return _apply_and_report(
         session, *_change_point(session), f"advance {span}", lambda builder: builder.advance(millis)
     )
@@ -292,7 +311,7 @@ def _crash(session: Session, _: str) -> Output:
             lambda builder: lost.extend(builder.run.crash()),
         )
     ]
-    yield f"attempts that are lost: {', '.join(lost) or 'none'}"
+    yield f"lost attempts: {', '.join(lost) or 'none'}"
     yield from lines
 
 
@@ -323,7 +342,8 @@ def _select_step(session: Session, name: str | None) -> PendingStep:
     if not steps:
         paths = ", ".join(each.wait.path for each in _matching_steps(session, None)) or "none"
         raise UsageError(
-            f"no such step is open at the end of this history (open: {paths}); `edit` changes the past"
+            f"no such step is pending at the end of this history (pending: {paths}); "
+            "`edit` changes an earlier result"
         )
     return steps[0]
 
@@ -402,7 +422,7 @@ def _caller_of(session: Session, name: str) -> Code:
         raise UsageError(
             f"the code calls no activity or workflow `{name}`{did_you_mean(name, callers)}"
             if name
-            else "no activity is open; name one"
+            else "no activity is pending; name the activity to mock"
         )
     return callers[name]
 
@@ -415,7 +435,7 @@ def _real(session: Session, which: str) -> Output:
     """
     step = _select_step(session, which)
     if not isinstance(step.wait, ComputeWait):
-        raise UsageError(f"`{step.wait.path}` is no activity; give it an `answer`")
+        raise UsageError(f"`{step.wait.path}` is not an activity; use `answer` to give it a result")
     function_of(session, step.wait)
 
     def confirmed() -> Output:
@@ -427,7 +447,7 @@ def _real(session: Session, which: str) -> Output:
 
     session.pending_action = confirmed
     called = describe_call(step.wait.call)
-    yield Line(f"this calls {called} with all its effects; type `yes` to do it", "note")
+    yield Line(f"this calls {called} with its real side effects; type `yes` to confirm", "note")
 
 
 def _confirm_all_calls(session: Session, name: str) -> Output:
@@ -448,7 +468,9 @@ def _confirm_all_calls(session: Session, name: str) -> Output:
         )
 
     session.pending_action = confirmed
-    yield Line(f"each call of {name} will have all its effects; type `yes` to allow that", "note")
+    yield Line(
+        f"every call of {name} will have its real side effects; type `yes` to confirm", "note"
+    )
 
 
 def call_allowed_activities(session: Session) -> Output:
@@ -490,7 +512,7 @@ def _forks(session: Session, _: str) -> Output:
             if history.trace.problem
             else last.status
             if isinstance(last, h.RunEnded)
-            else "open"
+            else "running"
         )
         mark = ">" if history is session.run.root else " "
         yield f"{mark} {indent}{history.name} ({len(history.times)} events, {state})  {history.change}"

@@ -34,7 +34,9 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 _NEW: Final = re.compile(r"([\w.-]+)(?:@(\d{1,9}))?\s*(?:\((.*)\)|\s@(.+))?", re.DOTALL)
-_VERSION_CONFLICT: Final = re.compile(r"([\w.-]+) version (\d+) is deployed with other code")
+_VERSION_CONFLICT: Final = re.compile(
+    r"([\w.-]+) version (\d+) is (?:already )?deployed with (?:other|different) code"
+)
 
 
 @command("new", "[NAME(ARGUMENTS) | NAME @FILE.json]")
@@ -57,7 +59,7 @@ def _new(session: Session, rest: str) -> Output:
         calls = " or ".join(
             f"new {c.call_text(c.definition.name, c.inputs())}" for c in draft.codes
         )
-        raise UsageError(f"write: {calls}" if calls else f"{draft.path} has no workflow yet")
+        raise UsageError(f"usage: {calls}" if calls else f"{draft.path} has no workflow yet")
     name, mocks = code.definition.name, {} if rest or old is None else old.root.mocks
     first = replace(
         initial_history(code, code.test_id, start_event(stored, BEGINNING)),
@@ -72,7 +74,7 @@ def _new(session: Session, rest: str) -> Output:
         session.allowed_activities.clear()
     go_to_end(session, top)
     if draft.problem:
-        yield Line(f"{draft.path} has mistakes; this is its last text that had none", "note")
+        yield Line(f"{draft.path} has errors; using the last version that loaded", "note")
     yield from call_allowed_activities(session)
     yield from words.stopped(session)
 
@@ -80,7 +82,7 @@ def _new(session: Session, rest: str) -> Output:
 def _parse_input(session: Session, text: str) -> tuple[Code, object]:
     match = _NEW.fullmatch(text)
     if match is None:
-        raise UsageError("write: new NAME(ARGUMENTS), or new NAME @input.json")
+        raise UsageError("usage: new NAME(ARGUMENTS), or new NAME @input.json")
     name, version, arguments, file = match.groups()
     code = session.draft.workflow(name, int(version or 0))
     if version and code.definition.version != int(version):
@@ -101,7 +103,9 @@ def _tests(session: Session, _: str) -> Output:
     """Run the tests of the `.rwf` file and list their results. `open "TITLE"` steps through a test."""
     path = session.draft.path
     if not path.endswith(".rwf"):
-        raise UsageError("pytest runs the tests of Python workflows; `record-test` writes one")
+        raise UsageError(
+            "run the tests of a Python workflow with pytest; `record-test` writes such a test"
+        )
     results = verdicts(path)
     for verdict in results:
         yield f'{"ok    " if verdict.passed else "FAILED"} "{verdict.trial.title}"'
@@ -159,7 +163,7 @@ class _DeployAction:
             percent = self.option("--percent", "100")
             share = f", for {percent} % of the new runs" * (percent != "100")
             session.pending_action = self
-            yield Line(f"deploy {draft.path} to {self.node}{share}? type `yes` to do it", "note")
+            yield Line(f"deploy {draft.path} to {self.node}{share}? type `yes` to confirm", "note")
         elif conflict := _VERSION_CONFLICT.search(failure or ""):
             with closing(Cluster(self.node)) as cluster:
                 free = cluster.newest_version(conflict[1]) + 1
@@ -173,7 +177,7 @@ class _DeployAction:
                 )
             else:
                 yield Line(
-                    f"version {free} is free; keep the old function while its version has live runs",
+                    f"the next free version is {free}; keep the old function while its version has live runs",
                     "note",
                 )
 
@@ -198,9 +202,11 @@ class _DeployAction:
 def _deploy(session: Session, rest: str) -> Output:
     """Check the saved file as `raftoral deploy` does, with the same options. Deploy after you confirm with `yes`."""
     if not session.may_deploy:
-        raise UsageError("`deploy` works only in `raftoral repl`; a script uses `raftoral deploy`")
+        raise UsageError(
+            "`deploy` works only in `raftoral repl`; in a script, use `raftoral deploy`"
+        )
     try:
         options = [each for each in system.split_words(rest) if each != "--confirm"]
     except ValueError as error:
-        raise UsageError(f"the options cannot be read: {error}") from None
+        raise UsageError(f"cannot parse the options: {error}") from None
     return _DeployAction(session, options).check()

@@ -44,7 +44,7 @@ def _record_test(session: Session, rest: str) -> Output:
         files and not files[0].endswith(Path(session.trace.code.file).suffix or ".rwf")
     ):
         raise UsageError(
-            'write: record-test "a title in quotes" FILE, with a file in the language of the run'
+            'usage: record-test "TITLE" [FILE], where FILE is in the same language as the workflow'
         )
     text = test_of(session.run.root, title, Path(files[0]) if files else None)
     if files:
@@ -53,12 +53,10 @@ def _record_test(session: Session, rest: str) -> Output:
         if draft and session.has_changed and not had_changed and draft.path.endswith(".rwf"):
             draft.load()  # Only a test was added, so the open run needs no reload.
     yield words.Line(text.strip(), "source")
-    yield words.Line(
-        f"this test passes{''.join(f'; it is added to {each}' for each in files)}", "note"
-    )
+    yield words.Line(f"this test passes{''.join(f'; added to {each}' for each in files)}", "note")
     if files and files[0].endswith(".rwf") and (branches := untested_branches(files[0])):
         more = f" and {len(branches) - 3} more" * (len(branches) > 3)
-        yield words.Line(f"no test reaches {', '.join(branches[:3])}{more}", "note")
+        yield words.Line(f"not tested: {', '.join(branches[:3])}{more}", "note")
 
 
 @command("export", "FILE.rhx [--redact FIELD,...]")
@@ -70,7 +68,7 @@ def _export(session: Session, rest: str) -> Output:
     """
     file, option, names = (part.strip() for part in rest.partition("--redact"))
     if not file.endswith(".rhx") or (option and not names):
-        raise UsageError("write: export FILE.rhx, or export FILE.rhx --redact card,email")
+        raise UsageError("usage: export FILE.rhx, or export FILE.rhx --redact card,email")
     trace = session.trace
     run_id, events = (
         redacted(trace, set(re.split(r"[\s,]+", names))) if names else (trace.run_id, trace.history)
@@ -78,7 +76,9 @@ def _export(session: Session, rest: str) -> Output:
     view = exported(run_id, trace.code.definition, events, session.run.current.times)
     if session.run.view.stored and not names:
         if view.events != session.run.view.events:
-            raise UsageError("this run is encrypted, and its fork would not be; add --redact FIELD")
+            raise UsageError(
+                "this run is encrypted, but an export of its fork would not be; add --redact FIELD"
+            )
         view = session.run.view
     if not names:
         view = with_children(view, partial(_exported_child, session))
@@ -127,7 +127,7 @@ def _expect(session: Session, text: str) -> Output:
             for name in re.findall(r"\w+", text)
             if name in variables
         )
-        raise ExpectationFailed(f"this is not true{values}")
+        raise ExpectationFailed(f"the expression is not true{values}")
     yield "ok"
 
 
@@ -144,7 +144,7 @@ def _expect_stop(session: Session, where: str) -> Output:
         )
     if not passed:
         raise ExpectationFailed(
-            f"the run stands at {words.place(session.stop)}, after {session.stop.position} events"
+            f"the run stopped at {words.place(session.stop)}, after {session.stop.position} events"
         )
     yield "ok"
 
@@ -155,8 +155,8 @@ def _expect_diverge(session: Session, rest: str) -> Output:
     at = session.trace.stops[-1].position
     expected = number(rest.removeprefix("at").strip(), "an event") if rest else at
     if not session.trace.diverges:
-        raise ExpectationFailed("the code follows the whole history")
+        raise ExpectationFailed("the code does not diverge from the history")
     session.run.current.may_diverge = True
     if expected != at:
-        raise ExpectationFailed(f"it diverges at event {at}")
+        raise ExpectationFailed(f"the code diverges at event {at}")
     yield "ok"

@@ -69,9 +69,9 @@ def _attach(session: Session, rest: str) -> Output:
     yield from _open(session, run.strip()) if run else [f"attached to {url}"]
 
 
-@command("runs", "[STATUS] [WORKFLOW] [version=N] [limit=N] [CELL=VALUE]")
+@command("runs", "[STATUS] [WORKFLOW] [version=N] [limit=N] [CHECKPOINT=VALUE]")
 def _runs(session: Session, rest: str) -> Output:
-    """List runs of the cluster, newest first."""
+    """List the runs of the cluster, newest first. A checkpoint filters them by its current value."""
     filters: dict[str, Any] = {"limit": 20, "attributes": {}}
     for word in rest.split():
         name, equals, value = word.partition("=")
@@ -89,14 +89,14 @@ def _runs(session: Session, rest: str) -> Output:
         reason = run.error.name if run.error else run.reason or run.waiting_for
         yield f"{run.id}  {run.name}@{run.version}  {run.status}  {reason}"
     if not runs:
-        yield "no such runs"
+        yield "no matching runs"
 
 
 @command("follow")
 def _follow(session: Session, _: str) -> Output:
     """Print the events of a live run as they arrive, until the run ends or you press Ctrl-C."""
     if not session.run.attached or session.run.root.parent or session.run.route:
-        raise UsageError("only the recorded history of a run on a cluster can grow")
+        raise UsageError("`follow` works only in the recorded history of a run on a cluster")
     while session.is_live:
         before = session.run.view.events
         if (view := session.fetch_update()) is None:
@@ -117,5 +117,5 @@ def _replay(session: Session, on: str) -> Output:
     new = replace(old, name=session.run.next_name, trace=trace, parent=old, change=f"replay {on}")
     session.switch(new, len(trace.stops) - 1)
     if not trace.problem:
-        yield f"all {len(trace.events)} events fit {on}"
+        yield f"all {len(trace.events)} events replay on {on}"
     yield from words.stopped(session)

@@ -107,7 +107,8 @@ def _where(session: Session, _: str) -> Output:
     """List the frames: the current one, the enclosing ones, and those of other branches."""
     for count, at in enumerate(session.frames()):
         stop = session.trace.stops[at]
-        yield f"{'>' if at == session.focus else ' '} {count} {words.place(stop)}: {words.statement(session.trace, stop)}"
+        marker = ">" if at == session.focus else " "
+        yield f"{marker} {count} {words.place(stop)}: {words.statement(session.trace, stop)}"
     run = session.run
     for depth, path in reversed([*enumerate(run.route)]):
         if path != NEXT:
@@ -133,8 +134,9 @@ def _children(session: Session, _: str) -> Output:
             ends = (
                 e for e in history.trace.events if isinstance(e, h.ChildEnded) and e.path == path
             )
-            state = next(("completed" if each.ok else "failed" for each in ends), "no end")
-            yield f"  {indent}  {path}  {request.name}  {state} ({'not fetched' if run.attached else 'not here'})"
+            state = next(("completed" if each.ok else "failed" for each in ends), "unfinished")
+            note = "not fetched" if run.attached else "history unavailable"
+            yield f"  {indent}  {path}  {request.name}  {state} ({note})"
         if NEXT in history.children:
             yield from subtree((*route, NEXT), history.children[NEXT], label, indent)
 
@@ -188,11 +190,14 @@ def _timeline(session: Session, _: str) -> Output:
             for each in (start_time, end_time)
         )
         duration = (
-            "open" if path in history.trace.waits else format_span(span_of(end_time - start_time))
+            "pending"
+            if path in history.trace.waits
+            else format_span(span_of(end_time - start_time))
         )
-        yield f"{words.since_start(history, start_time):>9} |{' ' * left + '#' * (right - left + 1):{BAR_WIDTH}}| {path} {duration}"
+        bar = " " * left + "#" * (right - left + 1)
+        yield f"{words.since_start(history, start_time):>9} |{bar:{BAR_WIDTH}}| {path} {duration}"
     if not shown:
-        yield "the run has waited for nothing"
+        yield "the run has not waited for any step"
 
 
 @command("mailbox")
@@ -203,15 +208,15 @@ def _mailbox(session: Session, _: str) -> Output:
     """
     history = session.run.current
     lines = [
-        f"taken later: {words.event(history, at).strip()}"
+        f"received later: {words.event(history, at).strip()}"
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.SignalReceived | h.UpdateAnswered)
     ]
     lines += [
-        f"never taken: {name} {short(payload)}"
+        f"never received: {name} {short(payload)}"
         for name, payload in (*history.signals, *history.updates)
     ]
-    yield from lines or ["the code takes no more signals or updates in this history"]
+    yield from lines or ["the code receives no more signals or updates in this history"]
 
 
 @command("timers")
@@ -225,7 +230,7 @@ def _timers(session: Session, _: str) -> Output:
             for field, verb in (("due", "ends"), ("not_before", "retries"))
             if (due := getattr(wait, field, None))
         ]
-    yield from sorted(lines) or ["no timer runs"]
+    yield from sorted(lines) or ["no active timers"]
 
 
 @command("retries", "[KEY]")
@@ -238,10 +243,10 @@ def _retries(session: Session, key: str) -> Output:
             case h.AttemptFailed(_, attempt, failed, retry_at):
                 error, outlook = (
                     as_error(failed),
-                    f"again at {words.since_start(history, retry_at)}",
+                    f"retried at {words.since_start(history, retry_at)}",
                 )
             case h.ActivityEnded(_, _, False, value, attempt):
-                error, outlook = as_error(value), "the last one"
+                error, outlook = as_error(value), "not retried"
             case _:
                 continue
         count += 1
@@ -251,7 +256,7 @@ def _retries(session: Session, key: str) -> Output:
             yield f"  raised at {error.where}"
         yield from (f"  {line}" for line in error.traceback.splitlines())
     if not count:
-        yield "no attempt has failed"
+        yield "no failed attempts"
 
 
 @command("diff", "[A [B]]")
@@ -266,7 +271,9 @@ def _diff(session: Session, rest: str) -> Output:
     if not names and run.root.parent is not None:
         names = [run.root.parent.name]
     if not 1 <= len(names) <= 2:
-        raise UsageError("name one or two positions, histories or versions: diff 3 7")
+        raise UsageError(
+            "`diff` needs one or two positions, histories or versions, as in `diff 3 7`"
+        )
     if all(name in histories for name in names):
         names.append(run.root.name)
         sides = [[describe(event) for event in histories[name].trace.events] for name in names[:2]]

@@ -24,17 +24,17 @@ _MOVES: Final[dict[Move, tuple[str, str, str, str]]] = {
         "s",
         "rs back",
         "[N]",
-        "Go to the next statement, also in a branch, a function or a child.",
+        "Go to the next statement, entering branches, functions and children.",
     ),
     "next": ("n", "rn", "[N]", "Go to the next statement of this frame."),
     "event": ("e", "re", "[N]", "Go to the next event of the history."),
     "continue": ("c cont", "rc", "[N]", "Go to the next breakpoint, or to the end."),
-    "finish": ("r return", "rf", "", "Go on until this branch, function or child is left."),
+    "finish": ("r return", "rf", "", "Continue until this branch, function or child returns."),
     "until": (
         "",
         "ru",
         "[LINE]",
-        "Go on until this frame is at that line or below it: out of a loop.",
+        "Continue until this frame reaches LINE or a later line, for example to leave a loop.",
     ),
 }
 
@@ -53,7 +53,7 @@ def _move_handler(how: Move, direction: int) -> Handler:
                 if (view := session.fetch_update()) is not None:
                     session.apply_update(view)
             except RaftoralError as error:
-                yield Line(f"{error}; this is the history as it was read before", "error")
+                yield Line(f"{error}; showing the history as it was last fetched", "error")
         for _ in range(1 if how == "until" else argument or 1):
             start = session.run.route, session.at
             session.move(how, direction, argument)
@@ -61,7 +61,7 @@ def _move_handler(how: Move, direction: int) -> Handler:
                 break
         yield from words.stopped(session, before if session.run.current is trace else None)
         if direction < 0 and session.at <= 1 and not session.run.route:
-            yield Line("this is the start", "note")
+            yield Line("at the start of the run", "note")
 
     return run
 
@@ -69,7 +69,9 @@ def _move_handler(how: Move, direction: int) -> Handler:
 for _how, (_short, _, _usage, _help) in _MOVES.items():
     command(f"{_how} {_short}", _usage, _help)(_move_handler(_how, 1))
 for _how, (_, _short, _usage, _) in _MOVES.items():
-    command(f"reverse-{_how} {_short}", _usage, f"`{_how}`, backwards.")(_move_handler(_how, -1))
+    command(f"reverse-{_how} {_short}", _usage, f"Like `{_how}`, but backwards.")(
+        _move_handler(_how, -1)
+    )
 
 
 @command("run restart")
@@ -128,7 +130,7 @@ def resolve_target(session: Session, target: str) -> int:
     if target == "cause":
         if trace.cause is None:
             raise UsageError(
-                "no error has ended this run; `catch` stops at errors that were handled"
+                "this run did not end with an error; use `catch` to stop at handled errors"
             )
         return trace.cause
     if target in ("start", "end"):
@@ -144,7 +146,7 @@ def resolve_target(session: Session, target: str) -> int:
         return by_event[min(bisect_left(history.times, timestamp), len(by_event) - 1)]
     stops = stops_at(trace, target.replace("line ", ":", 1))
     if not stops:
-        raise UsageError(f"this history never comes to {target}")
+        raise UsageError(f"this history never reaches {target}")
     return next((at for at in stops if at > session.at), stops[0])
 
 
@@ -161,7 +163,7 @@ def _parse_time(text: str, start: int) -> int | None:
 def _mark(session: Session, name: str) -> Output:
     """Name the current position, for `goto 'NAME` and `diff`."""
     session.run.marks[name] = session.run.root, session.run.route, session.at
-    yield f"`goto '{name}` comes back here"
+    yield f"`goto '{name}` returns here"
 
 
 @command("frame f", "[N|BRANCH]")

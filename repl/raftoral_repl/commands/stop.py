@@ -77,7 +77,7 @@ def _parse_numbers(session: Session, rest: str) -> list[int]:
 def _delete(session: Session, rest: str) -> Output:
     """Remove the given breakpoints, or all."""
     for each in _parse_numbers(session, rest):
-        yield f"{session.breakpoints.pop(each).kind} {each} is removed"
+        yield f"{session.breakpoints.pop(each).kind} {each} removed"
 
 
 @command("disable", "[N...]")

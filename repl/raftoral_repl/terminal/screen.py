@@ -253,7 +253,7 @@ class FullScreen:
             self._follow_error = ""
         except RaftoralError as error:
             if not self._follow_error:
-                self._follow_error = visible(f"{error}; this is the history as it was read before")
+                self._follow_error = visible(f"{error}; showing the history as it was last fetched")
                 self.write(Line(self._follow_error, "error"))
 
     def _navigate(self, by: int) -> None:
@@ -278,7 +278,8 @@ class FullScreen:
                 self._visited[self._visit :] = [place]
             total, done = len(history.times), 10 * here // len(history.times)
             self._bar = visible(
-                f" {'■' * done}{'□' * (10 - done)} {here}/{total}  {'local' if top.is_local else history.trace.run_id}  {code.name}@{code.version}  "
+                f" {'■' * done}{'□' * (10 - done)} {here}/{total}  "
+                f"{'local' if top.is_local else history.trace.run_id}  {code.name}@{code.version}  "
                 f"{'live' if session.is_live else top.name}  {words.instant(history.times[max(0, here - 1)])}"
             )
 
@@ -292,9 +293,7 @@ class FullScreen:
                 source = source._replace(current=self._source.rows.current)
             self._source.rows, self._state.rows, self._shown = source, _state_rows(session), shown
         elif (draft := session.sources.draft) is not None:
-            self._bar = visible(
-                f" {draft.path}  {'has mistakes' if draft.problem else 'no run yet'}"
-            )
+            self._bar = visible(f" {draft.path}  {'has errors' if draft.problem else 'no run yet'}")
             self._source.rows, self._state.rows, self._events.rows = (
                 _draft_rows(session),
                 Rows(),

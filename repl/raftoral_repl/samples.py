@@ -1,0 +1,125 @@
+"""Sample values of declared types, so that a hint can show a command that works as printed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Union, get_args, get_origin
+from uuid import UUID
+
+from raftoral.convert.hints import bare, has_fields, hints_of
+from raftoral.lang import types
+from raftoral.testing.world import BEGINNING
+from raftoral.values import Money, instant_of
+
+if TYPE_CHECKING:
+    from raftoral.lang.check.body import Body
+    from raftoral.lang.definitions import Shape
+
+DEPTH_MAX: Final = 3
+"""At this depth lists are empty and optional values are none, so that recursive types end."""
+
+_RWF: Final[dict[str, object]] = {
+    "bool": True,
+    "bytes": b"",
+    "decimal": Decimal(1),
+    "duration": timedelta(seconds=1),
+    "int": 1,
+    "string": "text",
+    "timestamp": instant_of(BEGINNING),
+}
+_PYTHON: Final[dict[Any, str]] = {
+    bool: "True",
+    bytes: 'b""',
+    float: "1.0",
+    int: "1",
+    str: '"text"',
+    Decimal: "Decimal(1)",
+    Money: 'Money(Decimal(1), "EUR")',
+    UUID: f'"{UUID(int=0)}"',
+    date: '"2026-01-01"',
+    datetime: '"2026-01-01T00:00:00Z"',
+    timedelta: '"PT1S"',
+}
+
+
+def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
+    """Return a value of a `.rwf` type. ``workflow`` is the checked workflow that defines its records and enums."""
+
+    def fields_of(shape: Shape) -> dict[str, object]:
+        return {n: sample_of_rwf(f.type, workflow, depth + 1) for n, f in shape.fields.items()}
+
+    match kind:
+        case types.Simple(name):
+            return _RWF.get(name)
+        case types.MoneyType(currency):
+            return Money(Decimal(1), currency or "EUR")
+        case types.ListType(item):
+            return [sample_of_rwf(item, workflow, depth + 1)] if depth < DEPTH_MAX else []
+        case types.MapType():
+            return {}
+        case types.OptionalType(item) if depth < DEPTH_MAX:
+            return sample_of_rwf(item, workflow, depth + 1)
+        case types.EnumType(name) if depth <= 2 * DEPTH_MAX:
+            cases = workflow.definitions.known.enums[name].cases
+            case_name = min(cases, key=lambda each: bool(cases[each].fields))
+            return [case_name, fields] if (fields := fields_of(cases[case_name])) else case_name
+        case types.RecordType() if shape := workflow.shape(kind):
+            return fields_of(shape)
+        case _:
+            return None
+
+
+def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str:
+    """Return Python source for a value of a type. A class that is not in ``names`` is written as plain data."""
+    kind = bare(kind)
+    origin, arguments = get_origin(kind) or kind, get_args(kind)
+
+    def inner(item: Any) -> str:
+        return sample_of_python(item, names, depth + 1)
+
+    if origin is Literal:
+        return repr(arguments[0])
+    if origin in (Union, UnionType):
+        is_omitted = NoneType in arguments and depth >= DEPTH_MAX
+        return "None" if is_omitted else inner(next(a for a in arguments if a is not NoneType))
+    if not isinstance(origin, type):
+        return "None"
+    if origin in _PYTHON:
+        return _PYTHON[origin]
+    is_named = names.get(origin.__name__) is origin
+    if issubclass(origin, Enum):
+        member = next(iter(origin))
+        return f"{origin.__name__}.{member.name}" if is_named else repr(member.value)
+    if fields := _fields(origin):
+        if is_named:
+            return f"{origin.__name__}({', '.join(f'{n}={inner(t)}' for n, t in fields.items())})"
+        return "{" + ", ".join(f'"{n}": {inner(t)}' for n, t in fields.items()) + "}"
+    if issubclass(origin, Mapping):
+        return "{}"
+    if origin is tuple and arguments and ... not in arguments:
+        return f"({', '.join(map(inner, arguments))}{',' * (len(arguments) == 1)})"
+    if issubclass(origin, Collection):
+        return f"[{inner(arguments[0])}]" if arguments and depth < DEPTH_MAX else "[]"
+    return "None"
+
+
+def sample_arguments(kind: Any, names: Mapping[str, Any]) -> str:
+    """Return the arguments of `signal` or `update` for a Python payload type: its fields, or one value."""
+    if fields := _fields(kind):
+        return ", ".join(f"{n}={sample_of_python(t, names, 1)}" for n, t in fields.items())
+    text = sample_of_python(kind, names)
+    return "" if text == "None" else text
+
+
+def _fields(kind: Any) -> dict[str, Any]:
+    if kind in _PYTHON or not (isinstance(kind, type) and (has_fields(kind))):
+        return {}
+    return {
+        name: hint
+        for name, hint in hints_of(kind).items()
+        if name[0] != "_" and get_origin(hint) is not ClassVar
+    }
