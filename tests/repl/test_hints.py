@@ -144,11 +144,10 @@ def test_the_hints_of_the_patterns_work(file):
 def test_a_change_beyond_a_divergence_says_how_to_continue():
     """`reload` is advised only if the diverging code is that of the open file."""
     session = opened("checkout.rwf", "export run.rhx", "open run.rhx on other.rwf")
-    with pytest.raises(UsageError) as raised:
-        typed(session, "drop 6")
-    assert str(raised.value) == (
-        "the new code differs from the history at event 2; type `reload` to continue on it in a fork"
-    )
+    advice = "^the new code differs from the history at event 2; type `reload` to continue on it in a fork$"
+    for change in ("drop 6", "answer result = 1"):
+        with pytest.raises(UsageError, match=advice):
+            typed(session, change)
     typed(session, "reload")
     assert (session.run.root.name, session.trace.problem) == ("fork1", [])
     assert "RunEnded" in typed(session, "goto end", "cancel")

@@ -339,6 +339,8 @@ def _matching_steps(session: Session, name: str | None) -> list[PendingStep]:
 
 def _select_step(session: Session, name: str | None) -> PendingStep:
     steps = _matching_steps(session, name)
+    if not steps and session.trace.diverges:
+        raise UsageError(_divergence_advice(session, session.trace))
     if not steps:
         paths = ", ".join(each.wait.path for each in _matching_steps(session, None)) or "none"
         raise UsageError(
