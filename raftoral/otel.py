@@ -1,9 +1,11 @@
-"""OpenTelemetry: a run is a trace, with its children; steps and attempts are spans. The extra ``otel``.
+"""OpenTelemetry tracing: a run and its children form a trace, and steps and attempts are spans.
 
-All ids follow from the run's id and the step's path. So any node can write a span without a word from another one,
-and an activity's own spans find their parent before that is written. The spans of a run are written when it ends,
-from its committed history, so another member writes them if the owner is killed. These spans bypass the SDK's
-tracer, so its settings are applied here: ``OTEL_SDK_DISABLED``, the sampler and the span limits.
+Needs the extra ``otel``. All ids are derived from the run's id and the step's path. Any node can therefore write
+a span without coordination, and an activity's own spans can refer to their parent before it is written.
+
+A run's spans are written from its committed history when it ends, so another member writes them if the owner is
+killed. These spans bypass the SDK's tracer, so this module applies its settings itself: ``OTEL_SDK_DISABLED``,
+the sampler and the span limits.
 """
 
 from __future__ import annotations
@@ -44,7 +46,10 @@ ATTEMPTS_MAX: Final = 1_000
 
 
 class Tracing(Interceptor):
-    """``Registry(interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``; the processor is yours to shut down."""
+    """An interceptor that exports runs as traces. The caller must shut down the processor.
+
+    Example: ``Registry(interceptors=[Tracing(BatchSpanProcessor(OTLPSpanExporter()))])``
+    """
 
     def __init__(self, processor: SpanProcessor, resource: Resource | None = None) -> None:
         self._processor, self._resource = processor, resource or Resource.create()
@@ -55,7 +60,7 @@ class Tracing(Interceptor):
         self._sampler, self._limits = provider.sampler, SpanLimits()
 
     def _sampled(self, ids: trace.SpanContext) -> trace.SpanContext:
-        """Return ``ids`` with the sampler's decision. That depends on the trace id alone, so all nodes agree."""
+        """Return ``ids`` with the sampler's decision, which depends only on the trace id, so all nodes agree."""
         result = self._sampler.should_sample(Context(), ids.trace_id, _SCOPE.name)
         if result.decision is Decision.RECORD_AND_SAMPLE:
             return ids
@@ -63,7 +68,7 @@ class Tracing(Interceptor):
 
     @contextmanager
     def send(self, message: Sending) -> Iterator[None]:
-        """Link the caller's trace and that of the run, in both directions."""
+        """Link the caller's trace and the run's trace in both directions."""
         context = propagate.extract(message.headers) if message.headers else None
         if self._disabled or not trace.get_current_span(context).get_span_context().is_valid:
             yield
@@ -82,8 +87,8 @@ class Tracing(Interceptor):
         """Make the attempt the parent of the spans that the activity writes."""
         if self._disabled:
             return nullcontext()
-        own = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
-        return trace.use_span(trace.NonRecordingSpan(self._sampled(own)))
+        ids = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
+        return trace.use_span(trace.NonRecordingSpan(self._sampled(ids)))
 
     def ended(self, history: HistoryView) -> None:
         """Write the spans of the run, its steps and their attempts."""
@@ -96,7 +101,10 @@ class Tracing(Interceptor):
 def context_of(
     run: str, generation: int = 0, step: str = "", attempt: int = 0
 ) -> trace.SpanContext:
-    """Return the ids of the span of a run, a step or an attempt. The id of a child begins with that of its root."""
+    """Return the span context of a run, step or attempt.
+
+    A child's run id starts with that of its root, so they share a trace id.
+    """
     trace_id = blake2b(run.partition("/")[0].encode(), digest_size=16).digest()
     span_id = blake2b(f"{run}\0{generation}\0{step}\0{attempt}".encode(), digest_size=8).digest()
     sampled = trace.TraceFlags(trace.TraceFlags.SAMPLED)
@@ -106,7 +114,7 @@ def context_of(
 
 
 class _Spans:
-    """The spans of one history. They have names, times and errors, but no values."""
+    """Builds the spans of one history. They contain names, times and errors, but no values."""
 
     def __init__(self, history: HistoryView, resource: Resource, limits: SpanLimits) -> None:
         self._history, self._resource, self._limits = history, resource, limits
@@ -119,21 +127,19 @@ class _Spans:
         return context_of(self._history.run_id, self._started.generation, step, attempt)
 
     def all(self) -> Iterator[ReadableSpan]:
-        (began, _), (ended, last) = self._events[0], self._events[-1]
+        (start, _), (end, last) = self._events[0], self._events[-1]
         failure = (
             last.value if isinstance(last, h.RunEnded) and last.status != "completed" else None
         )
-        yield self._span(self._history.name, "", 0, self._caller(), began, ended, failure)
-        for path, (group, began, events) in self._steps().items():
-            ended, last = events[-1]
+        yield self._span(self._history.name, "", 0, self._parent_span(), start, end, failure)
+        for path, (group, start, events) in self._steps().items():
+            end, last = events[-1]
             failure = None if getattr(last, "ok", True) else getattr(last, "answer", last.value)
-            yield self._span(
-                path.rpartition("/")[2], path, 0, self._id(group), began, ended, failure
-            )
-            yield from self._attempts(path, began, events)
+            yield self._span(path.rpartition("/")[2], path, 0, self._id(group), start, end, failure)
+            yield from self._attempts(path, start, events)
 
-    def _caller(self) -> trace.SpanContext | None:
-        """Return the first generation of this run, or else the step that has started it."""
+    def _parent_span(self) -> trace.SpanContext | None:
+        """Return the parent span: this run's first generation, or else the step that started the run."""
         run, parent = self._history.run_id, self._started.parent
         if self._started.generation:
             return context_of(run)
@@ -143,7 +149,7 @@ class _Spans:
         )
 
     def _steps(self) -> dict[str, tuple[str, int, list[tuple[int, Any]]]]:
-        """Return for each step its group of branches, its events, and when it began: behind the last of its branch."""
+        """Return each step's branch group, start time and events. A step starts at its branch's previous event."""
         steps: dict[str, tuple[str, int, list[tuple[int, Any]]]] = {}
         last, groups = {"": self._events[0][0]}, dict[str, int]()
         for at, event in self._events:
@@ -164,9 +170,9 @@ class _Spans:
         return steps
 
     def _attempts(
-        self, path: str, began: int, events: list[tuple[int, Any]]
+        self, path: str, start: int, events: list[tuple[int, Any]]
     ) -> Iterator[ReadableSpan]:
-        last, known = events[-1][1], 0
+        last, last_number = events[-1][1], 0
         name = (
             describe_call(last.call).partition("(")[0]
             if isinstance(last, h.ActivityEnded)
@@ -179,11 +185,11 @@ class _Spans:
                 number, failure = event.attempts, None if event.ok else event.value  # type: ignore[assignment]
             else:
                 continue
-            for lost in range(known + 1, min(number, ATTEMPTS_MAX)):
-                unknown = ["Interrupted", "the history has no end of this attempt", {}]
-                yield self._span(name, path, lost, self._id(path), began, at, unknown)
-            yield self._span(name, path, number, self._id(path), began, at, failure)
-            known, began = number, getattr(event, "next_at", at)
+            for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
+                unknown = ["Interrupted", "the history does not record how this attempt ended", {}]
+                yield self._span(name, path, lost, self._id(path), start, at, unknown)
+            yield self._span(name, path, number, self._id(path), start, at, failure)
+            last_number, start = number, getattr(event, "next_at", at)
 
     def _span(
         self,
@@ -191,28 +197,28 @@ class _Spans:
         step: str,
         attempt: int,
         parent: trace.SpanContext | None,
-        began: int,
-        ended: int,
+        start: int,
+        end: int,
         failure: Any,
     ) -> ReadableSpan:
         run, limits = self._history, self._limits
-        facts: dict[str, str | int] = {
+        fields: dict[str, str | int] = {
             "run": run.run_id, "workflow": run.name, "version": run.version, "step": step, "attempt": attempt,
         }  # fmt: skip
         status, events = trace.Status(), []
         if failure is not None:
             error = as_error([failure[0], "encrypted", {}] if run.stored else failure)
             status = trace.Status(trace.StatusCode.ERROR, str(error))
-            about = {
+            details = {
                 "exception.type": error.name,
                 "exception.message": error.message,
                 "exception.stacktrace": error.traceback or error.where,
             }
             bounded = BoundedAttributes(
-                limits.max_event_attributes, about, max_value_len=limits.max_attribute_length
+                limits.max_event_attributes, details, max_value_len=limits.max_attribute_length
             )
-            events.append(Event("exception", bounded, ended * _NANOS))
-        attributes = {f"raftoral.{key}": value for key, value in facts.items() if value}
+            events.append(Event("exception", bounded, end * _NANOS))
+        attributes = {f"raftoral.{key}": value for key, value in fields.items() if value}
         return ReadableSpan(
             name,
             self._id(step, attempt),
@@ -225,7 +231,7 @@ class _Spans:
             ),
             events[: limits.max_events],
             status=status,
-            start_time=min(began, ended) * _NANOS,
-            end_time=ended * _NANOS,
+            start_time=min(start, end) * _NANOS,
+            end_time=end * _NANOS,
             instrumentation_scope=_SCOPE,
         )

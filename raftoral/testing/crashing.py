@@ -1,7 +1,7 @@
-"""Crashes a run at every place where a process may die, and requires that nothing comes of it.
+"""Crashes a run at every point where a process can die, and checks that the outcome is unchanged.
 
-A crash drops the generators and the attempts under way, and rebuilds the run by replay from the
-committed bytes: behind each event, and in the middle of each attempt of an activity.
+A crash discards the generators and the attempts in flight, then rebuilds the run by replaying its committed
+events. Crashes are injected after each event and in the middle of each activity attempt.
 """
 
 from __future__ import annotations
@@ -47,57 +47,65 @@ R = TypeVar("R")
 def crash_at_every_event(
     workflow: Tests[R], /, *args: Any, **options: Unpack[Options]
 ) -> Tested[R]:
-    """Run ``workflow`` once without a crash and once for each place to crash at; return the first.
+    """Run ``workflow`` without a crash, then once for each crash point. Return the first run.
 
-    The arguments are those of `run`. `AssertionError` names the crash after which the run had another
-    result or history, with the table of both. An attempt that is lost and made again ends when it would
-    have ended, so that the branches of a run keep their order; only its number is another one. What may be attempted once only and is crashed in the
-    attempt ends in ``Interrupted`` by its own promise, which is no difference. Nor is it one that a
-    saga checks the outcome of a lost attempt, if the run ends the same.
+    Takes the arguments of `run`. If a crash changes the result or the history, raises `AssertionError` with the
+    crash point and a table of both histories.
+
+    A lost attempt is repeated and ends when it would have ended, so that branches keep their order; only its
+    attempt number changes. Two differences are expected and allowed: an at-most-once step that crashes during its
+    attempt ends in ``Interrupted``, and a saga may check the outcome of a lost attempt, provided that the run
+    ends the same way.
     """
     plan: Plan[R] = plan_of(workflow, args, options)
     settled: list[tuple[str, Event]] = []
 
-    def listening(world: World, _mocks: Mocks) -> None:
+    def record_events(world: World, _mocks: Mocks) -> None:
         _listen(world, lambda run, event: settled.append((run, event)))
 
-    whole = plan.run(listening)
+    baseline = plan.run(record_events)
     for number, (run, event) in enumerate(settled, 1):
         if not isinstance(event, AttemptClaimed):
-            where = f"behind event {number} ({describe(event)} of {run})"
-            _require_same(whole, _crashed(plan, where, behind=number), where)
-    for number, (name, _) in enumerate(whole.calls):
+            where = f"following event {number} ({describe(event)} of {run})"
+            _require_same(baseline, _run_with_crash(plan, where, after_event=number), where)
+    for number, (name, _) in enumerate(baseline.calls):
         where = f"in attempt {number + 1} of an activity ({name})"
-        _require_same(whole, _crashed(plan, where, attempt=number), where)
-    return whole
+        _require_same(baseline, _run_with_crash(plan, where, attempt=number), where)
+    return baseline
 
 
 def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[str]:
-    """Run a test block again for each event of ``whole``, its run as it is, with a crash after it.
+    """Rerun a test block once for each event of ``whole`` (the crash-free run), with a crash after that event.
 
-    Yields once a run: how it left the history or the time of ``whole``, empty if it did not. An
-    attempt that the crash has lost gets the same outcome, when it would have been; one that may be
-    made once only ends in ``Interrupted`` by its own promise, which is no difference.
+    Yields one string per run: how its history or duration differs from ``whole``, or empty if neither does. A
+    lost attempt is repeated with the same outcome and end time. An at-most-once step ends in ``Interrupted``,
+    which is allowed.
     """
     for number, (run, event) in enumerate(whole.settled, 1):
-        told = _apart(whole, run_trial(trial, compiled, crash_behind=number))
-        where = f"after a crash behind event {number} ({describe(event)} of {run})"
-        yield f"{where}\n{told}" if told else ""
+        report = _compare_verdicts(whole, run_trial(trial, compiled, crash_behind=number))
+        where = f"after a crash following event {number} ({describe(event)} of {run})"
+        yield f"{where}\n{report}" if report else ""
 
 
-def _apart(whole: Verdict, other: Verdict) -> str:
-    if not other.history:
-        return "\n".join(f"  {words}" for _, words in other.wrong)
-    if comparable(other.events) == comparable(whole.events):
-        times = [text(span_of(one.elapsed)) for one in (whole, other)]
-        return "" if times[0] == times[1] else "  it takes {} without it, {} with it".format(*times)
-    if _is_excused(whole.events, other.events):
+def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
+    if not crashed.history:
+        return "\n".join(f"  {message}" for _, message in crashed.wrong)
+    if comparable(crashed.events) == comparable(baseline.events):
+        times = [text(span_of(verdict.elapsed)) for verdict in (baseline, crashed)]
+        return (
+            ""
+            if times[0] == times[1]
+            else "  the run takes {} without the crash, {} with it".format(*times)
+        )
+    if _is_expected_difference(baseline.events, crashed.events):
         return ""
-    return _told(whole.events, other.events)
+    return _describe_difference(baseline.events, crashed.events)
 
 
-def _crashed(plan: Plan[R], where: str, *, behind: int = 0, attempt: int = -1) -> Tested[R]:
-    """Run the plan with one crash; `AssertionError` if the rebuilt run leaves its history."""
+def _run_with_crash(
+    plan: Plan[R], where: str, *, after_event: int = 0, attempt: int = -1
+) -> Tested[R]:
+    """Run the plan with one crash. Raises `AssertionError` if the rebuilt run diverges from its history."""
     worlds: list[World] = []
 
     def prepare(world: World, mocks: Mocks) -> None:
@@ -107,129 +115,137 @@ def _crashed(plan: Plan[R], where: str, *, behind: int = 0, attempt: int = -1) -
         def settled(_run: str, _event: Event) -> None:
             nonlocal count
             count += 1
-            if count == behind:
+            if count == after_event:
                 world.crash_soon(rejoin=True)
 
         lost = False
 
-        def attempting(number: int) -> None:
+        def on_attempt(number: int) -> None:
             nonlocal lost
             if number == attempt and not lost:
                 lost = True
                 world.die()
 
         _listen(world, settled)
-        mocks.attempting = attempting
+        mocks.on_attempt = on_attempt
 
     try:
         return plan.run(prepare)
     except NonDeterminismError as error:
-        found = explain(error.run_id, begin_of(plan.workflow), worlds[0].history(RUN))
-        told = str(error) if found is None else "\n".join(render(found))
+        divergence = explain(error.run_id, begin_of(plan.workflow), worlds[0].history(RUN))
+        report = str(error) if divergence is None else "\n".join(render(divergence))
         raise AssertionError(
-            f"after a crash {where}, the code does not repeat what it had done\n{told}"
+            f"after a crash {where}, the code diverges from its history\n{report}"
         ) from None
 
 
-def _listen(world: World, hear: Any) -> None:
+def _listen(world: World, callback: Any) -> None:
     before = world.settled
 
     def settled(run: RunId, event: Event) -> None:
         before(run, event)
-        hear(run, event)
+        callback(run, event)
 
     world.settled = settled
 
 
 def comparable(events: Iterable[Event]) -> list[bytes]:
-    """Return events as bytes, without what a crash may change.
+    """Encode events for comparison, omitting everything that a crash may change.
 
-    The parts that activities remember are no steps of the workflow, and their results may hold times and ids.
+    `Remembered` events are dropped: they are not workflow steps, and their values may contain times and ids.
     """
     steps = (event for event in events if not isinstance(event, Remembered))
     return [encode(uncounted(event), floats=True) for event in steps]
 
 
 def uncounted(event: Event) -> Event:
-    """Return an event without the traces of an attempt that was lost with its owner.
+    """Return an event without the traces of attempts that were lost in a crash.
 
-    Such an attempt raises the number of the next, changes the backoff, and marks the outcome of a
-    later failure as unknown, also where the failure reaches a parent or ends the run.
+    A lost attempt increments the next attempt's number, changes the backoff, and marks the outcome of a later
+    failure as unknown, even where that failure propagates to a parent or ends the run.
     """
     match event:
         case ActivityEnded(ok=True):
             return event._replace(attempts=0)
         case ActivityEnded():
-            return event._replace(attempts=0, value=_unmarked(_untraced(event.value)))
+            return event._replace(
+                attempts=0, value=_without_unknown_marks(_without_origin(event.value))
+            )
         case AttemptFailed():
-            error = [_unmarked(each) for each in _untraced(event.error)]
+            error = [_without_unknown_marks(each) for each in _without_origin(event.error)]
             return event._replace(attempt=0, lost=0, next_at=Millis(0), error=error)
         case ChildEnded(ok=False):
-            return event._replace(value=_unmarked(_untraced(event.value)))
+            return event._replace(value=_without_unknown_marks(_without_origin(event.value)))
         case RunEnded() if event.status != "completed":
-            return event._replace(value=_unmarked(_untraced(event.value)))
+            return event._replace(value=_without_unknown_marks(_without_origin(event.value)))
         case _:
             return event
 
 
-def _untraced(failure: Any) -> list[Value]:
-    """Return a failure without its origin: an exception that a mock raises again has a longer traceback."""
+def _without_origin(failure: Any) -> list[Value]:
+    """Return a failure without its origin. A mock that raises the same exception twice extends its traceback."""
     return [*failure[:3]]
 
 
-def _unmarked(part: Value) -> Value:
-    """Return a failure, or a part of one, without the marks of unknown outcomes in it and its causes."""
+def _without_unknown_marks(part: Value) -> Value:
+    """Recursively remove the unknown-outcome marks from a failure and its causes."""
     if isinstance(part, list):
-        return [_unmarked(each) for each in part]
+        return [_without_unknown_marks(each) for each in part]
     if isinstance(part, dict):
-        return {k: _unmarked(v) for k, v in part.items() if (k, v) != ("outcome", "unknown")}
+        return {
+            k: _without_unknown_marks(v)
+            for k, v in part.items()
+            if (k, v) != ("outcome", "unknown")
+        }
     return part
 
 
-def _is_excused(whole: Sequence[Event], other: Sequence[Event]) -> bool:
-    """Return whether the histories differ in a way that the engine promises after a crash."""
-    return _was_interrupted(whole, other) or _resolved_a_doubt(whole, other)
+def _is_expected_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
+    """Return whether the histories differ in a way that the engine documents for a crash."""
+    return _was_interrupted(baseline, crashed) or _checked_lost_outcome(baseline, crashed)
 
 
-def _resolved_a_doubt(whole: Sequence[Event], other: Sequence[Event]) -> bool:
-    """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same."""
+def _checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
+    """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same way."""
 
     def checked(events: Sequence[Event]) -> set[str]:
         return {e.path for e in events if isinstance(e, ActivityEnded) and e.path.endswith(OUTCOME)}
 
-    more = checked(other) - checked(whole)
-    return bool(more) and comparable(whole[-1:]) == comparable(other[-1:])
+    extra = checked(crashed) - checked(baseline)
+    return bool(extra) and comparable(baseline[-1:]) == comparable(crashed[-1:])
 
 
-def _was_interrupted(whole: Sequence[Event], other: Sequence[Event]) -> bool:
-    """Return whether the crash met a step that may be attempted once only."""
-    once = {event.path for event in whole if isinstance(event, AttemptClaimed)}
+def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
+    """Return whether the crash interrupted an at-most-once step."""
+    once = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
         isinstance(event, ActivityEnded)
         and event.path in once
         and not event.ok
         and isinstance(event.value, list)
         and event.value[0] == "Interrupted"
-        for event in other
+        for event in crashed
     )
 
 
-def _require_same(whole: Tested[Any], other: Tested[Any], where: str) -> None:
-    same = comparable(whole.events) == comparable(other.events)
-    if same or _is_excused(whole.events, other.events):
+def _require_same(baseline: Tested[Any], crashed: Tested[Any], where: str) -> None:
+    same = comparable(baseline.events) == comparable(crashed.events)
+    if same or _is_expected_difference(baseline.events, crashed.events):
         return
-    found = _told(whole.events, other.events)
-    raise AssertionError(f"after a crash {where}, run {RUN} had another history\n{found}")
+    difference = _describe_difference(baseline.events, crashed.events)
+    raise AssertionError(f"after a crash {where}, run {RUN} had a different history\n{difference}")
 
 
-def _told(whole: Sequence[Event], other: Sequence[Event]) -> str:
-    """Describe the first difference that counts."""
-    found = compare(recorded_steps(whole), recorded_steps(other))
-    if found is not None:
-        return "\n".join(render(found))
-    mine, theirs = ([e for e in each if not isinstance(e, Remembered)] for each in (whole, other))
-    for one, two in zip(mine, theirs, strict=False):
-        if comparable([one]) != comparable([two]):
-            shown = describe if describe(uncounted(one)) != describe(uncounted(two)) else repr
-            return f"  without it: {shown(one)}\n  with it:    {shown(two)}"
-    return f"  {len(mine)} events without the crash, {len(theirs)} with it"
+def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> str:
+    """Describe the first significant difference between two histories."""
+    divergence = compare(recorded_steps(baseline), recorded_steps(crashed))
+    if divergence is not None:
+        return "\n".join(render(divergence))
+    expected, actual = (
+        [e for e in each if not isinstance(e, Remembered)] for each in (baseline, crashed)
+    )
+    for left, right in zip(expected, actual, strict=False):
+        if comparable([left]) != comparable([right]):
+            show = describe if describe(uncounted(left)) != describe(uncounted(right)) else repr
+            return f"  without it: {show(left)}\n  with it:    {show(right)}"
+    return f"  {len(expected)} events without the crash, {len(actual)} with it"

@@ -1,4 +1,4 @@
-"""Keeps the history of a test that has failed, for the debugger."""
+"""Saves the history of a failed test for the debugger."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ if TYPE_CHECKING:
 FOLDER: Final = Path(".raftoral", "failed")
 
 RECENT: Final[deque[tuple[HistoryView, Any]]] = deque(maxlen=3)
-"""The last runs of `raftoral.testing.run` with their code; only pytest knows whether their test fails."""
+"""The latest runs of `raftoral.testing.run`, with their code. The pytest plugin saves them if the test fails."""
 
 
 def keep(title: str, history: HistoryView, code: object) -> str:
-    """Write a history below the current folder; return the command that opens it, or why that failed.
+    """Save a history in `FOLDER`. Return the command that opens it, or a message if there is no such command.
 
-    ``code`` is its Python workflow, or the path of its `.rwf` file. With anything else it opens on its own text.
+    ``code`` is the run's Python workflow or the path of its `.rwf` file. For any other value, the command uses
+    the source stored in the history.
     """
     file = (
         FOLDER / f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-'):.80}-{history.sha256[:6]}.rhx"
@@ -33,18 +34,18 @@ def keep(title: str, history: HistoryView, code: object) -> str:
         (FOLDER / ".gitignore").write_text("*\n")
         file.write_bytes(write_rhx(history))
     except OSError as error:
-        return f"cannot keep the history in {FOLDER}: {error.strerror}"
+        return f"cannot save the history in {FOLDER}: {error.strerror}"
     words = ["raftoral", "repl", str(file)]
     if isinstance(code, Workflow):
         function = code.function
         if "<locals>" in function.__qualname__:
-            return f"{file} has the history; to open it, define {code.name} at the top of a module"
-        home = (
+            return f"{file} has the history; to open it, define {code.name} at module level"
+        module = (
             function.__module__
             if "." in function.__module__
             else relative(function.__code__.co_filename)
         )
-        words += ["--app", f"{home}:{function.__name__}"]
+        words += ["--app", f"{module}:{function.__name__}"]
     elif isinstance(code, str) and code.endswith(".rwf"):
         words += ["--on", code]
     return join_words(words)

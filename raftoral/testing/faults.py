@@ -1,7 +1,7 @@
-"""Fails each attempt of a test block once with each error that its activity may give.
+"""Fault injection: fails each attempt of a test block once with each error that its activity can raise.
 
-What comes of a run is then no longer what the test expects, so one thing is asked of it: that it ends,
-and in a way that its text declares.
+The test's own expectations no longer apply to such a run. The only requirement is that it ends, either
+successfully or with a declared error.
 """
 
 from __future__ import annotations
@@ -41,12 +41,13 @@ _SIMPLEST: Final[dict[str, Any]] = {
 def fault_trial(
     trial: Trial, compiled: Compiled, whole: Verdict, coverage: Coverage | None = None
 ) -> Iterator[str]:
-    """Run a test block again for each attempt of ``whole`` and each failure that it may end in.
+    """Rerun a test block for each attempt of ``whole`` and each error that the attempt can fail with.
 
-    Those are the errors that the activity declares, and Unavailable. Yields once a run: what is
-    wrong with it, empty if it ends well, with an error that its workflow declares, or with one of the
-    language. The mock of a failed attempt is used for the next one. What a test sends to a callback that
-    is not open yet arrives when it opens. ``coverage`` notes what is reached.
+    The errors are those that the activity declares, plus Unavailable. Yields one string per run: a description of
+    the problem, or empty if the run completes or fails with a declared or built-in error.
+
+    The mock of the failed attempt is used for the next attempt. A callback that the test completes too early is
+    completed as soon as it opens. ``coverage`` records the statements and branches that are reached.
     """
     units = [load(unit.ir).unit for unit in compiled.units]
     failures = _failures(units)
@@ -57,48 +58,48 @@ def fault_trial(
     )
     for number, name in enumerate(whole.attempts):
         for failure in failures.get(name, ()):
-            other = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)
-            told = _undeclared(other, {*declared, *ERRORS})
+            verdict = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)
+            problem = _undeclared_failure(verdict, {*declared, *ERRORS})
             where = f"when attempt {number + 1} ({name}) fails with {failure.name}"
-            yield f"{where}\n  {told}" if told else ""
+            yield f"{where}\n  {problem}" if problem else ""
 
 
-def _undeclared(verdict: Verdict, declared: set[str]) -> str:
+def _undeclared_failure(verdict: Verdict, declared: set[str]) -> str:
     last = verdict.events[-1] if verdict.events else None
     if not isinstance(last, RunEnded):
-        return "\n  ".join(words for _, words in verdict.wrong)
+        return "\n  ".join(message for _, message in verdict.wrong)
     if last.status == "completed":
         return ""
     failure = as_error(last.value)
     name = getattr(failure, "name", "Cancelled")
     if name in declared:
         return ""
-    return f"the run ends with {name}; catch it, or let the workflow say `raises {name}`"
+    return f"the run ends with {name}; catch it, or declare `raises {name}` on the workflow"
 
 
 def _failures(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:
-    """Return what each activity of some workflows may fail with."""
-    found: dict[str, list[WorkflowFailed]] = {}
+    """Return the failures to inject, by activity name."""
+    failures: dict[str, list[WorkflowFailed]] = {}
     for unit in units:
         shapes = dict(unit.errors)
-        simplest = Simplest(unit)
+        simplest = SimplestValues(unit)
         for name, _, _, raises, _ in unit.activities:
-            found[name] = [
+            failures[name] = [
                 WorkflowFailed(error, UNAVAILABLE.message, simplest.fields(shapes.get(error, [])))
                 for error in raises
             ]
-            found[name] += [] if "Unavailable" in raises else [UNAVAILABLE]
-    return found
+            failures[name] += [] if "Unavailable" in raises else [UNAVAILABLE]
+    return failures
 
 
 @dataclass(frozen=True, slots=True)
-class Simplest:
-    """Makes the simplest values of the types of a program: zero, empty, none, the first case."""
+class SimplestValues:
+    """Builds the simplest value of each type in a program: zero, empty, none, or the first enum case."""
 
     unit: Unit
 
     def fields(self, fields: Node) -> dict[str, Any]:
-        """Return a value for each field: its default, if it has one."""
+        """Return a value for each field, using its default if it has one."""
         return {
             name: decode_value(default[0]) if default else self.value(kind)
             for name, kind, default in fields

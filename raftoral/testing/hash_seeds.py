@@ -1,7 +1,7 @@
-"""Replays histories in processes of their own, where hashes of text are salted otherwise.
+"""Replays histories in subprocesses with different hash seeds.
 
-The other half is `raftoral.testing.replay_process`: it needs the code and the histories only, so no mock has
-to cross the boundary between the processes.
+The subprocess is `raftoral.testing.replay_process`. It needs only the code and the histories, so no mock has to
+cross the process boundary.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 from raftoral.errors import UsageError
 from raftoral.replay.effects import Workflow
 from raftoral.testing.mocks import Takes
-from raftoral.testing.replay_process import DIFFERS, Where
+from raftoral.testing.replay_process import DIVERGED, Where
 from raftoral.testing.running import Options, Plan, Tested, plan_of
 
 if TYPE_CHECKING:
@@ -32,51 +32,51 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 HASH_SEEDS: Final = ("1", "2")
-"""The salts (PYTHONHASHSEED) of the two processes; sets of text are in another order under each."""
+"""The PYTHONHASHSEED of each subprocess. Sets of strings iterate in a different order under each."""
 
 SECONDS_MAX: Final = 300
 
 
 def run_twice(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
-    """Run ``workflow``, and again with other latencies; replay both in processes of other hash seeds.
+    """Run ``workflow`` twice with different latencies, and replay both histories under other hash seeds.
 
-    The arguments are those of `run`, whose outcome is returned. `AssertionError` names the history that
-    was not repeated, with both sides: the code depends on the order of a set, on a hash, or on what is
-    left from another run. A Python workflow has to be defined at module level.
+    Takes the arguments of `run`, and returns the first run. If a replay diverges, raises `AssertionError` with
+    the history and both sides of the divergence. The code then depends on set order, on a hash, or on state left
+    by another run. A Python workflow must be defined at module level.
     """
     plan: Plan[R] = plan_of(workflow, args, options)
-    where = where_of(workflow)
-    first, second = plan.run(), plan.run(_slower)
+    where = locate(workflow)
+    first, second = plan.run(), plan.run(_add_latencies)
     with TemporaryDirectory() as folder:
         paths = [Path(folder) / name for name in ("first.rhx", "other-latencies.rhx")]
         for path, tested in zip(paths, (first, second), strict=True):
             tested.save(path)
-        found = replayed_elsewhere(paths, where)
-    if found:
-        raise AssertionError(found)
+        report = replayed_elsewhere(paths, where)
+    if report:
+        raise AssertionError(report)
     return first
 
 
-def _slower(world: World, mocks: Mocks) -> None:
-    """Have each attempt take some milliseconds, always the same ones."""
-    chance = Random(1)  # noqa: S311 - the dice of a test
+def _add_latencies(world: World, mocks: Mocks) -> None:
+    """Give each attempt a reproducible random duration of a few milliseconds."""
+    rng = Random(1)  # noqa: S311 - tests must be reproducible
 
     def choose(name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         function = mocks.choose(name, real)
 
-        def slower(*args: Any, **kwargs: Any) -> Any:
+        def delayed(*args: Any, **kwargs: Any) -> Any:
             outcome = function(*args, **kwargs)
-            span = f"{chance.randrange(1, 50)}ms"
-            waits = isinstance(outcome, Takes) or inspect.iscoroutine(outcome)
-            return outcome if waits else Takes(span, outcome)
+            span = f"{rng.randrange(1, 50)}ms"
+            has_duration = isinstance(outcome, Takes) or inspect.iscoroutine(outcome)
+            return outcome if has_duration else Takes(span, outcome)
 
-        return slower
+        return delayed
 
     world.choose = choose
 
 
-def where_of(workflow: Tests[Any]) -> Where:
-    """Return where another process finds a workflow; `UsageError` if it cannot."""
+def locate(workflow: Tests[Any]) -> Where:
+    """Return the location from which a subprocess can load a workflow. Raises `UsageError` if it cannot."""
     if not isinstance(workflow, Workflow):
         return Where()
     function = inspect.unwrap(workflow.function)
@@ -84,20 +84,20 @@ def where_of(workflow: Tests[Any]) -> Where:
     file = inspect.getsourcefile(function)
     if module is None or file is None or workflow not in vars(module).values():
         raise UsageError(
-            f"another process cannot find the workflow {workflow.name}: let it stand at the top of "
-            f"its module, not inside of {function.__qualname__.rpartition('.')[0] or 'a prompt'}"
+            f"another process cannot find the workflow {workflow.name}: define it at module level, "
+            f"not inside {function.__qualname__.rpartition('.')[0] or 'an interactive session'}"
         )
     return Where("", module.__name__, file, workflow.name, workflow.version)
 
 
 def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
-    """Replay histories under each hash seed; return what did not fit, empty if all did.
+    """Replay histories under each hash seed. Return a report of the divergences; empty if there are none.
 
-    `UsageError` with the output of a process that could not find the code, or died.
+    Raises `UsageError` with the output of a subprocess that could not load the code or crashed.
     """
-    found = ""
+    report = ""
     for seed in HASH_SEEDS:
-        done = subprocess.run(  # noqa: S603 - this interpreter, on this library
+        process = subprocess.run(  # noqa: S603 - this interpreter, on this library
             [
                 sys.executable,
                 "-m",
@@ -117,10 +117,10 @@ def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
             timeout=SECONDS_MAX,
             check=False,
         )
-        if done.returncode == DIFFERS:
-            found += f"with PYTHONHASHSEED={seed}, {done.stdout}"
-        elif done.returncode:
+        if process.returncode == DIVERGED:
+            report += f"with PYTHONHASHSEED={seed}, {process.stdout}"
+        elif process.returncode:
             raise UsageError(
-                f"the process that replays with PYTHONHASHSEED={seed} failed\n{done.stderr.strip()}"
+                f"the process that replays with PYTHONHASHSEED={seed} failed\n{process.stderr.strip()}"
             )
-    return found
+    return report

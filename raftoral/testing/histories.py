@@ -1,7 +1,7 @@
-"""Replays stored histories on the code of today, so that a change which breaks a live run is seen.
+"""Replays stored histories on the current code, to detect changes that would break live runs.
 
-A history is an `.rhx` file: exported from a cluster (`raftoral history RUN --export FILE`), or saved
-by a test (`Tested.save`).
+A history is an `.rhx` file, exported from a cluster (`raftoral history RUN --export FILE`) or saved by a test
+(`Tested.save`).
 """
 
 from __future__ import annotations
@@ -32,29 +32,29 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
     from raftoral.security.keys import Codec
 
-_UNWATCHED: Final = nullcontext()
+_NO_WATCHDOG: Final = nullcontext()
 
 Code: TypeAlias = "Workflow[..., Any] | Registry | Definition | None"
-"""What a history is replayed on; None is the `.rwf` code that the history carries itself."""
+"""The code to replay a history on. None means the `.rwf` code stored in the history."""
 
 
 def replay(path: str | Path, code: Code = None) -> None:
-    """Require that ``code`` repeats the history in the file ``path``; pure, no activity is called.
+    """Assert that the history in the file ``path`` replays on ``code``. No activity is called.
 
-    `AssertionError` says what was inserted, removed, moved, renamed or changed, with the table of
-    both sides and the lines. `UsageError` for a file that is no history, or code that does not
-    belong to it.
+    On a divergence, raises `AssertionError` that says what was inserted, removed, moved, renamed or changed, with
+    a table of both sides and the source lines. Raises `UsageError` if the file is not a history, or if the code
+    is for another workflow.
     """
-    found = departure(load(path), code)
-    if found is not None:
-        told = "\n".join(render(found))
-        raise AssertionError(f"the history in {path} does not fit the code\n{told}")
+    difference = departure(load(path), code)
+    if difference is not None:
+        report = "\n".join(render(difference))
+        raise AssertionError(f"the code diverges from the history in {path}\n{report}")
 
 
 def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
-    """Return a stored history; `UsageError` if the file cannot be read or holds none.
+    """Read a stored history. Raises `UsageError` if the file is unreadable or is not a history.
 
-    An encrypted one needs its ``codec``, or the key file in ``RAFTORAL_ENCRYPTION``.
+    An encrypted history needs its ``codec``, or the key file named by ``RAFTORAL_ENCRYPTION``.
     """
     try:
         view = read_rhx(Path(path).read_bytes())
@@ -63,42 +63,42 @@ def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except CorruptionError as error:
-        raise UsageError(f"{path} is no history that can be read: {error}") from None
+        raise UsageError(f"{path} is not a readable history: {error}") from None
     return readable(view, codec)
 
 
 def departure(view: HistoryView, code: Code = None) -> Divergence | None:
-    """Return why ``code`` does not repeat a history; None if it does."""
+    """Return the divergence of ``code`` from a history, or None if the history replays."""
     return explain(RunId(view.run_id), begin_of(chosen(view, code)), view.events)
 
 
 def misfit(
-    view: HistoryView, code: Code = None, watchdog: AbstractContextManager[None] = _UNWATCHED
+    view: HistoryView, code: Code = None, watchdog: AbstractContextManager[None] = _NO_WATCHDOG
 ) -> list[str]:
-    """Return why a node could not go on with a run on ``code``, as lines; none if it could.
+    """Return lines that explain why a node could not continue a run on ``code``; empty if it could.
 
-    This is the replay that a node does; what differs is looked for only if it fails. A started ``watchdog``
-    ends code that computes without end, as on a node.
+    This replays as a node does, and analyses the difference only if that fails. A started ``watchdog`` interrupts
+    infinite loops, as on a node.
     """
-    found_code = chosen(view, code)
-    run_id, begin = RunId(view.run_id), begin_of(found_code)
+    selected = chosen(view, code)
+    run_id, begin = RunId(view.run_id), begin_of(selected)
     replay = Replay(run_id, begin, known=view.events)
     try:
-        _check_input(found_code, decode(view.events[0]))
+        _check_input(selected, decode(view.events[0]))
         with watchdog:
             replay.feed_all(view.events)
     except NonDeterminismError as error:
         try:
             with watchdog:
-                found = explain(run_id, begin, view.events)
+                difference = explain(run_id, begin, view.events)
         except StepTooLong:
-            found = None
-        if found is None:
+            difference = None
+        if difference is None:
             return str(error).splitlines()
-        first, *more = render(found)
-        return [f"{first} ({found.line})" if found.line else first, *more]
+        first, *more = render(difference)
+        return [f"{first} ({difference.line})" if difference.line else first, *more]
     except StepTooLong:
-        return ["the code computes without end between two steps"]
+        return ["the code runs too long between two steps; it may have an infinite loop"]
     except Exception as error:
         return [f"the replay fails: {type(error).__name__}: {error}"]
     finally:
@@ -107,7 +107,7 @@ def misfit(
 
 
 def _check_input(code: Workflow[..., Any] | Definition, first: Event) -> None:
-    """Raise `InvalidInput` if the code takes another input than the run has."""
+    """Raise `InvalidInput` if the code does not accept the run's input."""
     if isinstance(first, RunStarted):
         if isinstance(code, Definition):
             language.decode_input(code.ir, first.input)
@@ -116,9 +116,9 @@ def _check_input(code: Workflow[..., Any] | Definition, first: Event) -> None:
 
 
 def undo_differs(view: HistoryView, code: Code) -> str:
-    """Return which completed step of a run ``code`` would undo in another way than the run's own code does.
+    """Describe a completed step that ``code`` would compensate differently from the run's own code.
 
-    Empty if there is none, or if a history of a Python workflow does not have that code with it.
+    Returns an empty string if there is none, or if the history does not contain its own code (as for Python).
     """
     if not view.ir or view.kind == "python":
         return ""
@@ -133,7 +133,7 @@ def undo_differs(view: HistoryView, code: Code) -> str:
 
 
 def begin_of(code: Workflow[..., Any] | Definition) -> Begin:
-    """Return what starts a run of a workflow."""
+    """Return the function that starts a run of a workflow."""
     if isinstance(code, Definition):
         ir = code.ir
 
@@ -150,25 +150,27 @@ def begin_of(code: Workflow[..., Any] | Definition) -> Begin:
 
 
 def chosen(view: HistoryView, code: Code) -> Workflow[..., Any] | Definition:
-    """Return the code that a history belongs to; `UsageError` if it is another, or none is given."""
+    """Select the code to replay a history on. Raises `UsageError` if it is missing or is another workflow."""
     carries_code = view.kind != "python" and bool(view.ir)
     if isinstance(code, Registry):
         found = code.workflows.get((view.name, view.version))
         if found is None and not carries_code:
-            known = ", ".join(f"{name} version {number}" for name, number in code.workflows)
+            available = ", ".join(f"{name} version {number}" for name, number in code.workflows)
             raise UnknownDefinition(
                 f"the application registers no workflow {view.name} version {view.version}; "
-                f"it has {known or 'none'}"
+                f"it has {available or 'none'}"
             )
         code = None if carries_code else found
     if code is not None:
         if code.name != view.name:
-            raise UsageError(f"run {view.run_id} is one of {view.name}, not of {code.name}")
+            raise UsageError(
+                f"run {view.run_id} belongs to the workflow {view.name}, not to {code.name}"
+            )
         return code
     if not carries_code:
         raise UsageError(
-            f"run {view.run_id} is one of the Python workflow {view.name} version {view.version}; "
-            "give its workflow, or the registry that has it"
+            f"run {view.run_id} belongs to the Python workflow {view.name} version {view.version}; "
+            "pass that workflow, or a registry that has it"
         )
-    kept = (view.meaning_hash, "", view.source, view.ir)
-    return Definition(view.name, view.version, "rwf", *kept)
+    stored = (view.meaning_hash, "", view.source, view.ir)
+    return Definition(view.name, view.version, "rwf", *stored)

@@ -1,7 +1,7 @@
-"""Runs one workflow in a test: mocked activities, signals in time, a clock that jumps.
+"""Runs one workflow in a test, with mocked activities, scheduled signals and a virtual clock.
 
-Owns `run` and what it gives back. The run itself is that of a `World`: the engine's own machine, replay
-and decisions, so its history is the one that a cluster would have.
+The run executes in a `World`, which uses the engine's own state machine, replay and decision rules. Its history
+is therefore the same as on a cluster.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 RUN: Final = "run"
-"""The id of a tested run, unless a test gives another."""
+"""The default id of a run under test."""
 
 Tests: TypeAlias = "Workflow[..., R] | Definition"
-"""What can be tested: a Python workflow, or a compiled `.rwf` one (see `rwf`)."""
+"""A testable workflow: a Python workflow, or a compiled `.rwf` workflow (see `rwf`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """A signal that is sent ``after`` that time, counted from the start of the run."""
+    """A signal to send. ``after`` is measured from the start of the run."""
 
     name: str
     payload: Any = None
@@ -54,7 +54,7 @@ class Signal:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An update that is sent ``after`` that time, counted from the start of the run."""
+    """An update to send. ``after`` is measured from the start of the run."""
 
     name: str
     payload: Any = None
@@ -62,9 +62,9 @@ class Request:
 
 
 class InTurn:
-    """A mock that gives one outcome after the other; the last one repeats.
+    """A mock that produces its outcomes in order, then repeats the last one.
 
-    Each outcome is what a mock may be: a value, an exception, a function, or `Takes`.
+    Each outcome can be any kind of mock: a value, an exception, a function, or `Takes`.
     """
 
     def __init__(self, *outcomes: Any) -> None:
@@ -75,12 +75,13 @@ class InTurn:
 
 @dataclass(frozen=True, slots=True)
 class Tested(Generic[R]):
-    """What became of a run. ``calls`` are the attempts of activities: name and arguments.
+    """The outcome of a test run.
 
-    ``times`` say when each event of the history was settled.
-
-    ``status`` is ``completed``, ``failed``, ``cancelled``, or ``running`` if nothing could continue; then
-    ``waits`` says what it waits for. ``clock`` is when it came to rest.
+    - ``status``: ``completed``, ``failed``, ``cancelled``, or ``running`` if the run is blocked.
+    - ``waits``: the steps that a blocked run is waiting for.
+    - ``calls``: the name and arguments of each activity attempt.
+    - ``times``: the time at which each event of the history was settled.
+    - ``clock``: the virtual time at which nothing was left to do.
     """
 
     status: str
@@ -99,14 +100,14 @@ class Tested(Generic[R]):
 
     @property
     def result(self) -> R:
-        """What the run returned, by its declared type; raises its failure if it failed.
+        """The run's result, converted to its declared type.
 
-        `UsageError` if it has not ended, with what it waits for.
+        Raises the run's error if it failed, or `UsageError` with its pending steps if it has not ended.
         """
         last = decode(self.history[-1])
         if not isinstance(last, RunEnded):
             waits = "; ".join(self.waits) or "nothing"
-            raise UsageError(f"the run has not ended, it waits for: {waits}")
+            raise UsageError(f"the run has not ended; it waits for: {waits}")
         if last.status != "completed":
             raise thrown(last.value)
         result: R = result_as(last.value, self.kind)
@@ -114,32 +115,32 @@ class Tested(Generic[R]):
 
     @property
     def cells(self) -> dict[str, Any]:
-        """The value of each checkpoint, by its path; objects as plain data."""
+        """The value of each checkpoint, by path. Objects are returned as plain data."""
         sets = [event for event in self.events if isinstance(event, CellSet)]
         return {event.path: result_as(event.value) for event in sets}
 
     @property
     def log(self) -> list[str]:
-        """The lines that it wrote."""
+        """The lines that the run logged."""
         return [event.text for event in self.events if isinstance(event, Logged)]
 
     def save(self, path: str | Path) -> None:
-        """Write the history as a new `.rhx` file, for `replay`; one that exists is never replaced."""
+        """Write the history to a new `.rhx` file, for `replay`. An existing file is never overwritten."""
         view = exported(RUN, self.definition, self.history, self.times)
         try:
             with Path(path).open("xb") as file:
                 file.write(write_rhx(view))
         except FileExistsError:
             raise UsageError(
-                f"{path} exists, and a stored history is never rewritten: later releases have to "
-                "replay it as it is. Give the new one another name"
+                f"{path} exists, and a stored history is never overwritten, because later releases must "
+                "replay it unchanged; choose another name"
             ) from None
 
 
 def rwf(path: str | Path, name: str = "") -> Definition:
-    """Return the workflow of a `.rwf` file, compiled; by its ``name`` if the file has several.
+    """Compile a `.rwf` file and return its workflow. Give a ``name`` if the file has several.
 
-    `UsageError` with the reports if it does not compile.
+    Raises `UsageError` with the diagnostics if the file does not compile.
     """
     try:
         source = Source.from_bytes(str(path), Path(path).read_bytes())
@@ -149,23 +150,27 @@ def rwf(path: str | Path, name: str = "") -> Definition:
     if compiled.has_errors:
         report = render_all(compiled.diagnostics, compiled.source).rstrip()
         raise UsageError(f"{path} does not compile\n{report}")
-    found = [unit for unit in compiled.units if name in ("", unit.name)]
-    if len({unit.name for unit in found}) != 1:
-        known = ", ".join(sorted({unit.name for unit in compiled.units})) or "none"
-        raise UsageError(f"say which workflow of {path} is meant; it has {known}")
-    return rwf_definition(max(found, key=lambda unit: unit.version))
+    units = [unit for unit in compiled.units if name in ("", unit.name)]
+    if len({unit.name for unit in units}) != 1:
+        names = ", ".join(sorted({unit.name for unit in compiled.units})) or "none"
+        raise UsageError(f"name the workflow of {path} to use; it has {names}")
+    return rwf_definition(max(units, key=lambda unit: unit.version))
 
 
 class Options(TypedDict, total=False):
-    """What a test may say about a run, beside the workflow and its arguments.
+    """The keyword arguments of `run`.
 
-    ``input`` gives the arguments by name. ``mocks`` says what each activity gives, by the activity,
-    its function or its name: a value, an exception to raise, a function of its arguments, `Takes` for
-    one that takes time, `InTurn` for several. An activity that is not mocked ends the test with a
-    `UsageError`, unless ``real`` lets it run. ``signals`` (a map sends them at once) and ``updates``
-    are sent at their time; ``callbacks`` maps the path of a callback to what completes it (`Takes` for
-    later). ``clock`` is when the run begins (with a zone), ``seed`` decides chance, ``children`` are
-    the workflows that it calls, and ``registry`` is an application's own.
+    - ``input``: the workflow's arguments, by name.
+    - ``mocks``: the mock of each activity, keyed by the activity, its function or its name. A mock is a value, an
+      exception to raise, a function of the arguments, `Takes` (with a duration), or `InTurn` (a sequence).
+    - ``real``: run unmocked activities. Otherwise calling one ends the test with a `UsageError`.
+    - ``signals``, ``updates``: sent at their scheduled times. A mapping of signals is sent immediately.
+    - ``callbacks``: the outcome of each callback, by path. Use `Takes` to delay it.
+    - ``cancel_after``: cancel the run after this duration.
+    - ``clock``: the start time of the run, with a time zone.
+    - ``seed``: the random seed.
+    - ``children``: the workflows that the run calls.
+    - ``registry``: the application's registry.
     """
 
     input: Mapping[str, Any]
@@ -182,15 +187,15 @@ class Options(TypedDict, total=False):
 
 
 def run(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
-    """Run ``workflow`` on these arguments until nothing is left to do, and return what became of it.
+    """Run ``workflow`` with these arguments until it ends or is blocked, and return the outcome.
 
-    The clock jumps to the next event, so waiting takes no time. See `Options`.
+    The virtual clock jumps to the next event, so waiting takes no real time. See `Options`.
     """
     return plan_of(workflow, args, options).run()
 
 
 def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan[R]:
-    """Return what `run` runs; `UsageError` for options that cannot be."""
+    """Build the `Plan` for the arguments of `run`. Raises `UsageError` for invalid options."""
     if args and "input" in options:
         raise UsageError("give the input by position or by name, not both")
     signals = options.get("signals", ())
@@ -198,7 +203,7 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
         signals = [Signal(name, payload) for name, payload in signals.items()]
     clock = options.get("clock")
     if clock is not None and clock.tzinfo is None:
-        raise UsageError("clock needs a zone, such as datetime(2026, 1, 1, tzinfo=UTC)")
+        raise UsageError("clock needs a time zone, such as datetime(2026, 1, 1, tzinfo=UTC)")
     return Plan(
         workflow,
         dict(options["input"]) if "input" in options else list(args),
@@ -210,28 +215,30 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
         options.get("cancel_after"),
         BEGINNING if clock is None else Millis(millis_since_epoch(clock)),
         options.get("seed", 0),
-        *_everything(workflow, options),
+        *_collect_workflows(workflow, options),
     )
 
 
-def _everything(workflow: Tests[Any], options: Options) -> tuple[Registry, tuple[Definition, ...]]:
-    """Return a registry with all Python workflows of a test, and its other definitions."""
+def _collect_workflows(
+    workflow: Tests[Any], options: Options
+) -> tuple[Registry, tuple[Definition, ...]]:
+    """Return a registry with all Python workflows of a test, and the test's `.rwf` definitions."""
     tested = [workflow, *options.get("children", ())]
     registry = options.get("registry") or Registry()
-    for one in tested:
-        known = isinstance(one, Workflow) and registry.workflows.get((one.name, one.version))
-        if isinstance(one, Workflow) and known is not one:
-            registry.add_workflow(one)
-    return registry, tuple(one for one in tested if isinstance(one, Definition))
+    for each in tested:
+        known = isinstance(each, Workflow) and registry.workflows.get((each.name, each.version))
+        if isinstance(each, Workflow) and known is not each:
+            registry.add_workflow(each)
+    return registry, tuple(each for each in tested if isinstance(each, Definition))
 
 
-# ------------------------------------------------------------------ one run, again and again
+# ------------------------------------------------------------------ repeatable runs
 @dataclass(frozen=True, slots=True)
 class Plan(Generic[R]):
-    """Everything that a run needs, so that it can be run again from the beginning."""
+    """The complete configuration of a test run, which can be run any number of times."""
 
     workflow: Tests[R]
-    given: object
+    input: object
     mocks: Mapping[Any, Any]
     real: bool
     signals: tuple[Signal, ...]
@@ -244,16 +251,16 @@ class Plan(Generic[R]):
     definitions: tuple[Definition, ...]
 
     def run(self, prepare: Callable[[World, Mocks], None] | None = None) -> Tested[R]:
-        """Run it in a world of its own; ``prepare`` is given the world before it begins."""
+        """Run the plan in a new `World`. ``prepare`` is called before the run starts."""
         mocks = Mocks(self.mocks, real=self.real)
         world = World(self.registry, definitions=self.definitions, seed=self.seed, start=self.start)
         world.choose = mocks.choose
-        world.settled = self._completing(world)
+        world.settled = self._callback_hook(world)
         if prepare is not None:
             prepare(world, mocks)
         try:
-            world.start(self.workflow.name, self.given, version=self.workflow.version, run_id=RUN)
-            self._plan(world)
+            world.start(self.workflow.name, self.input, version=self.workflow.version, run_id=RUN)
+            self._schedule(world)
             world.run()
             return Tested(
                 world.status(RUN),
@@ -263,7 +270,7 @@ class Plan(Generic[R]):
                 tuple(world.waits(RUN)),
                 instant_of(world.clock),
                 world.definition_of(RUN),
-                self._kind(),
+                self._result_type(),
             )
         except NotMocked as missing:
             raise UsageError(str(missing)) from None
@@ -272,22 +279,24 @@ class Plan(Generic[R]):
                 RECENT.append((history, self.workflow))
             world.close()
 
-    def _kind(self) -> Any:
+    def _result_type(self) -> Any:
         return flow_result(self.workflow.function) if isinstance(self.workflow, Workflow) else Any
 
-    def _plan(self, world: World) -> None:
+    def _schedule(self, world: World) -> None:
         for signal in self.signals:
             send = partial(world.signal, RUN, signal.name, signal.payload)
-            world.at(signal.after, _told(f"signal {signal.name}", signal.after, send))
+            world.at(signal.after, _with_context(f"signal {signal.name}", signal.after, send))
         for request in self.updates:
-            ask = partial(world.update, RUN, request.name, request.payload)
-            world.at(request.after, _told(f"update {request.name}", request.after, ask))
+            send_update = partial(world.update, RUN, request.name, request.payload)
+            world.at(
+                request.after, _with_context(f"update {request.name}", request.after, send_update)
+            )
         if self.cancel_after is not None:
             cancel = partial(world.cancel, RUN, "the test cancels it")
-            world.at(self.cancel_after, _told("cancellation", self.cancel_after, cancel))
+            world.at(self.cancel_after, _with_context("cancellation", self.cancel_after, cancel))
 
-    def _completing(self, world: World) -> Callable[[str, Event], None]:
-        """Return what completes each callback that the test has something for."""
+    def _callback_hook(self, world: World) -> Callable[[str, Event], None]:
+        """Return a `World.settled` hook that completes each callback for which the test gives an outcome."""
 
         def settled(run_id: str, event: Event) -> None:
             if run_id == RUN and isinstance(event, CallbackOpened) and event.path in self.callbacks:
@@ -299,17 +308,17 @@ class Plan(Generic[R]):
         return settled
 
 
-def _told(what: str, after: Span, do: Callable[[], object]) -> Callable[[], object]:
-    """Return ``do`` with a refusal that names what the test wanted, and when."""
+def _with_context(what: str, after: Span, action: Callable[[], object]) -> Callable[[], object]:
+    """Wrap ``action`` so that a `UsageError` names the scheduled action and its time."""
 
-    def told() -> object:
+    def wrapper() -> object:
         try:
-            return do()
+            return action()
         except UsageError as error:
             at = format_span(as_span(after))
-            raise UsageError(f"the {what} that the test has at {at}: {error}") from None
+            raise UsageError(f"the test's {what} at {at}: {error}") from None
 
-    return told
+    return wrapper
 
 
 def _complete(world: World, token: str, value: Any) -> None:
@@ -320,28 +329,28 @@ def _complete(world: World, token: str, value: Any) -> None:
 
 
 class NotMocked(BaseException):
-    """The test has no mock for an activity: the test ends, even if the workflow catches errors."""
+    """An activity has no mock. As a `BaseException`, this ends the test even if the workflow catches errors."""
 
 
 class Mocks:
-    """The mocks of one run, by the names of activities, with where each `InTurn` stands.
+    """The mocks of one run by activity name, and the current position of each `InTurn`.
 
-    ``attempting`` is called with the number of each attempt before it begins.
+    ``on_attempt`` is called with the number of each attempt before it starts.
     """
 
-    def __init__(self, given: Mapping[Any, Any], *, real: bool) -> None:
-        self._given = {_name(key): mock for key, mock in given.items()}
+    def __init__(self, mocks: Mapping[Any, Any], *, real: bool) -> None:
+        self._mocks = {_name(key): mock for key, mock in mocks.items()}
         self._real = real
-        self._turns: dict[str, int] = {}
+        self._positions: dict[str, int] = {}
         self._count = 0
-        self.attempting: Callable[[int], None] = lambda _number: None
+        self.on_attempt: Callable[[int], None] = lambda _number: None
 
     def choose(self, name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
-        """Return what is called for the activity ``name``; see `World.choose`."""
+        """Return the function to call for the activity ``name``. See `World.choose`."""
         self._count += 1
-        self.attempting(self._count - 1)
-        if name in self._given:
-            return outcome_of(self._in_turn(name, self._given[name]))
+        self.on_attempt(self._count - 1)
+        if name in self._mocks:
+            return outcome_of(self._next_outcome(name, self._mocks[name]))
         if self._real and real is not None:
             return real
         raise NotMocked(
@@ -349,14 +358,14 @@ class Mocks:
             f"mocks={{{name!r}: ...}}" + ("" if self._real else ", or real=True to run it")
         )
 
-    def _in_turn(self, name: str, mock: Any) -> Any:
+    def _next_outcome(self, name: str, mock: Any) -> Any:
         if not isinstance(mock, InTurn):
             return mock
-        turn = self._turns.get(name, 0)
-        self._turns[name] = turn + 1
-        return mock.outcomes[min(turn, len(mock.outcomes) - 1)]
+        position = self._positions.get(name, 0)
+        self._positions[name] = position + 1
+        return mock.outcomes[min(position, len(mock.outcomes) - 1)]
 
 
 def _name(key: Any) -> str:
-    """Return the name that an activity, its function or its own name stands for."""
+    """Return the activity name for a key of ``mocks``: an activity, its function, or its name."""
     return key if isinstance(key, str) else invocation_of(key, (), {}).activity

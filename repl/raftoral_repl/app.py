@@ -1,4 +1,4 @@
-"""The loops around the commands: a conversation, and a script. No terminal library is needed here."""
+"""The two command loops: interactive sessions and scripts. Neither needs a terminal library."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from raftoral.errors import RaftoralError
 from raftoral_repl import words
 from raftoral_repl.commands import execute
-from raftoral_repl.commands.table import Unexpected
+from raftoral_repl.commands.table import ExpectationFailed
 from raftoral_repl.suggest import is_complete
 from raftoral_repl.words import Line, printable
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
     from raftoral_repl.session import Session
 
-UNEXPECTED, DIVERGED, BAD_SCRIPT = 1, 2, 3
-"""The exit codes of a script; the highest one counts."""
+EXPECTATION_FAILED, DIVERGED, BAD_SCRIPT = 1, 2, 3
+"""The exit codes of a script. If several apply, the highest wins."""
 
 
 class Terminal(Protocol):
-    """Where commands come from and output goes."""
+    """The source of commands and the destination of output."""
 
     def read(self) -> str:
-        """Return the next command; `EOFError` if there is none."""
+        """Return the next command. Raises `EOFError` at the end of the input."""
         ...
 
     def write(self, line: Line) -> None:
@@ -33,7 +33,7 @@ class Terminal(Protocol):
 
 
 class Pipe:
-    """A `Terminal` without an editor or colours. With ``echo`` it prints the commands too, as a transcript."""
+    """A `Terminal` without line editing or colours. With ``echo`` it also prints the commands, as a transcript."""
 
     def __init__(self, session: Session, lines: Iterable[str], *, echo: bool = True) -> None:
         self._session, self._lines, self._echo = session, iter(lines), echo
@@ -41,57 +41,64 @@ class Pipe:
     def read(self) -> str:
         if not self._echo:
             print(self._session.prompt, end="", flush=True)
-        _, text = next(commands_of(self._lines), (0, None))
+        _, text = next(read_commands(self._lines), (0, None))
         if text is None:
             raise EOFError
         if self._echo:
-            say(self, [self._session.prompt + text])
+            write_lines(self, [self._session.prompt + text])
         return text
 
     def write(self, line: Line) -> None:
         print(line.text, flush=True)
 
 
-def commands_of(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield each command with the number of its last line."""
-    begun: list[str] = []
+def read_commands(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
+    """Join continuation lines, and yield each command with the number of its last line."""
+    buffered: list[str] = []
     for number, line in enumerate(lines, 1):
-        begun.append(line.rstrip("\r\n"))
-        if is_complete("\n".join(begun)):
-            yield number, "\n".join(begun)
-            begun = []
-    if begun:
-        yield number, "\n".join(begun)
+        buffered.append(line.rstrip("\r\n"))
+        if is_complete("\n".join(buffered)):
+            yield number, "\n".join(buffered)
+            buffered = []
+    if buffered:
+        yield number, "\n".join(buffered)
 
 
-def say(terminal: Terminal, lines: Iterable[Line | str]) -> None:
-    """Write lines, each as soon as it is there."""
+def write_lines(terminal: Terminal, lines: Iterable[Line | str]) -> None:
+    """Write each line as soon as it is produced."""
     for line in printable(lines):
         terminal.write(line)
 
 
 def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
-    """Answer commands until the user leaves. ``problem`` says why no run could be opened."""
-    say(terminal, [Line(f"error: {problem}", "error")] if problem else [])
+    """Execute commands until the user quits. ``problem`` is the error, if no run could be opened."""
+    write_lines(terminal, [Line(f"error: {problem}", "error")] if problem else [])
     if session.opened or (session.sources.draft and not problem):
-        say(terminal, words.opened(session))
+        write_lines(terminal, words.opened(session))
     elif session.sources.draft:
-        say(terminal, [Line("correct it and save; in a pipe, type `reload`", "note")])
+        write_lines(
+            terminal, [Line("fix the file and save it; in a pipe, then type `reload`", "note")]
+        )
     else:
-        say(terminal, ["`open` opens a run, `runs` and `help` list more"])
+        write_lines(
+            terminal, ["`open` opens a run, `runs` lists the runs, and `help` lists the commands"]
+        )
     while True:
         try:
-            say(terminal, execute(session, terminal.read()))
+            write_lines(terminal, execute(session, terminal.read()))
         except EOFError:
             return
         except KeyboardInterrupt:
-            say(terminal, [Line("interrupted; `quit` or Ctrl-D leaves", "note")])
+            write_lines(terminal, [Line("interrupted; `quit` or Ctrl-D exits", "note")])
         except RaftoralError as error:
-            say(terminal, [Line(f"error: {error}", "error")])
+            write_lines(terminal, [Line(f"error: {error}", "error")])
 
 
 class Checked(NamedTuple):
-    """One command of a script with its output. ``wrong`` says why it gives the script the exit ``code``."""
+    """The outcome of one script command. If the exit ``code`` is not 0, ``wrong`` is the reason.
+
+    The field names are the keys of `raftoral debug --format json`.
+    """
 
     line: int
     prompt: str
@@ -102,22 +109,22 @@ class Checked(NamedTuple):
 
 
 def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
-    """Run commands up to the first bad one. A divergence that no `expect-diverge` names is reported last."""
+    """Run commands until one is invalid, then report each divergence that no `expect-diverge` has covered."""
     seen = dict.fromkeys(session.run.histories if session.opened else ())
-    for number, text in commands_of(lines):
+    for number, text in read_commands(lines):
         if not text.strip() or text.lstrip().startswith("#"):
             continue
-        done = Checked(number, session.prompt, text.strip(), [])
+        result = Checked(number, session.prompt, text.strip(), [])
         try:
-            done.output.extend(line.text for line in execute(session, text))
+            result.output.extend(line.text for line in execute(session, text))
         except EOFError:
             break
-        except Unexpected as error:
-            done = done._replace(code=UNEXPECTED, wrong=str(error))
+        except ExpectationFailed as error:
+            result = result._replace(code=EXPECTATION_FAILED, wrong=str(error))
         except RaftoralError as error:
-            yield done._replace(code=BAD_SCRIPT, wrong=str(error))
+            yield result._replace(code=BAD_SCRIPT, wrong=str(error))
             return
-        yield done
+        yield result
         if session.opened:
             seen[session.run.current] = None
     for history in seen:

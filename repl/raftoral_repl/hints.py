@@ -1,8 +1,8 @@
-"""What a tree of runs waits for, and what the user can type about it."""
+"""Lists the pending steps of a tree of runs, and suggests commands that complete them."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.replay.waits import (
     CallbackWait,
@@ -20,9 +20,12 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import Wait
     from raftoral_repl.history import History, Route
 
+REPEATED_MAX: Final = 40
+"""A longer sample value is shown only for `answer`, not again for `mock`."""
 
-class Open(NamedTuple):
-    """A step that the run at ``route`` waits for."""
+
+class PendingStep(NamedTuple):
+    """A pending step of the run at ``route``."""
 
     route: Route
     history: History
@@ -30,40 +33,55 @@ class Open(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Its activity, workflow, signal or update."""
+        """The name of the step's activity, workflow, signal or update."""
         return self.history.trace.name_of(self.wait.path)
 
     @property
-    def takes_answer(self) -> bool:
-        """Whether `answer` is meant for it: a child that runs here ends by itself."""
+    def needs_result(self) -> bool:
+        """Whether the command `answer` applies. A child that runs locally needs none."""
         is_call = isinstance(self.wait, ComputeWait | ChildWait | CallbackWait)
         return is_call and self.wait.path not in self.history.children
 
 
-def open_steps(history: History, route: Route = ()) -> Iterator[Open]:
-    """Yield what a run and those below it wait for."""
-    for below, each in history.tree(route):
-        if not each.is_over:
-            yield from (Open(below, each, wait) for wait in each.trace.waits.values())
+def pending_steps(history: History, route: Route = ()) -> Iterator[PendingStep]:
+    """Yield the pending steps of a run and its descendants."""
+    for child_route, each in history.tree(route):
+        if not each.has_ended:
+            yield from (PendingStep(child_route, each, wait) for wait in each.trace.waits.values())
 
 
-def hint(step: Open, *, is_first: bool) -> str:
-    """Return what to type for a step. The first one that takes an answer needs no key."""
+def hint(step: PendingStep, *, is_first: bool) -> str:
+    """Return the commands to suggest for a step. ``is_first``: `answer` selects this step without a key.
+
+    Each command works as printed. If there is no valid sample value, its type is shown in angle brackets.
+    """
     wait, code = step.wait, step.history.trace.code
-    due = getattr(wait, "due", None) or getattr(wait, "not_before", None) or 0
-    left = due - step.history.clock
-    advance = [f"`advance` ({format_span(span_of(left))})"] if left > 0 else []
     if isinstance(wait, SignalWait | UpdateWait):
-        noun = "signal" if isinstance(wait, SignalWait) else "update"
-        ways = [f"`{noun} {code.call_text(step.name, code.mail_fields(wait))}`"]
+        verb = "signal" if isinstance(wait, SignalWait) else "update"
+        if (arguments := code.example(wait)) is None:
+            fields = {name: f"<{kind}>" for name, kind in code.message_fields(wait).items()}
+            commands = [f"`{verb} {code.call_text(step.name, fields)}`"]
+        else:
+            commands = [f"`{verb} {step.name}({arguments})`"]
     elif isinstance(wait, TimerWait):
-        ways = []
-    elif step.takes_answer:
-        key = "" if is_first else f"{wait.path} "
-        ways = [f"`answer {key}result = {code.result_text(wait)}`", f"`answer {key}fails ERROR`"]
-        ways += ["`mock`"] * (not isinstance(wait, CallbackWait))
-        ways += ["`real`"] * isinstance(wait, ComputeWait)
+        commands = []
+    elif step.needs_result:
+        commands = _result_commands(step, "" if is_first else "/".join((*step.route, wait.path)))
     else:
         return ""
-    *most, last = ways + advance or [""]
+    due = getattr(wait, "due", None) or getattr(wait, "not_before", None) or 0
+    if (remaining := due - step.history.clock) > 0:
+        commands.append(f"`advance` ({format_span(span_of(remaining))})")
+    *most, last = commands or [""]
     return last and f"type {', '.join(most)}{' or ' * bool(most)}{last}"
+
+
+def _result_commands(step: PendingStep, key: str) -> list[str]:
+    wait, code = step.wait, step.history.trace.code
+    value, selector = code.example(wait) or f"<{code.result_text(wait)}>", key and f" {key}"
+    commands = [f"`answer{selector} result = {value}`", f'`answer{selector} fails "reason"`']
+    if not isinstance(wait, CallbackWait) and len(value) <= REPEATED_MAX:
+        commands.append(f"`mock {step.name} returns {value}`")
+    if isinstance(wait, ComputeWait) and wait.effect.call.function and not wait.effect.call.unbound:
+        commands.append(f"`real{selector}`")
+    return commands

@@ -1,4 +1,4 @@
-"""A history with its times, its origin and the histories of its children: one tree of runs."""
+"""A tree of runs: a history with its timestamps, its origin and the histories of its children."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 Outcome: TypeAlias = "Value | BaseException"
 Route: TypeAlias = "tuple[str, ...]"
-"""The paths of the steps that lead from the top run down to one of its descendants."""
+"""The step paths that lead from the top-level run to one of its descendants."""
 
 NEXT: Final = "(restart)"
-"""Among the children, the key of the run's own next generation."""
+"""The key in `History.children` under which the run's next generation is stored."""
 BY_USER: Final = "cancelled in the debugger"
 
 
-class Recorded(NamedTuple):
-    """An event that came from outside of the code, and what the code had asked for."""
+class RecordedEvent(NamedTuple):
+    """An event that originated outside the code, with the step that was waiting for it."""
 
     time: int
     number: int
@@ -35,12 +35,15 @@ class Recorded(NamedTuple):
 
 @dataclass(eq=False)
 class History:
-    """The recorded history, a local run, a fork that ``change`` made of ``parent``, or a child in one of these.
+    """The recorded history, a local run, a fork, or a child run within any of these.
 
-    ``clock`` is its time at the end. ``mail`` and ``requests`` have the signals and updates that the user sent and the
-    code has not taken, ``unused`` the recorded answers that it has not asked for, ``spare`` the children that it has
-    not asked for, ``mocks`` an outcome for each of some activities and workflows. ``turns`` number the events of
-    the whole tree in their order. ``may_diverge``: a script expects that.
+    - ``parent``, ``change``: the history that a fork was derived from, and the command that created the fork.
+    - ``clock``: the time at the end of the history.
+    - ``signals``, ``updates``: the signals and updates that the user sent and the code has not received.
+    - ``unused_events``, ``unused_children``: the recorded results and children that the code has not requested.
+    - ``mocks``: the mocked outcomes, by activity or workflow name.
+    - ``sequence``: each event's sequence number within the whole tree.
+    - ``may_diverge``: whether a script expects a divergence.
     """
 
     name: str
@@ -49,14 +52,14 @@ class History:
     clock: int
     parent: History | None = None
     change: str = ""
-    mail: Sequence[tuple[str, Value]] = ()
-    unused: Sequence[Recorded] = ()
+    signals: Sequence[tuple[str, Value]] = ()
+    unused_events: Sequence[RecordedEvent] = ()
     mocks: Mapping[str, object] = field(default_factory=dict)
     may_diverge: bool = False
-    requests: Sequence[tuple[str, Value]] = ()
+    updates: Sequence[tuple[str, Value]] = ()
     children: dict[str, History] = field(default_factory=dict)
-    spare: Mapping[str, History] = field(default_factory=dict)
-    turns: Sequence[int] = ()
+    unused_children: Mapping[str, History] = field(default_factory=dict)
+    sequence: Sequence[int] = ()
     is_local: bool = False
 
     @property
@@ -67,60 +70,60 @@ class History:
         return first
 
     @property
-    def is_over(self) -> bool:
-        """Whether this generation has its last event."""
+    def has_ended(self) -> bool:
+        """Whether this generation has ended."""
         return isinstance(self.trace.events[-1], h.RunEnded | h.ContinuedAsNew)
 
     @property
     def newest(self) -> History:
-        """The last generation of this run."""
+        """The latest generation of this run."""
         return self.children[NEXT].newest if NEXT in self.children else self
 
     def at(self, route: Route) -> History:
-        """Return a descendant; `KeyError` if there is none."""
-        found = self
+        """Return the descendant at ``route``. Raises `KeyError` if there is none."""
+        history = self
         for path in route:
-            found = found.children[path]
-        return found
+            history = history.children[path]
+        return history
 
     def tree(self, route: Route = ()) -> Iterator[tuple[Route, History]]:
-        """Yield this history and all below it, each before its children."""
+        """Yield this history and its descendants with their routes, parents first."""
         yield route, self
         for path, child in self.children.items():
             yield from child.tree((*route, path))
 
     def spans(self) -> dict[str, tuple[int, int]]:
-        """Return when each step was asked for, and when its last event came; an open one lasts to the end."""
+        """Return the start and end time of each step. A pending step lasts to the end of the history."""
         trace = self.trace
         ends = {path_of(event): time for event, time in zip(trace.events, self.times, strict=True)}
         ends |= dict.fromkeys(trace.waits, self.clock)
         starts = {
-            path: self.times[max(0, position - 1)] for path, position in trace.asked_after.items()
+            path: self.times[max(0, position - 1)] for path, position in trace.requested_at.items()
         }
-        return {path: (began, ends.get(path, began)) for path, began in starts.items()}
+        return {path: (start, ends.get(path, start)) for path, start in starts.items()}
 
-    def answers(self, start: int) -> Iterator[Recorded]:
-        """Yield what came from outside of the tree from event ``start`` on, and what is still unused."""
+    def external_events(self, start: int) -> Iterator[RecordedEvent]:
+        """Yield the events from ``start`` on that originated outside the tree, then ``unused_events``."""
         for number, event in enumerate(self.trace.events[start:], start):
-            asked = self.trace.asked.get(path_of(event))
-            when = self.times[number], self.turns[number] if self.turns else number
+            step = self.trace.steps.get(path_of(event))
+            when = self.times[number], self.sequence[number] if self.sequence else number
             if isinstance(event, h.CancelRequested):
-                if not self.started.parent or event.reason == BY_USER or not self.turns:
-                    yield Recorded(*when, event, None)
+                if not self.started.parent or event.reason == BY_USER or not self.sequence:
+                    yield RecordedEvent(*when, event, None)
             elif isinstance(event, h.HistoryFull | h.StepSkipped | h.LimitsRenewed):
-                yield Recorded(*when, event, None)
-            elif isinstance(event, h.ChildEnded) and self.runs_again(event.path):
+                yield RecordedEvent(*when, event, None)
+            elif isinstance(event, h.ChildEnded) and self.can_rerun(event.path):
                 continue
-            elif asked is not None and not isinstance(event, h.Yielded):
-                yield Recorded(*when, event, asked[1])
-        yield from self.unused
+            elif step is not None and not isinstance(event, h.Yielded):
+                yield RecordedEvent(*when, event, step[1])
+        yield from self.unused_events
 
-    def runs_again(self, path: str) -> bool:
-        """Return whether a fork gets the end of a child by running it: its history is here from its start."""
+    def can_rerun(self, path: str) -> bool:
+        """Return whether a fork can rerun a child to obtain its result, which needs its complete history."""
         child = self.children.get(path)
         return child is not None and child.started.generation == 0 and not child.trace.problem
 
 
-def steps_of(route: Route) -> Route:
-    """Return a route without the restarts in it."""
+def without_restarts(route: Route) -> Route:
+    """Return a route without its `NEXT` entries."""
     return tuple(path for path in route if path != NEXT)

@@ -1,6 +1,6 @@
-"""Finds a history and its code: in files, in the application, or on a cluster.
+"""Finds a history and its code in files, in the application, or on a cluster.
 
-Python code comes only from the application that the user names, never from a name in a history.
+Python code is loaded only from the application that the user names, never by a name found in a history.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftoral.registry.files import beside
 from raftoral.runtime.base.sealing import readable
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
-from raftoral_repl.breakpoints import near
+from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.python import Project
 from raftoral_repl.rwf import RwfCode, source_of
 
@@ -38,18 +38,18 @@ if TYPE_CHECKING:
     from raftoral_repl.drafts import Draft
 
 DEMO = str(asset("workflows") / "checkout.rwf")
-"""The first test of this file is the run that `--demo` opens."""
+"""`--demo` opens the run of this file's first test."""
 
 
 class Cluster:
-    """Reads from a cluster. The one command that writes, `deploy`, has a process of its own."""
+    """Read-only access to a cluster. `deploy`, the only command that writes, runs in a subprocess."""
 
     def __init__(self, url: str) -> None:
         self.url = url
 
     @cached_property
     def _client(self) -> Client:
-        from raftoral.client.clients import Client  # Late, because a file needs none.
+        from raftoral.client.clients import Client  # Lazy: files need no client.
 
         return Client(self.url, timeout=5.0, patience=1.0)
 
@@ -72,7 +72,7 @@ class Cluster:
     def newest_version(self, name: str) -> int:
         """Return the highest deployed version of a workflow; 0 if there is none."""
         return max(
-            (one.version for one in self._client.definitions() if one.name == name), default=0
+            (each.version for each in self._client.definitions() if each.name == name), default=0
         )
 
     def close(self) -> None:
@@ -83,7 +83,7 @@ class Cluster:
 
 @dataclass
 class Sources:
-    """Where a session looks: at a cluster, and in the application ``FILE.py[:NAME]``, if one is named."""
+    """The sources of histories and code: a cluster and, optionally, an application (``FILE.py[:NAME]``)."""
 
     cluster: Cluster
     app: str | None = None
@@ -91,45 +91,45 @@ class Sources:
     """The file that is reloaded when it is saved."""
 
     def history(self, target: str, generation: int | None = None) -> HistoryView:
-        """Return an export, the run of the first failing test of a `.rwf` file (else its first), or a cluster's run."""
+        """Return the history of an export, of a test in a `.rwf` file (see `run_of_test`), or of a cluster's run."""
         if not is_file(target):
             return self.cluster.history(target, generation)
         if generation is not None:
-            raise UsageError(f"--generation belongs to a run on a node, not to {target}")
+            raise UsageError(f"--generation applies only to a run on a cluster, not to {target}")
         return run_of_test(target) if target.endswith(".rwf") else load(target)
 
     def code(self, view: HistoryView, on: str | None = None) -> Code:
-        """Return the code for a history: its own, or what ``on`` names (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``)."""
+        """Return the code named by ``on`` (``v2``, ``FILE.rwf``, ``FILE.py[:NAME]``), or the history's own code."""
         name, version = view.name, view.version
-        draft = self._drafted(on or (self.app if view.kind != "rwf" else None))
-        for code in draft.codes if draft and not draft.is_saved else ():
+        draft = self._matching_draft(on or (self.app if view.kind != "rwf" else None))
+        for code in draft.codes if draft and not draft.has_changed else ():
             if (code.definition.name, code.definition.version) == (name, version):
                 return code
         if on is not None and on.endswith(".rwf"):
             return RwfCode(Inspector(source_of(on), beside(Path(on)), name, version))
         if on is not None and not (on[:1] == "v" and on[1:].isdecimal()):
-            return _python(_workflows(on), name, version, exact=False)
+            return _python_code(_load_workflows(on), name, version, exact=False)
         version = version if on is None else int(on[1:])
         if view.kind == "python" or (not view.kind and self.app):
             if self.app is None:
                 raise UsageError(
                     f"{name} is a Python workflow; name the file that has its code: --app FILE.py"
                 )
-            return _python(self._own, name, version, exact=True)
+            return _python_code(self._app_workflows, name, version, exact=True)
         stored = view if version == view.version else self.cluster.definition(name, version)
         if not stored.ir:
             raise UnknownDefinition(
-                f"the code of {name} version {version} is gone; name a file with it: --on FILE"
+                f"the code of {name} version {version} is no longer stored; name a file that has it: --on FILE"
             )
         return RwfCode(
             Inspector(Source(decode(stored.ir).path, stored.source), None, name, version)
         )
 
     @cached_property
-    def _own(self) -> list[Workflow[Any, Any]]:
-        return _workflows(self.app or "")
+    def _app_workflows(self) -> list[Workflow[Any, Any]]:
+        return _load_workflows(self.app or "")
 
-    def _drafted(self, on: str | None) -> Draft | None:
+    def _matching_draft(self, on: str | None) -> Draft | None:
         draft = self.draft
         return draft if draft and not draft.problem and draft.spec == on else None
 
@@ -141,12 +141,12 @@ class Sources:
             if self.app is not None:
                 return load_app(self.app).activities[name].function
         raise UsageError(
-            f"the activity {name} is not here; name the file that has it: --app FILE.py"
+            f"the activity {name} is not loaded; name the file that has it: --app FILE.py"
         )
 
 
 def is_file(target: str) -> bool:
-    """Return whether a target names a file, and not a run."""
+    """Return whether a target names a file rather than a run."""
     return target.endswith((".rhx", ".rwf", ".py")) or (
         len(target) < 250 and Path(target).is_file()
     )
@@ -163,14 +163,14 @@ def verdicts(path: str) -> list[Verdict]:
 
 
 def run_of_test(path: str, title: str | None = None) -> HistoryView:
-    """Return the run of a test: by its title, else of the first that fails, else of the first."""
-    found = verdicts(path)
-    titles = [one.trial.title for one in found]
+    """Return the history of the test with this title. The default is the first failing test, else the first."""
+    results = verdicts(path)
+    titles = [each.trial.title for each in results]
     if title is not None and title not in titles:
         raise UsageError(
-            f"{path} has no test `{title}`{near(title, titles) or '; `tests` lists them'}"
+            f"{path} has no test `{title}`{did_you_mean(title, titles) or '; `tests` lists them'}"
         )
-    for verdict in sorted(found, key=lambda one: (one.trial.title != title, one.passed)):
+    for verdict in sorted(results, key=lambda each: (each.trial.title != title, each.passed)):
         if verdict.exported is not None:
             return verdict.exported
     raise UsageError(
@@ -178,20 +178,22 @@ def run_of_test(path: str, title: str | None = None) -> HistoryView:
     )
 
 
-def _workflows(spec: str) -> list[Workflow[Any, Any]]:
+def _load_workflows(spec: str) -> list[Workflow[Any, Any]]:
     return (
         [*load_app(spec, "").workflows.values()] if spec.endswith(".py") else load_workflows(spec)
     )
 
 
-def _python(workflows: list[Workflow[Any, Any]], name: str, version: int, *, exact: bool) -> Code:
-    found = [
+def _python_code(
+    workflows: list[Workflow[Any, Any]], name: str, version: int, *, exact: bool
+) -> Code:
+    matches = [
         each for each in workflows if each.name == name and (each.version == version or not exact)
     ]
-    if not found:
-        known = ", ".join(f"{each.name} version {each.version}" for each in workflows) or "none"
+    if not matches:
+        available = ", ".join(f"{each.name} version {each.version}" for each in workflows) or "none"
         raise UnknownDefinition(
-            f"the application has no workflow {name} version {version}; it has {known}"
+            f"the application has no workflow {name} version {version}; it has {available}"
         )
-    chosen = max(found, key=lambda each: (each.version == version, each.version))
+    chosen = max(matches, key=lambda each: (each.version == version, each.version))
     return Project(workflows, chosen.function.__globals__).code(chosen)

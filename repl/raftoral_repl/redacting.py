@@ -1,7 +1,8 @@
-"""A history with made-up values in place of secret ones, which the code still repeats.
+"""Redacts a history: replaces secret values with dummy values such that the history still replays.
 
-Only what came from outside is replaced. The code then runs on it and writes the rest again: arguments, checkpoints,
-log lines and the result. So whatever it had made of a secret is gone too.
+Only values that originated outside the code are replaced. The code is then replayed on them to regenerate the
+rest: arguments, checkpoints, log lines and the result. This also removes everything that it derived from a
+secret.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftoral_repl.trace import path_of
 if TYPE_CHECKING:
     from raftoral_repl.trace import Trace
 
-_VALUES: Final = (
+_VALUE_FIELDS: Final = (
     "input",
     "value",
     "answer",
@@ -37,25 +38,23 @@ _VALUES: Final = (
     "signal_id",
     "update_id",
 )
-INSIDE_MIN: Final = 4
-"""A secret text of this length is also replaced inside of other texts; a shorter one would be found by chance."""
+SUBSTRING_MIN: Final = 4
+"""Secrets at least this long are also replaced inside other strings. Shorter ones would match by accident."""
 
 
 def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
-    """Return id and events of a run without the values of the fields, inputs and steps with these names.
+    """Return the id and events of a run, with the fields, inputs and steps in ``names`` redacted.
 
-    Raises `UsageError` if a name is nowhere, or if the code takes another way with made-up values.
+    Raises `UsageError` if a name does not occur, or if the code diverges on the dummy values.
     """
-    masks = _Masks(names)
+    masker = _Masker(names)
     for event in trace.events:
         if not isinstance(event, h.Yielded):
-            masks.event(event)
-    if unknown := names - masks.found:
-        raise UsageError(
-            f"no input, answer or field of one is called `{min(unknown)}`; nothing is written"
-        )
-    masks.close()
-    events, run_id = [*map(masks.event, trace.events)], RunId(masks.value(trace.run_id))
+            masker.event(event)
+    if unknown := names - masker.seen_names:
+        raise UsageError(f"no input, step or field is named `{min(unknown)}`; nothing was written")
+    masker.finish()
+    events, run_id = [*map(masker.event, trace.events)], RunId(masker.value(trace.run_id))
     children = [
         h.encode(each, floats=True) for each in events if isinstance(each, h.ChildRequested)
     ]
@@ -63,18 +62,18 @@ def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
     with closing(Replay(run_id, trace.code.begin(), lockstep=True, known=children)) as replay:
         try:
             for event in events:
-                written.append(_again(event, replay))
+                written.append(_regenerate(event, replay))
                 replay.feed(written[-1])
         except NonDeterminismError as error:
             raise UsageError(
-                f"with made-up values the code takes another way at event {error.position}; redact only what it does "
-                "not decide by. Nothing is written"
+                f"the code diverges at event {error.position} with the dummy values, so nothing was written; "
+                "redact only values that it does not branch on"
             ) from None
     return run_id, written
 
 
-def _again(event: h.Event, replay: Replay) -> bytes:
-    """Return an event with the parts that the code makes now."""
+def _regenerate(event: h.Event, replay: Replay) -> bytes:
+    """Encode an event, taking the parts that the code produces from the current replay."""
     if isinstance(event, h.Yielded):
         for data in replay.outbox:
             if _kind(h.decode(data)) == _kind(event):
@@ -89,32 +88,34 @@ def _kind(event: h.Event) -> object:
     return type(event), path_of(event), getattr(event, "status", "")
 
 
-class _Masks:
-    """Equal texts get equal masks, and different ones different masks, so comparisons stay as they were."""
+class _Masker:
+    """Masks secret values. Distinct strings map to distinct masks, so equality checks are preserved."""
 
     def __init__(self, names: set[str]) -> None:
-        self.found: set[str] = set()
+        self.seen_names: set[str] = set()
         self._names = names
-        self._texts: dict[str, str] = {"": ""}
-        self._inside: re.Pattern[str] | None = None
+        self._masks: dict[str, str] = {"": ""}
+        self._substrings: re.Pattern[str] | None = None
 
-    def close(self) -> None:
-        """Replace the texts that were seen also inside of others from now on."""
+    def finish(self) -> None:
+        """Finish collecting secrets. From now on they are also replaced inside other strings."""
         long = sorted(
-            (text for text in self._texts if len(text) >= INSIDE_MIN), key=len, reverse=True
+            (text for text in self._masks if len(text) >= SUBSTRING_MIN), key=len, reverse=True
         )
-        self._inside = re.compile("|".join(map(re.escape, long))) if long else None
+        self._substrings = re.compile("|".join(map(re.escape, long))) if long else None
 
     def event(self, event: Any) -> h.Event:
-        new = {name: self.value(getattr(event, name)) for name in _VALUES if hasattr(event, name)}
+        new = {
+            name: self.value(getattr(event, name)) for name in _VALUE_FIELDS if hasattr(event, name)
+        }
         if "value" in new and getattr(event, "ok", True):
             key = path_of(event).rpartition("/")[2].partition("#")[0]
             new["value"] = self.value(event.value, secret=self._is_secret(key))
-        made: h.Event = event._replace(**new)
-        return made
+        masked: h.Event = event._replace(**new)
+        return masked
 
     def _is_secret(self, name: str) -> bool:
-        self.found.add(name)
+        self.seen_names.add(name)
         return name in self._names
 
     def value(self, value: Any, *, secret: bool = False) -> Any:
@@ -127,21 +128,21 @@ class _Masks:
             case list():
                 return [self.value(item, secret=secret) for item in value]
             case str() if secret:
-                return self._texts.setdefault(value, _mask(value, len(self._texts)))
-            case str() if self._inside is not None:
-                return self._inside.sub(lambda found: self._texts[found[0]], value)
+                return self._masks.setdefault(value, _mask(value, len(self._masks)))
+            case str() if self._substrings is not None:
+                return self._substrings.sub(lambda found: self._masks[found[0]], value)
             case _:
-                return _made_up(value) if secret else value
+                return _dummy_value(value) if secret else value
 
 
 def _mask(text: str, number: int) -> str:
-    """Return a text with the same punctuation, so that an address or a UUID still is one. It ends in ``number``."""
+    """Return a mask that ends in ``number`` and keeps the punctuation, so an address or a UUID stays valid."""
     digits = [*str(number)]
     chars = [(digits.pop() if digits else "0") if c.isalnum() else c for c in reversed(text)]
     return "".join([*digits, *reversed(chars)])
 
 
-def _made_up(value: Any) -> Any:
+def _dummy_value(value: Any) -> Any:
     match value:
         case bool():
             return False

@@ -1,7 +1,7 @@
-"""The process that replays and draws for a node: ``python -m raftoral_repl.serving FD``.
+"""A node's helper process, which replays runs and draws diagrams: ``python -m raftoral_repl.serving FD``.
 
-Owns the other end of `raftoral.runtime.history.replays`. It evaluates no expression and calls no activity. Python code
-comes only from the module that the node's own application has registered.
+This is the server for `raftoral.runtime.history.replays`. It never evaluates expressions or calls activities, and
+it loads Python code only from modules that the node's application has registered.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from raftoral_repl.timeline import Timeline
 if TYPE_CHECKING:
     from raftoral_repl.code import Code
 
-RUNS_KEPT: Final = 16
+CACHED_RUNS_MAX: Final = 16
 _MESSAGE: Final = record_reader(list[Any])
 
 
 @dataclass
-class Deployed:
-    """A version, and where the node's application has its function, if it is in Python."""
+class DeployedVersion:
+    """A workflow version and, for Python, the location of its function in the node's application."""
 
     definition: Definition
     schemas: dict[str, Any]
@@ -57,25 +57,27 @@ class Deployed:
 
     @cached_property
     def code(self) -> Code | str:
-        """Its code, or why there is none."""
-        one = self.definition
+        """The version's code, or a message that explains why it is unavailable."""
+        definition = self.definition
         try:
-            if one.kind == "rwf":
-                source = Source(decode(one.ir).path, one.source)
-                return RwfCode(Inspector(source, None, one.name, one.version), functions=False)
-            code = PythonCode(reduce(getattr, self.qualname.split("."), self._imported()))
-        except (Exception, SystemExit) as error:  # Importing runs code of the application.
-            return f"Its code cannot be loaded: {error}"
-        changed = changes(one, code.definition)
-        return f"Its file has other code now: {changed}" if changed else code
+            if definition.kind == "rwf":
+                source = Source(decode(definition.ir).path, definition.source)
+                return RwfCode(
+                    Inspector(source, None, definition.name, definition.version), functions=False
+                )
+            code = PythonCode(reduce(getattr, self.qualname.split("."), self._import_module()))
+        except (Exception, SystemExit) as error:  # Importing runs application code.
+            return f"The workflow's code cannot be loaded: {error}"
+        changed = changes(definition, code.definition)
+        return f"The workflow's file has changed: {changed}" if changed else code
 
-    def _imported(self) -> Any:
+    def _import_module(self) -> Any:
         if not self.module or "<" in self.qualname:
-            raise UsageError("this node does not have it at the top level of a module")
+            raise UsageError("this node does not define it at the top level of a module")
         django_support.set_up()
         if self.module != "__main__":
             return importlib.import_module(self.module)
-        # A look at a page must not run somebody's script a second time.
+        # Viewing a console page must not run the user's script a second time.
         tree = ast.parse(Path(self.file).read_bytes())
         if not any(isinstance(n, ast.If) and "__main__" in ast.unparse(n.test) for n in tree.body):
             raise UsageError('its script has no `if __name__ == "__main__":`')
@@ -83,19 +85,26 @@ class Deployed:
 
     @cached_property
     def view(self) -> WorkflowView:
-        """What people see of it."""
-        one, picture, canvas = self.definition, "", Canvas(for_page=True)
-        source, file = one.source, self.file
+        """The source and diagram that the console displays."""
+        definition, picture, canvas = self.definition, "", Canvas(for_page=True)
+        source, file = definition.source, self.file
         with suppress(UsageError, SyntaxError, RecursionError):
-            if one.kind == "python":
+            if definition.kind == "python":
                 flow, inputs = python_flow(source, self.first_line)
-                picture = painted(canvas, brief(flow), str(one), inputs)
+                picture = painted(canvas, brief(flow), str(definition), inputs)
             elif isinstance(self.code, RwfCode):
                 tree, text = self.code.inspector.workflow.node, self.code.inspector.source
                 source, file = text.text, text.path
                 picture = painted(canvas, brief(flow_of(tree, text)), *heading(tree, text))
-        head = one.name, one.version, one.kind, source, Path(file).name, self.first_line
-        return WorkflowView(*head, declared_errors(one), self.schemas, picture)
+        head = (
+            definition.name,
+            definition.version,
+            definition.kind,
+            source,
+            Path(file).name,
+            self.first_line,
+        )
+        return WorkflowView(*head, declared_errors(definition), self.schemas, picture)
 
 
 @dataclass
@@ -106,26 +115,26 @@ class _Run:
 
 
 class Server:
-    """Has a method for each message; what it returns is the answer, unless that is None."""
+    """Handles each message with the method of the same name. A result other than None is the response."""
 
     def __init__(self) -> None:
-        self._deployed: dict[str, Deployed] = {}
+        self._deployed: dict[str, DeployedVersion] = {}
         self._runs: OrderedDict[tuple[Any, ...], _Run] = OrderedDict()
-        """The open one is the last."""
+        """LRU cache of runs. The last entry is the open run."""
 
     def path(self, folders: list[str]) -> None:
         sys.path[:] = folders
 
     def define(self, data: bytes, *more: Any) -> None:
         definition = Definition.decode(data)
-        self._deployed[str(definition)] = Deployed(definition, *more)
+        self._deployed[str(definition)] = DeployedVersion(definition, *more)
 
     def describe(self, name: str) -> Any:
         return asdict(self._deployed[name].view)
 
     def open(self, *key: Any) -> Any:
         self._runs[key] = self._runs.pop(key, _Run())
-        if len(self._runs) > RUNS_KEPT:
+        if len(self._runs) > CACHED_RUNS_MAX:
             self._runs.popitem(last=False)
         return len(self._runs[key].events)
 
@@ -143,7 +152,7 @@ class Server:
 
 
 def _read(connection: socket.socket, messages: queue.SimpleQueue[list[Any]]) -> None:
-    """Read in a thread, so that the process ends with its node also while code computes without end."""
+    """Read messages in a thread, so that the process exits with its node even during an infinite loop."""
     try:
         with connection.makefile("rb") as file:
             while head := file.read(LENGTH.size):
@@ -153,16 +162,16 @@ def _read(connection: socket.socket, messages: queue.SimpleQueue[list[Any]]) -> 
 
 
 def main() -> None:
-    """Serve the connection whose number stands on the command line."""
+    """Serve the socket whose file descriptor is given on the command line."""
     os.nice(10)
-    sys.modules[MAIN] = sys.modules[__name__]  # With this, no node starts here.
+    sys.modules[MAIN] = sys.modules[__name__]  # Prevents imported code from starting a node.
     connection, server = socket.socket(fileno=int(sys.argv[1])), Server()
     messages: queue.SimpleQueue[list[Any]] = queue.SimpleQueue()
     threading.Thread(target=_read, args=(connection, messages), daemon=True).start()
     while True:
         kind, *fields = messages.get()
-        if (answer := getattr(server, kind)(*fields)) is not None:
-            data = pack_record([answer])
+        if (response := getattr(server, kind)(*fields)) is not None:
+            data = pack_record([response])
             connection.sendall(LENGTH.pack(len(data)) + data)
 
 

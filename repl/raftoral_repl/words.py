@@ -1,4 +1,4 @@
-"""Stops, events and source as lines of text. A style is a word for what a line is; terminals choose the colours."""
+"""Formats stops, events and source as lines of output. Each line has a style, which terminals map to a colour."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from raftoral.replay.history import ContinuedAsNew, RunEnded
 from raftoral.replay.text import text_of, visible
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.values import format_span, instant_of, span_of
-from raftoral_repl.hints import hint, open_steps
-from raftoral_repl.history import NEXT, steps_of
+from raftoral_repl.hints import hint, pending_steps
+from raftoral_repl.history import NEXT, without_restarts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -28,46 +28,46 @@ if TYPE_CHECKING:
 
 
 class Line(NamedTuple):
-    """A line of output: plain, or a ``place``, ``source``, ``note``, ``changed`` or ``error``."""
+    """A line of output. ``style`` is empty, ``place``, ``source``, ``note``, ``changed`` or ``error``."""
 
     text: str
     style: str = ""
 
 
 def printable(lines: Iterable[Line | str]) -> Iterator[Line]:
-    """Yield single lines in which no text of a history can control the terminal."""
+    """Split output into single lines and escape control characters, so a history cannot control the terminal."""
     for each in lines:
         text, style = (each, "") if isinstance(each, str) else each
         yield from (Line(visible(part.expandtabs(4)).rstrip(), style) for part in text.split("\n"))
 
 
 def place(stop: Stop) -> str:
-    """Return ``order.rwf:12 in pages[3]``."""
+    """Format a stop's location, such as ``order.rwf:12 in pages[3]``."""
     return f"{Path(stop.file).name}:{stop.line} in {stop.frame.name}"
 
 
 def statement(trace: Trace, stop: Stop) -> str:
-    """Return the line of source at which a stop is."""
+    """Return the source line of a stop."""
     return "".join(trace.code.lines(stop.file)[stop.line - 1 : stop.line]).strip()
 
 
 def instant(millis: int) -> str:
-    """Return a time in UTC."""
+    """Format a timestamp in UTC."""
     return text_of(instant_of(millis))
 
 
 def since_start(history: History, millis: int) -> str:
-    """Return a time as ``+1h4m`` after the start of the run."""
+    """Format a timestamp relative to the start of the run, such as ``+1h4m``."""
     return f"+{format_span(span_of(millis - history.times[0]))}"
 
 
 def event(history: History, number: int) -> str:
-    """Return an event with its number and time."""
+    """Format an event with its number and time."""
     return f"{number:>3} {since_start(history, history.times[number]):>9}  {describe(history.trace.events[number])}"
 
 
 def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Line]:
-    """Yield the variables that are new, or have another value."""
+    """Yield a line for each variable that is new or has changed."""
     for name, text in after.items():
         if before.get(name) != text:
             yield Line(
@@ -76,7 +76,7 @@ def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Lin
 
 
 def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
-    """Return whether a node would take ``code`` for that of the run; releases hash Python differently."""
+    """Return whether a node would accept ``code`` as the run's code. Releases hash Python differently."""
     if code.meaning_hash == view.meaning_hash:
         return True
     if not (code.kind == view.kind == "python" and view.ir):
@@ -85,7 +85,7 @@ def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
 
 
 def overview(draft: Draft) -> Iterator[Line | str]:
-    """Yield the workflows of a file, and how to start one."""
+    """Yield a summary of a draft's workflows, and a hint on starting a run."""
     calls = [each.call_text(each.definition.name, each.inputs()) for each in draft.codes]
     yield f"{draft.path}: {', '.join(dict.fromkeys(calls)) or 'no workflow yet'}"
     starts = "`new NAME(ARGUMENTS)` starts a run; " * bool(calls)
@@ -93,31 +93,31 @@ def overview(draft: Draft) -> Iterator[Line | str]:
 
 
 def opened(session: Session) -> Iterator[Line | str]:
-    """Yield what was opened, and where the user stands."""
+    """Yield a summary of the opened run or draft, and the current position."""
     if session.opened is None:
         yield from overview(session.draft)
         return
     view = session.run.view
     yield f"run {view.run_id} of {view.name} version {view.version}, {len(view.events):,} events"
     if not _is_recorded_code(session.trace.code.definition, view):
-        yield Line("this is other code than the run was recorded with", "note")
+        yield Line("this code differs from the code that the run was recorded with", "note")
     yield from stopped(session)
 
 
 def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str]:
-    """Yield where the user stands and why, and what has changed since the stop ``before``."""
+    """Yield the current position, the reason for stopping, and the variables changed since ``before``."""
     trace, stop = session.trace, session.trace.stops[session.focus]
     for number, each in session.hit if session.focus == session.at else ():
-        words = each.hits(trace)[session.at]
-        yield Line(f"{each.kind} {number}, {each}{words and ': '}{words}", "note")
+        message = each.hits(trace)[session.at]
+        yield Line(f"{each.kind} {number}, {each}{message and ': '}{message}", "note")
     child, generation = (
-        "/".join(steps_of(session.run.route)),
+        "/".join(without_restarts(session.run.route)),
         session.run.current.started.generation,
     )
-    which = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
+    labels = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
         NEXT in session.run.route and generation > 0
     )
-    yield Line(f"> {place(stop)}" + f" ({', '.join(which)})" * bool(which), "place")
+    yield Line(f"> {place(stop)}" + f" ({', '.join(labels)})" * bool(labels), "place")
     yield Line(f"  {statement(trace, stop)}", "source")
     if before is not None:
         yield from changes(before.variables, stop.variables)
@@ -129,7 +129,7 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
         yield from _traceback(stop.traceback)
         if failed := session.failed_child():
             yield Line(
-                f"  it comes from the child `{failed}`; `goto cause` or `open {failed}` goes there",
+                f"  the error comes from the child `{failed}`; type `goto cause` or `open {failed}` to go there",
                 "note",
             )
     elif stop.kind == "end":
@@ -137,20 +137,21 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
 
 
 def ending(history: History) -> Iterator[Line]:
-    """Yield how a history ends."""
+    """Yield the final state of a history: its divergence, its pending steps with hints, or its outcome."""
     trace = history.trace
     if trace.problem:
         yield Line(
-            f"the code does not follow the history at event {trace.stops[-1].position}:", "error"
+            f"the code diverges from the history at event {trace.stops[-1].position}:", "error"
         )
         yield from (Line(f"  {line}") for line in trace.problem)
         return
     for route, each in history.tree():
         yield from (
-            Line(f"{_who(route)} is parked by a bug: {bug}", "error") for bug in each.trace.bugs
+            Line(f"{_run_label(route)} is parked by a bug: {bug}", "error")
+            for bug in each.trace.bugs
         )
-    steps, said = [*open_steps(history)], set()
-    first = next((each for each in steps if each.takes_answer), None)
+    steps, hinted = [*pending_steps(history)], set()
+    first = next((each for each in steps if each.needs_result), None)
     for step in steps[:10]:
         wait = step.wait
         attempt = (
@@ -158,24 +159,28 @@ def ending(history: History) -> Iterator[Line]:
             if isinstance(wait, ComputeWait) and wait.attempt > 1
             else ""
         )
-        yield Line(f"{_who(step.route)} waits for {describe_waiting(wait)}{attempt}", "note")
-        if (step.name or wait.path) not in said and (words := hint(step, is_first=step is first)):
-            said.add(step.name or wait.path)
-            yield Line(f"  {words}")
+        yield Line(f"{_run_label(step.route)} waits for {describe_waiting(wait)}{attempt}", "note")
+        if (step.name or wait.path) not in hinted and (
+            advice := hint(step, is_first=step is first)
+        ):
+            hinted.add(step.name or wait.path)
+            yield Line(f"  {advice}")
     if len(steps) > 10:
         yield Line(f"and for {len(steps) - 10} more steps", "note")
     trace = history.newest.trace
     if not trace.waits and not trace.bugs:
-        took = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
-        yield Line(f"the end{took}: {describe(trace.events[-1])}", "note")
+        elapsed = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
+        yield Line(f"the end{elapsed}: {describe(trace.events[-1])}", "note")
         if isinstance(trace.events[-1], ContinuedAsNew) and history.is_local:
-            yield Line("the debugger follows no more generations", "note")
+            yield Line("the debugger has reached its limit on generations", "note")
         if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
             yield from _traceback(as_error(last.value).traceback)
 
 
-def _who(route: tuple[str, ...]) -> str:
-    return f"the child {'/'.join(steps_of(route))}" if steps_of(route) else "the run"
+def _run_label(route: tuple[str, ...]) -> str:
+    return (
+        f"the child {'/'.join(without_restarts(route))}" if without_restarts(route) else "the run"
+    )
 
 
 def _traceback(text: str) -> Iterator[Line]:

@@ -43,7 +43,7 @@ def test_an_editor_sets_breakpoints_steps_back_and_reads_variables() -> None:
 
         try:
             assert ask("initialize", adapterID="raftoral")["supportsStepBack"]
-            with pytest.raises(MessageHandlingError, match="no history that can be read"):
+            with pytest.raises(MessageHandlingError, match="not a readable history"):
                 ask("launch", history="cut.rhx")
             ask("launch", history="checkout.rwf")
             source = {"path": str(Path("checkout.rwf").resolve())}
@@ -84,7 +84,7 @@ def test_lines_and_paths_are_as_the_editor_has_announced():
     adapter = _Adapter(Session(Sources(Cluster("http://127.0.0.1:1"), None)))
 
     def ask(command, **arguments):
-        response = adapter.answer({"command": command, "arguments": arguments})[0]
+        response = adapter.handle({"command": command, "arguments": arguments})[0]
         assert response["success"], response
         return response["body"]
 

@@ -9,7 +9,7 @@ from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay.effects import CallWorkflow, Compute, Flow, Race, Saga, Sleep, workflow
 from raftoral.replay.history import ActivityEnded
 from raftoral.testing import InTurn, Request, Signal, Takes, crash_at_every_event, run_twice, rwf
-from raftoral.testing.crashing import _told
+from raftoral.testing.crashing import _describe_difference
 from tests.testing import flows
 from tests.testing.test_running import MOCKS, WORKFLOWS
 
@@ -111,7 +111,9 @@ def test_a_saga_that_checks_a_lost_and_cancelled_attempt_is_no_difference():
 def test_the_report_shows_the_difference_that_counted():
     """Not the first one, if that is only the number of an attempt."""
     first, second = (ActivityEnded(path, pack(["f", [], {}]), True, 1, 1) for path in "ab")
-    report = _told([first, second], [first._replace(attempts=2), second._replace(value=2)])
+    report = _describe_difference(
+        [first, second], [first._replace(attempts=2), second._replace(value=2)]
+    )
     assert [line.split()[3] for line in report.splitlines()] == ["b", "b"]
 
 
@@ -120,8 +122,8 @@ def test_state_that_outlives_a_run_is_found() -> None:
     with pytest.raises(AssertionError) as found:
         crash_at_every_event(flows.remembers, registry=flows.careless, real=True)
     text = str(found.value)
-    assert text.startswith("after a crash behind event 1 (RunStarted remembers v1")
-    assert "had another history" in text
+    assert text.startswith("after a crash following event 1 (RunStarted remembers v1")
+    assert "had a different history" in text
     assert "`step-1` is called `step-3` now" in text
     assert "flows.py:" not in text.splitlines()[0]
 
@@ -136,7 +138,7 @@ def test_state_that_changes_between_replays_is_found() -> None:
         yield from Compute(f"step-{'even' if len(seen) % 2 else 'odd'}", flows.plain, "x")
 
     flows.careless.add_workflow(grows)
-    with pytest.raises(AssertionError, match=r"after a crash behind event") as found:
+    with pytest.raises(AssertionError, match=r"after a crash following event") as found:
         crash_at_every_event(grows, registry=flows.careless, real=True)
     assert "step-" in str(found.value)
 
@@ -163,5 +165,5 @@ def test_a_workflow_that_no_other_process_finds_is_refused() -> None:
     def inner() -> Flow[None]:
         yield from Compute("x", flows.plain, "x")
 
-    with pytest.raises(UsageError, match="let it stand at the top of its module"):
+    with pytest.raises(UsageError, match="define it at module level"):
         run_twice(inner, real=True)

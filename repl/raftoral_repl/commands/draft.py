@@ -1,4 +1,4 @@
-"""Commands for the file that is being written: run it, reload it, test it, deploy it."""
+"""Commands that run, reload, test and deploy the file that the user is editing."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from raftoral.errors import UsageError
 from raftoral.runtime.history.rhx import exported
 from raftoral.testing.world import BEGINNING
 from raftoral_repl import words
-from raftoral_repl.commands.change import call_allowed, to_end
+from raftoral_repl.commands.change import call_allowed_activities, go_to_end
 from raftoral_repl.commands.table import command
-from raftoral_repl.fork_run import first_event, fresh
-from raftoral_repl.forks import Forking
+from raftoral_repl.fork_run import initial_history, start_event
+from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.opening import Cluster, verdicts
 from raftoral_repl.reloading import reload
 from raftoral_repl.rwf import source_of
@@ -34,19 +34,24 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 _NEW: Final = re.compile(r"([\w.-]+)(?:@(\d{1,9}))?\s*(?:\((.*)\)|\s@(.+))?", re.DOTALL)
-_TAKEN: Final = re.compile(r"([\w.-]+) version (\d+) is deployed with other code")
+_VERSION_CONFLICT: Final = re.compile(
+    r"([\w.-]+) version (\d+) is (?:already )?deployed with (?:other|different) code"
+)
 
 
 @command("new", "[NAME(ARGUMENTS) | NAME @FILE.json]")
 def _new(session: Session, rest: str) -> Output:
-    """Start a local run of a workflow of the file, up to its first wait. Alone it repeats the last one, with its mocks."""
+    """Start a local run of a workflow in the open file, and run it to its first wait.
+
+    Without arguments, repeat the last input and keep the mocks.
+    """
     draft, old = session.draft, session.opened
     if draft.problem and not draft.codes:
         raise UsageError(draft.problem)
     if rest or session.last_new:
-        code, given = _input(session, rest or session.last_new)
-        stored = code.stored_input(given)
-    elif old is not None:  # The input of the test or run that is open.
+        code, arguments = _parse_input(session, rest or session.last_new)
+        stored = code.stored_input(arguments)
+    elif old is not None:  # Reuse the input of the open test or run.
         started = old.root.started
         code = draft.workflow(started.name, started.version)
         stored = code.checked_start(started)
@@ -54,29 +59,31 @@ def _new(session: Session, rest: str) -> Output:
         calls = " or ".join(
             f"new {c.call_text(c.definition.name, c.inputs())}" for c in draft.codes
         )
-        raise UsageError(f"write: {calls}" if calls else f"{draft.path} has no workflow yet")
+        raise UsageError(f"usage: {calls}" if calls else f"{draft.path} has no workflow yet")
     name, mocks = code.definition.name, {} if rest or old is None else old.root.mocks
     first = replace(
-        fresh(code, code.test_id, first_event(stored, BEGINNING)), mocks=mocks, is_local=True
+        initial_history(code, code.test_id, start_event(stored, BEGINNING)),
+        mocks=mocks,
+        is_local=True,
     )
-    with closing(Forking(first, 1)) as forking:
-        top = replace(forking.finish(name.rpartition(".")[2], ""), parent=None)
+    with closing(ForkBuilder(first, 1)) as builder:
+        top = replace(builder.finish(name.rpartition(".")[2], ""), parent=None)
     view = exported(code.test_id, code.definition, top.trace.history, top.times)
     session.opened, session.last_new = Run(view, False, [top], top), rest or session.last_new
     if rest:
-        session.real.clear()
-    to_end(session, top)
+        session.allowed_activities.clear()
+    go_to_end(session, top)
     if draft.problem:
-        yield Line(f"{draft.path} has mistakes; this is its last text that had none", "note")
-    yield from call_allowed(session)
+        yield Line(f"{draft.path} has errors; using the last version that loaded", "note")
+    yield from call_allowed_activities(session)
     yield from words.stopped(session)
 
 
-def _input(session: Session, text: str) -> tuple[Code, object]:
-    found = _NEW.fullmatch(text)
-    if found is None:
-        raise UsageError("write: new NAME(ARGUMENTS), or new NAME @input.json")
-    name, version, arguments, file = found.groups()
+def _parse_input(session: Session, text: str) -> tuple[Code, object]:
+    match = _NEW.fullmatch(text)
+    if match is None:
+        raise UsageError("usage: new NAME(ARGUMENTS), or new NAME @input.json")
+    name, version, arguments, file = match.groups()
     code = session.draft.workflow(name, int(version or 0))
     if version and code.definition.version != int(version):
         raise UsageError(f"{session.draft.path} has no version {version} of {name}")
@@ -87,49 +94,51 @@ def _input(session: Session, text: str) -> tuple[Code, object]:
 
 @command("reload")
 def _reload(session: Session, _: str) -> Output:
-    """Read the file again, and go on at the same position. On a terminal, saving it does that."""
+    """Reload the file and continue at the same position. In a terminal, saving the file does this for you."""
     return reload(session)
 
 
 @command("tests")
 def _tests(session: Session, _: str) -> Output:
-    """Run the tests of the `.rwf` file and list them; `open "TITLE"` steps through one."""
+    """Run the tests of the `.rwf` file and list their results. `open "TITLE"` steps through a test."""
     path = session.draft.path
     if not path.endswith(".rwf"):
-        raise UsageError("pytest runs the tests of Python workflows; `record-test` writes one")
-    found = verdicts(path)
-    for one in found:
-        yield f'{"ok    " if one.passed else "FAILED"} "{one.trial.title}"'
-        yield from (Line(f"  {what}", "error") for _, what in one.wrong)
-    if not found:
+        raise UsageError(
+            "run the tests of a Python workflow with pytest; `record-test` writes such a test"
+        )
+    results = verdicts(path)
+    for verdict in results:
+        yield f'{"ok    " if verdict.passed else "FAILED"} "{verdict.trial.title}"'
+        yield from (Line(f"  {message}", "error") for _, message in verdict.wrong)
+    if not results:
         yield f"{path} has no tests; `record-test` adds one"
 
 
 # ------------------------------------------------------------------ deploy
 @dataclass
-class _Deploy:
-    """`raftoral deploy` on the saved file. It has its own process, which imports the file as the command does."""
+class _DeployAction:
+    """Runs `raftoral deploy` on the saved file, in a subprocess so that the file is imported as usual."""
 
     is_deploy: ClassVar[bool] = True
 
     session: Session
     options: list[str]
     renumber: tuple[str, int, int] | None = None
-    """The workflow whose version is taken, that version, and the next free one."""
+    """If the version is already deployed: the workflow's name, that version, and the next free one."""
 
     def option(self, name: str, default: str) -> str:
-        found = [part for word in self.options for part in word.split("=", 1)]
-        return found[found.index(name) + 1] if name in found[:-1] else default
+        words = [part for word in self.options for part in word.split("=", 1)]
+        return words[words.index(name) + 1] if name in words[:-1] else default
 
     @property
     def node(self) -> str:
         return self.option("--node", self.session.sources.cluster.url)
 
-    def _run(self, *more: str) -> Generator[Line | str, None, str | None]:
-        """Yield the command's output; return None if it has worked, else that output."""
+    def _run(self, *extra: str) -> Generator[Line | str, None, str | None]:
+        """Run the command and yield its output. Return its stderr if it failed, else None."""
         node = [] if self.option("--node", "") else ["--node", self.node]
-        arguments = ["deploy", self.session.draft.spec, *self.options, *node, *more]
-        done = subprocess.run(  # noqa: S603 - no shell; the user's own options
+        arguments = ["deploy", self.session.draft.spec, *self.options, *node, *extra]
+        process = subprocess.run(  # noqa: S603 - no shell; the user's own options
             [sys.executable, "-m", "raftoral", *arguments],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -137,42 +146,45 @@ class _Deploy:
             errors="replace",
             check=False,
         )
-        yield from done.stdout.splitlines()
+        yield from process.stdout.splitlines()
         yield from (
-            Line(each, "error" if done.returncode else "note") for each in done.stderr.splitlines()
+            Line(each, "error" if process.returncode else "note")
+            for each in process.stderr.splitlines()
         )
-        return done.stderr if done.returncode else None
+        return process.stderr if process.returncode else None
 
     def check(self) -> Output:
-        """Run all checks, and ask."""
+        """Do a dry run, then prompt for confirmation."""
         session, draft = self.session, self.session.draft
-        if session.is_saved:
+        if session.has_changed:
             yield from reload(session)
         failure = yield from self._run("--dry-run")
         if failure is None and "--dry-run" not in self.options:
             percent = self.option("--percent", "100")
             share = f", for {percent} % of the new runs" * (percent != "100")
-            session.unconfirmed = self
-            yield Line(f"deploy {draft.path} to {self.node}{share}? type `yes` to do it", "note")
-        elif taken := _TAKEN.search(failure or ""):
+            session.pending_action = self
+            yield Line(f"deploy {draft.path} to {self.node}{share}? type `yes` to confirm", "note")
+        elif conflict := _VERSION_CONFLICT.search(failure or ""):
             with closing(Cluster(self.node)) as cluster:
-                free = cluster.newest_version(taken[1]) + 1
+                free = cluster.newest_version(conflict[1]) + 1
             if draft.path.endswith(".rwf"):
-                session.unconfirmed = replace(self, renumber=(taken[1], int(taken[2]), free))
+                session.pending_action = replace(
+                    self, renumber=(conflict[1], int(conflict[2]), free)
+                )
                 yield Line(
-                    f"type `yes` to write version {free} of {taken[1]} into {draft.path} and check again",
+                    f"type `yes` to write version {free} of {conflict[1]} into {draft.path} and check again",
                     "note",
                 )
             else:
                 yield Line(
-                    f"version {free} is free; keep the old function while its version has live runs",
+                    f"the next free version is {free}; keep the old function while its version has live runs",
                     "note",
                 )
 
     def __call__(self) -> Output:
-        """Do what was asked about."""
+        """Carry out the confirmed action: deploy, or write the new version number and check again."""
         path = Path(self.session.draft.path)
-        if self.session.is_saved:
+        if self.session.has_changed:
             raise UsageError(f"{path} has changed since it was checked; type `deploy` again")
         if self.renumber is None:
             yield from self._run()
@@ -188,11 +200,13 @@ class _Deploy:
 
 @command("deploy", "[OPTIONS]")
 def _deploy(session: Session, rest: str) -> Output:
-    """Check the saved file as `raftoral deploy` does, with its options, and deploy it once you say `yes`."""
+    """Check the saved file as `raftoral deploy` does, with the same options. Deploy after you confirm with `yes`."""
     if not session.may_deploy:
-        raise UsageError("`deploy` works only in `raftoral repl`; a script uses `raftoral deploy`")
+        raise UsageError(
+            "`deploy` works only in `raftoral repl`; in a script, use `raftoral deploy`"
+        )
     try:
         options = [each for each in system.split_words(rest) if each != "--confirm"]
     except ValueError as error:
-        raise UsageError(f"the options cannot be read: {error}") from None
-    return _Deploy(session, options).check()
+        raise UsageError(f"cannot parse the options: {error}") from None
+    return _DeployAction(session, options).check()

@@ -11,7 +11,7 @@ from raftoral.errors import InvalidInput, UsageError
 from raftoral.runtime.views import Status
 from raftoral_repl import words
 from raftoral_repl.commands.table import command, number
-from raftoral_repl.history import steps_of
+from raftoral_repl.history import without_restarts
 from raftoral_repl.opening import Cluster
 from raftoral_repl.trace import Trace
 
@@ -25,12 +25,12 @@ FOLLOW_EVERY_S: Final = 0.3
 
 @command("open", 'FILE|RUN [on CODE] | KEY | "TITLE"')
 def _open(session: Session, rest: str) -> Output:
-    """Open a `.rwf` or `.py` file, an export, a run of the cluster, the child of a step, or a test by its title."""
+    """Open a `.rwf` or `.py` file, an export, a run on the cluster, a step's child, or a test by its title."""
     if len(rest) > 1 and rest[0] == rest[-1] == '"':
         if not session.draft.path.endswith(".rwf"):
             raise UsageError("only a `.rwf` file has tests that can be opened")
         session.open_draft(rest[1:-1])
-    elif (found := _child_named(session, rest)) is not None:
+    elif (found := _find_child(session, rest)) is not None:
         session.child(*found)
         session.enter((*found[0], found[1]))
         yield from words.stopped(session)
@@ -41,22 +41,24 @@ def _open(session: Session, rest: str) -> Output:
     yield from words.opened(session)
 
 
-def _child_named(session: Session, name: str) -> tuple[Route, str] | None:
-    """Return the parent and step of a child, by its key, path or id; those of the current run come first."""
+def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
+    """Find a child by key, path or id, and return its parent's route and its step. Searches the current run first."""
     if session.opened is None:
         return None
     run = session.run
     for route, history in (*run.current.tree(run.route), *run.root.tree()):
-        for path, at in history.trace.requests.items():
+        for path, at in history.trace.child_stops.items():
             event: Any = history.trace.events[history.trace.stops[at].position]
-            if name == event.id or "/".join(("", *steps_of(route), path)).endswith(f"/{name}"):
+            if name == event.id or "/".join(("", *without_restarts(route), path)).endswith(
+                f"/{name}"
+            ):
                 return route, path
     return None
 
 
 @command("attach", "URL [RUN]")
 def _attach(session: Session, rest: str) -> Output:
-    """Ask another node from now on."""
+    """Connect to another node, and optionally open a run there."""
     url, _, run = rest.partition(" ")
     cluster = Cluster(url)
     try:
@@ -67,9 +69,9 @@ def _attach(session: Session, rest: str) -> Output:
     yield from _open(session, run.strip()) if run else [f"attached to {url}"]
 
 
-@command("runs", "[STATUS] [WORKFLOW] [version=N] [limit=N] [CELL=VALUE]")
+@command("runs", "[STATUS] [WORKFLOW] [version=N] [limit=N] [CHECKPOINT=VALUE]")
 def _runs(session: Session, rest: str) -> Output:
-    """List runs of the cluster, newest first."""
+    """List the runs of the cluster, newest first. A checkpoint filters them by its current value."""
     filters: dict[str, Any] = {"limit": 20, "attributes": {}}
     for word in rest.split():
         name, equals, value = word.partition("=")
@@ -82,25 +84,25 @@ def _runs(session: Session, rest: str) -> Output:
                 filters["attributes"][name] = from_json(value)
             except InvalidInput:
                 filters["attributes"][name] = value
-    found = session.sources.cluster.runs(**filters)
-    for run in found:
-        why = run.error.name if run.error else run.reason or run.waiting_for
-        yield f"{run.id}  {run.name}@{run.version}  {run.status}  {why}"
-    if not found:
-        yield "no such runs"
+    runs = session.sources.cluster.runs(**filters)
+    for run in runs:
+        reason = run.error.name if run.error else run.reason or run.waiting_for
+        yield f"{run.id}  {run.name}@{run.version}  {run.status}  {reason}"
+    if not runs:
+        yield "no matching runs"
 
 
 @command("follow")
 def _follow(session: Session, _: str) -> Output:
-    """Print the events of a live run as they come, until it ends or you press Ctrl-C."""
+    """Print the events of a live run as they arrive, until the run ends or you press Ctrl-C."""
     if not session.run.attached or session.run.root.parent or session.run.route:
-        raise UsageError("only the recorded history of a run on a cluster can grow")
+        raise UsageError("`follow` works only in the recorded history of a run on a cluster")
     while session.is_live:
         before = session.run.view.events
-        if (view := session.news()) is None:
+        if (view := session.fetch_update()) is None:
             time.sleep(FOLLOW_EVERY_S)
             continue
-        session.take(view)
+        session.apply_update(view)
         session.go(len(session.trace.stops) - 1)
         first = len(before) if view.events[: len(before)] == before else 0
         yield from (words.event(session.run.current, at) for at in range(first, len(view.events)))
@@ -109,11 +111,11 @@ def _follow(session: Session, _: str) -> Output:
 
 @command("replay", "vN|FILE")
 def _replay(session: Session, on: str) -> Output:
-    """Replay this history on another version or file, in a fork. It stops where the code does not follow."""
+    """Replay this history on another version or file, in a fork. The replay stops where the code diverges."""
     old = session.run.root
     trace = Trace(session.sources.code(session.run.view, on), old.trace.run_id, old.trace.history)
     new = replace(old, name=session.run.next_name, trace=trace, parent=old, change=f"replay {on}")
     session.switch(new, len(trace.stops) - 1)
     if not trace.problem:
-        yield f"all {len(trace.events)} events fit {on}"
+        yield f"all {len(trace.events)} events replay on {on}"
     yield from words.stopped(session)

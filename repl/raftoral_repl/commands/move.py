@@ -1,4 +1,4 @@
-"""Commands that move through the run, and between its frames."""
+"""Commands that move through a run and between its frames."""
 
 from __future__ import annotations
 
@@ -24,52 +24,54 @@ _MOVES: Final[dict[Move, tuple[str, str, str, str]]] = {
         "s",
         "rs back",
         "[N]",
-        "Go to the next statement, also in a branch, a function or a child.",
+        "Go to the next statement, entering branches, functions and children.",
     ),
     "next": ("n", "rn", "[N]", "Go to the next statement of this frame."),
     "event": ("e", "re", "[N]", "Go to the next event of the history."),
     "continue": ("c cont", "rc", "[N]", "Go to the next breakpoint, or to the end."),
-    "finish": ("r return", "rf", "", "Go on until this branch, function or child is left."),
+    "finish": ("r return", "rf", "", "Continue until this branch, function or child returns."),
     "until": (
         "",
         "ru",
         "[LINE]",
-        "Go on until this frame is at that line or below it: out of a loop.",
+        "Continue until this frame reaches LINE or a later line, for example to leave a loop.",
     ),
 }
 
 
 def is_move(line: str) -> bool:
-    """Return whether an empty line repeats this one."""
+    """Return whether a line is a move, which an empty line repeats."""
     return line.split()[0].removeprefix("reverse-") in _MOVES
 
 
-def _moving(how: Move, direction: int) -> Handler:
+def _move_handler(how: Move, direction: int) -> Handler:
     def run(session: Session, rest: str) -> Output:
-        given = number(rest, "a line" if how == "until" else "a count") if rest else 0
+        argument = number(rest, "a line" if how == "until" else "a count") if rest else 0
         before, trace = session.trace.stops[session.focus], session.run.current
         if direction > 0 and session.is_live and (how == "continue" or session.stop.kind == "end"):
             try:
-                if (view := session.news()) is not None:
-                    session.take(view)
+                if (view := session.fetch_update()) is not None:
+                    session.apply_update(view)
             except RaftoralError as error:
-                yield Line(f"{error}; this is the history as it was read before", "error")
-        for _ in range(1 if how == "until" else given or 1):
+                yield Line(f"{error}; showing the history as it was last fetched", "error")
+        for _ in range(1 if how == "until" else argument or 1):
             start = session.run.route, session.at
-            session.move(how, direction, given)
+            session.move(how, direction, argument)
             if (session.run.route, session.at) == start or (session.hit and how != "continue"):
                 break
         yield from words.stopped(session, before if session.run.current is trace else None)
         if direction < 0 and session.at <= 1 and not session.run.route:
-            yield Line("this is the start", "note")
+            yield Line("at the start of the run", "note")
 
     return run
 
 
 for _how, (_short, _, _usage, _help) in _MOVES.items():
-    command(f"{_how} {_short}", _usage, _help)(_moving(_how, 1))
+    command(f"{_how} {_short}", _usage, _help)(_move_handler(_how, 1))
 for _how, (_, _short, _usage, _) in _MOVES.items():
-    command(f"reverse-{_how} {_short}", _usage, f"`{_how}`, backwards.")(_moving(_how, -1))
+    command(f"reverse-{_how} {_short}", _usage, f"Like `{_how}`, but backwards.")(
+        _move_handler(_how, -1)
+    )
 
 
 @command("run restart")
@@ -90,20 +92,20 @@ def _reverse_run(session: Session, _: str) -> Output:
 
 @command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
 def _goto(session: Session, target: str) -> Output:
-    """Go to an event by its number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of the failure."""
-    before, inside = session.stop, session.run.current
+    """Go to an event by number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to the cause of a failure."""
+    before, history_before = session.stop, session.run.current
     if target[0] == "'" and target[1:] in session.run.marks:
         history, route, at = session.run.marks[target[1:]]
         session.switch(history, at, route)
     elif target == "cause":
         yield from _to_cause(session)
     else:
-        session.go(stop_of(session, target))
-    yield from words.stopped(session, before if session.run.current is inside else None)
+        session.go(resolve_target(session, target))
+    yield from words.stopped(session, before if session.run.current is history_before else None)
 
 
 def _to_cause(session: Session) -> Output:
-    """Go to the error that ended the run, and down through the children that it came from."""
+    """Go to the error that ended the run, descending into the children that it propagated from."""
     run = session.run
     if not session.failed_child():
         parked = (route for route, each in run.current.tree(run.route) if each.trace.bugs)
@@ -111,7 +113,7 @@ def _to_cause(session: Session) -> Output:
         session.enter(
             newest if run.current.newest.trace.cause else next(parked, run.route), session.at
         )
-        session.go(stop_of(session, "cause"))
+        session.go(resolve_target(session, "cause"))
     while path := session.failed_child():
         try:
             child = session.child(run.route, path).newest
@@ -121,14 +123,14 @@ def _to_cause(session: Session) -> Output:
         session.enter(next(route for route, each in run.root.tree() if each is child))
 
 
-def stop_of(session: Session, target: str) -> int:
-    """Return the stop of the current history that a target of `goto` names; of several, the next one."""
+def resolve_target(session: Session, target: str) -> int:
+    """Resolve a `goto` target to a stop of the current history. If several stops match, return the next."""
     history, trace = session.run.current, session.trace
     by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
     if target == "cause":
         if trace.cause is None:
             raise UsageError(
-                "no error has ended this run; `catch` stops at errors that were handled"
+                "this run did not end with an error; use `catch` to stop at handled errors"
             )
         return trace.cause
     if target in ("start", "end"):
@@ -140,15 +142,15 @@ def stop_of(session: Session, target: str) -> int:
         return at
     if target.isdecimal():
         return by_event[number(target, "a position", len(by_event))]
-    if (moment := _moment(target, history.times[0])) is not None:
-        return by_event[min(bisect_left(history.times, moment), len(by_event) - 1)]
-    found = stops_at(trace, target.replace("line ", ":", 1))
-    if not found:
-        raise UsageError(f"this history never comes to {target}")
-    return next((at for at in found if at > session.at), found[0])
+    if (timestamp := _parse_time(target, history.times[0])) is not None:
+        return by_event[min(bisect_left(history.times, timestamp), len(by_event) - 1)]
+    stops = stops_at(trace, target.replace("line ", ":", 1))
+    if not stops:
+        raise UsageError(f"this history never reaches {target}")
+    return next((at for at in stops if at > session.at), stops[0])
 
 
-def _moment(text: str, start: int) -> int | None:
+def _parse_time(text: str, start: int) -> int | None:
     with suppress(ValueError, OverflowError):
         if text.startswith("+"):
             return start + millis_of(parse_span(text[1:]))
@@ -159,32 +161,34 @@ def _moment(text: str, start: int) -> int | None:
 
 @command("mark", "NAME")
 def _mark(session: Session, name: str) -> Output:
-    """Give this stop a name, for `goto 'NAME` and `diff`."""
+    """Name the current position, for `goto 'NAME` and `diff`."""
     session.run.marks[name] = session.run.root, session.run.route, session.at
-    yield f"`goto '{name}` comes back here"
+    yield f"`goto '{name}` returns here"
 
 
 @command("frame f", "[N|BRANCH]")
 def _frame(session: Session, which: str) -> Output:
-    """Look at one of the frames that `where` lists."""
+    """Select one of the frames that `where` lists."""
     frames = session.frames()
-    named = [at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{which}")]
+    matches = [
+        at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{which}")
+    ]
     if which:
-        session.focus = named[0] if named else frames[number(which, "a frame", len(frames))]
+        session.focus = matches[0] if matches else frames[number(which, "a frame", len(frames))]
     yield from words.stopped(session)
 
 
 @command("up u")
 def _up(session: Session, _: str) -> Output:
-    """Look at the frame around this one, or go to the call of this child."""
+    """Select the enclosing frame, or go to the statement that called this child."""
     route = session.run.route
     while route[-1:] == (NEXT,):
         route = route[:-1]
     if (caller := session.trace.stops[session.focus].caller) >= 0:
         session.focus = caller
     elif route:
-        above = session.run.root.at(route[:-1]).trace
-        session.enter(route[:-1], above.stops[above.requests[route[-1]]].statement)
+        parent = session.run.root.at(route[:-1]).trace
+        session.enter(route[:-1], parent.stops[parent.child_stops[route[-1]]].statement)
     else:
         raise UsageError("this is the outermost frame")
     yield from words.stopped(session)
@@ -192,12 +196,12 @@ def _up(session: Session, _: str) -> Output:
 
 @command("down d")
 def _down(session: Session, _: str) -> Output:
-    """Look at the frame inside of this one, or go to the child of this statement."""
+    """Select the inner frame, or enter the child that this statement calls."""
     stops = session.trace.stops
     inner = [at for at in session.frames() if stops[at].frame.parent is stops[session.focus].frame]
     if inner:
         session.focus = inner[0]
-    elif path := session.trace.calls.get(stops[session.focus].statement):
+    elif path := session.trace.child_calls.get(stops[session.focus].statement):
         session.child(session.run.route, path)
         session.enter((*session.run.route, path))
     else:

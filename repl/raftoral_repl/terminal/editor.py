@@ -1,4 +1,4 @@
-"""The line mode, and what the full screen shares with it: colours, completion, the history of typed lines."""
+"""The line-mode terminal, and the parts it shares with the full screen: colours, completion, input history."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
     from raftoral_repl.words import Line
 
-WATCH_S: Final = 0.1
-"""How often a prompt looks whether the file was saved."""
+POLL_INTERVAL_S: Final = 0.1
+"""Interval at which a prompt polls the draft for changes."""
 
-# The terminal's own sixteen colours, so that light and dark themes both work. No meaning is in a colour alone.
+# Use only the 16 ANSI colours, so that light and dark themes both work. Colour is never the only cue.
 STYLE: Final = Style.from_dict(
     {
         "place": "bold", "note": "ansiyellow", "changed": "ansigreen", "error": "ansired", "faint": "ansibrightblack",
@@ -48,7 +48,7 @@ STYLE: Final = Style.from_dict(
 
 
 def lexer_of(session: Session) -> Lexer:
-    """Return what paints the language of the open run."""
+    """Return the syntax highlighter for the language of the open run or draft."""
     if session.opened is None:
         draft = session.sources.draft
         return _lexer(draft is not None and draft.path.endswith(".py"))
@@ -60,15 +60,15 @@ def _lexer(is_python: bool) -> Lexer:
     return PygmentsLexer.from_filename("a.py") if is_python else PygmentsLexer(RwfLexer)
 
 
-def painted(session: Session, line: Line) -> StyleAndTextTuples:
+def highlight(session: Session, line: Line) -> StyleAndTextTuples:
     """Return a line of output with its colours."""
     if line.style == "source":
         return lexer_of(session).lex_document(Document(line.text))(0)
     return [(f"class:{line.style}", line.text)]
 
 
-class Suggestions(Completer):
-    """Offers what `suggest` returns."""
+class SessionCompleter(Completer):
+    """Adapts `suggest` to prompt-toolkit."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -76,12 +76,16 @@ class Suggestions(Completer):
     def get_completions(
         self, document: Document, complete_event: CompleteEvent
     ) -> Iterator[Completion]:
-        for one in suggest(self._session, document.text_before_cursor):
-            yield Completion(one.text, -one.replaces, display_meta=visible(one.about[:60]))
+        for suggestion in suggest(self._session, document.text_before_cursor):
+            yield Completion(
+                suggestion.text,
+                -suggestion.replaces,
+                display_meta=visible(suggestion.description[:60]),
+            )
 
 
-def entering() -> KeyBindings:
-    """Return the key Enter: it runs a complete line, and else begins the next one."""
+def enter_binding() -> KeyBindings:
+    """Return the binding for Enter: submit complete input, otherwise insert a newline."""
     keys = KeyBindings()
 
     @keys.add("enter", filter=has_focus("DEFAULT_BUFFER"))
@@ -94,8 +98,8 @@ def entering() -> KeyBindings:
     return keys
 
 
-def typed_lines() -> History:
-    """Return the history that is kept between sessions, or one for this session if none can be kept."""
+def input_history() -> History:
+    """Return the persistent input history, or an in-memory one if its file cannot be created."""
     base = os.environ.get("XDG_STATE_HOME")
     try:
         folder = (Path(base) if base else Path.home() / ".local" / "state") / "raftoral"
@@ -108,39 +112,41 @@ def typed_lines() -> History:
 
 
 class LineMode:
-    """A `Terminal` like that of pdb: output scrolls by."""
+    """A pdb-style `Terminal` with scrolling output."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._begun = Document()
+        self._partial_input = Document()
         self._prompt: PromptSession[str] = PromptSession(
-            history=typed_lines(),
-            completer=Suggestions(session),
+            history=input_history(),
+            completer=SessionCompleter(session),
             auto_suggest=AutoSuggestFromHistory(),
             complete_while_typing=False,
             lexer=DynamicLexer(lambda: lexer_of(session)),
-            key_bindings=entering(),
+            key_bindings=enter_binding(),
             multiline=True,
             style=STYLE,
             include_default_pygments_style=False,
         )
 
     def read(self) -> str:
-        begun, self._begun = self._begun, Document()
-        return self._prompt.prompt(self._session.prompt, default=begun, pre_run=self._start_watch)
+        partial_input, self._partial_input = self._partial_input, Document()
+        return self._prompt.prompt(
+            self._session.prompt, default=partial_input, pre_run=self._start_watch
+        )
 
     def _start_watch(self) -> None:
         self._prompt.app.create_background_task(self._watch())
 
     async def _watch(self) -> None:
-        """Answer the prompt with `reload` at a save; what is typed comes back in the next one."""
-        while not self._session.is_saved:  # noqa: ASYNC110 - a file has no event
-            await asyncio.sleep(WATCH_S)
+        """Submit `reload` when the draft is saved. The next prompt restores any partial input."""
+        while not self._session.has_changed:  # noqa: ASYNC110 - no event to await
+            await asyncio.sleep(POLL_INTERVAL_S)
         if not self._prompt.app.is_done:
             buffer = self._prompt.default_buffer
-            self._begun, buffer.document = buffer.document, Document("reload")
+            self._partial_input, buffer.document = buffer.document, Document("reload")
             self._prompt.app.exit(result="reload")
 
     def write(self, line: Line) -> None:
-        text = FormattedText(painted(self._session, line))
+        text = FormattedText(highlight(self._session, line))
         print_formatted_text(text, style=STYLE, include_default_pygments_style=False)
