@@ -1,12 +1,12 @@
-"""Format numbers: which release reads which, and which format each feature needs.
+"""Format numbers: which release reads which format, and which format each feature needs.
 
 Nodes of two releases run together during a rolling upgrade, so a node must write nothing that another cannot
 read. Group 0 stores the cluster's *format*. It increases only when every node can read the next one and an
 operator has finished the upgrade (`raftoral.runtime.cluster.releases`).
 
-Enter a new command, event or field in `NEEDS` under the next format, as ``tag``, ``tag.field``, ``event:tag`` or
-``event:tag.field``. A field counts only where it is written: trailing fields with default values are omitted.
-Enter anything else in `FEATURES`. Code asks `supports` by name and never compares format numbers.
+Add a new command, event or field to `NEEDS` under the next format, as ``tag``, ``tag.field``, ``event:tag`` or
+``event:tag.field``. A field counts only where it is written: trailing fields with default values are omitted. Add
+anything else to `FEATURES`. Code calls `supports` with a name and never compares format numbers.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ RELEASES: Final = {1: "0.2", 2: "0.3", 3: "0.4", 4: "0.5"}
 """The first release that reads each format."""
 
 MIGRATED_TO: Final = 3
-"""The format that the unnumbered one of commit a8fbda7 is migrated to, by this and every later release."""
+"""The format that commit a8fbda7's unnumbered data is migrated to, by this and every later release."""
 
 MIGRATED: Final = "+migrated"
-"""What the nodes of a migrated cluster append to its id when they connect, so that old nodes stay apart."""
+"""Suffix that a migrated cluster's nodes add to the cluster id, so that unmigrated nodes cannot connect."""
 
 NEEDS: Final = {
     "node.replaces": 2,
@@ -79,7 +79,7 @@ NEEDS: Final = {
     "backfill.tracked": 3,
     "reportend": 3,
     "scheduledlive": 3,
-    # These begin a format, so they are only written where every node can read it.
+    # These set the format, so they are written only when every node can read it.
     "form.format": OLDEST,
     "form.replicas": OLDEST,
     "format": OLDEST,
@@ -108,7 +108,7 @@ FEATURES: Final = {
     "rwf:retry ... never": 3,
     "rwf:xs[a:b]": 3,
 }
-"""The first format for what is neither a command nor an event: behaviour, peer messages and `.rwf` syntax."""
+"""The first format of each feature that is not a command or event: behaviour, peer messages, `.rwf` syntax."""
 
 
 def first_format(feature: str) -> int:

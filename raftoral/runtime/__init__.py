@@ -1,1 +1,1 @@
-"""The embedded orchestrator: a node, the runs it starts, the activities it executes."""
+"""The embedded orchestrator: a node that starts runs and executes their activities."""

@@ -1,6 +1,6 @@
-"""The methods of `Node` for applications without an event loop: the same arguments, and they block.
+"""Blocking versions of the methods of `Node`, for applications without an event loop.
 
-Owns the one list of them, which `raftoral.BlockingNode` and `raftoral.Client` share.
+`raftoral.BlockingNode` and `raftoral.Client` both inherit them from `BlockingCalls`.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ R = TypeVar("R")
 
 
 def with_arguments(doc: str | None, twin: type) -> str | None:
-    """Return the docstring of a blocking class, followed by the list of arguments in that of its async ``twin``."""
+    """Return a blocking class's docstring with the argument list of its async ``twin`` appended."""
     return doc and doc.rstrip() + "".join((twin.__doc__ or "").partition("\n\n    - ")[1:])
 
 
 def blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """Return a method of `Calls` as one that blocks, whatever object has it."""
+    """Wrap an async method of `Calls` in a blocking one."""
 
     @functools.wraps(method)
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -44,7 +44,7 @@ def blocking(
 def iterating(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Any, P], Iterator[T]]:
-    """Return a method of `Calls` that yields as one that blocks between its items."""
+    """Wrap a method of `Calls` that returns an async iterator in a method that returns a blocking iterator."""
 
     @functools.wraps(method)
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -71,7 +71,7 @@ def _each(node: BlockingCalls, items: AsyncIterator[T]) -> Iterator[T]:
 def _starting(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, Run[Any]]],
 ) -> Callable[Concatenate[Any, P], BlockingRun[Any]]:
-    """Return a method of `Calls` that returns a `Run` as one that blocks."""
+    """Like `blocking`, for a method that returns a `Run`: the wrapper returns a `BlockingRun`."""
     wait = blocking(method)
 
     @functools.wraps(method)
@@ -84,7 +84,7 @@ def _starting(
 def _of_run(
     method: Callable[Concatenate[Run[R], P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingRun[R], P], T]:
-    """Return a method of `Run` as one that blocks."""
+    """Wrap an async method of `Run` in a blocking one."""
 
     @functools.wraps(method)
     def call(self: BlockingRun[R], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -94,13 +94,13 @@ def _of_run(
 
 
 class BlockingCalls(ABC):
-    """The methods of `Node` for callers that block. Subclasses say how they wait."""
+    """Blocking versions of the methods of `Node`. Subclasses implement `_wait`."""
 
     node: Calls
 
     @abstractmethod
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return what ``work`` returns."""
+        """Run the coroutine ``work`` to completion and return its result."""
 
     # -------------------------------------------------------------- runs
     @overload
@@ -213,7 +213,7 @@ class BlockingCalls(ABC):
 
 
 class BlockingRun(Generic[R]):
-    """The handle of a run: `Run` with methods that block."""
+    """A handle to a run: the blocking version of `Run`."""
 
     def __init__(self, node: BlockingCalls, run: Run[R]) -> None:
         self.id = run.id
@@ -234,11 +234,11 @@ class BlockingRun(Generic[R]):
     retry = _of_run(Run[R].retry)
 
     def watch(self) -> Iterator[RunView]:
-        """Yield the state of the run now, and after each change, until it has ended."""
+        """Yield the run's current state, then its state after each change, until the run ends."""
         return self._node.watch(self.id)
 
     def follow(self) -> Iterator[Steps]:
-        """Yield the events as they are recorded, in batches, until the run has ended."""
+        """Yield batches of events as they are recorded, until the run ends."""
         return self._node.follow(self.id)
 
     def __repr__(self) -> str:

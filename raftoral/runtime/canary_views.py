@@ -1,4 +1,4 @@
-"""What callers see of canary versions: the comparison, and its sentences for the CLI, console and log."""
+"""Views that compare a canary version with its baseline, and their text for the CLI, console and log."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class VersionRuns:
-    """The runs of one version in a comparison; it takes ``percent`` of the new runs now.
+    """Run statistics of one version in a comparison. The version currently receives ``percent`` of new runs.
 
-    ``started`` includes cancelled and terminated runs. ``median_ms`` is the duration of completed runs, from
-    the newest 200 of each group.
+    ``started`` includes cancelled and terminated runs. ``median_ms`` is the median duration of completed runs,
+    sampled from the newest 200 of each group.
     """
 
     version: Public[int]
@@ -32,18 +32,18 @@ class VersionRuns:
 
     @property
     def outcomes(self) -> int:
-        """How many runs count towards a failure limit."""
+        """The number of runs that count towards a failure limit: completed, failed or parked."""
         return self.completed + self.failed + self.parked
 
     @property
     def failure_percent(self) -> float:
-        """The percentage of those that failed or parked."""
+        """The percentage of `outcomes` that failed or were parked."""
         return 100 * (self.failed + self.parked) / (self.outcomes or 1)
 
 
 @dataclass(frozen=True, slots=True)
 class FailureCount:
-    """So many ``runs`` failed with one ``error`` at one ``step``. Without an error they are parked."""
+    """The number of ``runs`` that failed with the same ``error`` at the same ``step``; parked runs have no error."""
 
     error: Public[str]
     step: Public[str]
@@ -53,10 +53,10 @@ class FailureCount:
 
 @dataclass(frozen=True, slots=True)
 class ComparisonView:
-    """A ``canary`` version and its ``baseline``, by the runs that started ``since`` its share was set.
+    """A comparison of a ``canary`` version with its ``baseline``, over the runs started ``since`` its share was set.
 
-    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` have an outcome), ``within`` or
-    ``beyond`` the limit of ``max_failed`` percent, or ``outage`` if the baseline is beyond it too.
+    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` have an outcome), ``within`` or ``beyond``
+    the limit of ``max_failed`` percent, or ``outage`` if the baseline exceeds the limit too.
     """
 
     name: Public[str]
@@ -85,12 +85,12 @@ def verdict_line(view: ComparisonView) -> str:
 
 
 def rollback_line(view: DefinitionView) -> str:
-    """Return why the cluster rolled a version back."""
+    """Return a sentence that says why the cluster rolled a version back."""
     return f"{view.name}@{view.version} was rolled back: {view.rollback}"
 
 
 def pinned_callers(views: Sequence[DefinitionView], name: str) -> Iterator[str]:
-    """Yield a line for each workflow in use that starts a version of ``name`` regardless of its share."""
+    """Yield a line for each workflow that calls a fixed version of ``name`` whose share is below 100 %."""
     shares = {f"{each.name}@{each.version}": each.share for each in views if each.name == name}
     for caller in views:
         for called in caller.calls:

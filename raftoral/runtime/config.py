@@ -1,4 +1,4 @@
-"""Every knob of a node, with its unit and its default."""
+"""A node's configuration: every option, its default and its validation."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from raftoral.security.keys import Codec
 
 LOST_AFTER_MIN: Final = timedelta(seconds=10)
-"""A node that restarts, or whose machine is busy, must not be taken for lost."""
+"""Lower bound of ``remove_lost_after``: a restarting or overloaded node must not be mistaken for a lost one."""
 
 RETENTION: Final = span_of(RETENTION_MS)
 ID_RETENTION: Final = span_of(ID_RETENTION_MS)
 
 GROUPS: Final = 12
-"""The execution groups of a new cluster: as many nodes can own runs, and 36 can have a place.
+"""Default number of execution groups in a new cluster. Up to 12 nodes can own runs, and 36 can hold a replica.
 
 With more groups, fewer steps share a log entry and its messages, so each step costs more.
 """
@@ -35,27 +35,30 @@ With more groups, fewer steps share a log entry and its messages, so each step c
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig(IgnoredOptions):
-    """How one node runs.
+    """The configuration of one node.
 
-    ``data`` None keeps everything in memory. Beside nodes with data folders such a node runs workflows, does
-    not vote, and leaves the cluster when it stops. ``groups`` counts execution groups; it
-    is fixed when the first node forms the cluster, and None means 32 then and "whatever it is" ever
-    after. A run that is started here keeps its history and result for ``retention`` after its end, and
-    its id stays taken for ``id_retention``, never less; a workflow may say otherwise. With ``tls`` peers
-    talk by TLS 1.3, and the node's name is that of its certificate. A node that is to leave has
-    ``leave_grace`` to end the attempts that it makes, unless its removal names another time; then others make
-    them again. One that stops has ``stop_grace`` for that. A silent node keeps its runs for ``takeover_after``,
-    unless its port refuses connections. With
-    ``remove_lost_after``, which should be the same on all nodes, one that is not heard for so long
-    is removed from the cluster, if others can take all its places. Nodes of one ``zone`` may fail
-    together, so each group is spread over as many zones as there are.
-    ``replicas`` is the number of voters of each execution group in a new cluster: 3, which None means too, or 5.
-    With ``dev`` the code that is deployed here takes the place of other code under the same version.
-    ``join`` may be the same on all nodes, and name this one too. With ``expect``, also the same on all, so
-    many nodes found a cluster together if the seeds have none.
-    With ``deploy_key``, a file with a public key, others can bring new code only if it is signed for that key.
-    Each plain activity runs in up to ``activity_threads`` threads of its own; those that ask for a process in up
-    to ``activity_processes``, started when needed, as many as processors by default.
+    - ``data``: the data folder; None keeps everything in memory. In a cluster whose other nodes have data
+      folders, an in-memory node runs workflows but does not vote, and it leaves the cluster when it stops.
+    - ``groups``: the number of execution groups, fixed at bootstrap. None means `GROUPS` for a new cluster, and
+      accepts any number later.
+    - ``replicas``: voters per execution group in a new cluster, 3 (the default) or 5.
+    - ``retention``, ``id_retention``: how long a run started on this node keeps its history and result after it
+      ends, and how long its id stays reserved (at least as long). A workflow can override them.
+    - ``tls``: peers use TLS 1.3, and the node takes its name from its certificate.
+    - ``leave_grace``: how long a node that is being removed may take to finish its attempts, unless the removal
+      sets another duration. Other nodes then repeat them. ``stop_grace`` is the same for a node that stops.
+    - ``takeover_after``: how long an unresponsive node keeps its runs, unless its port refuses connections.
+    - ``remove_lost_after``: remove a node that has been unresponsive this long, if other nodes can take over all
+      its replicas. Use the same value on all nodes.
+    - ``zone``: nodes in one zone may fail together, so each group is spread over as many zones as possible.
+    - ``dev``: code deployed on this node replaces different code under the same version.
+    - ``join``: seed addresses. The list may be the same on all nodes and include this node.
+    - ``expect``: if no seed belongs to a cluster, this many nodes bootstrap one together. Use the same value on
+      all nodes.
+    - ``deploy_key``: a public key file. Remote callers can deploy new code only with a matching signature.
+    - ``activity_threads``: the size of each synchronous activity's own thread pool.
+    - ``activity_processes``: the size of the process pool for activities that require one; by default the number
+      of CPUs. Processes start on demand.
     """
 
     data: str | None = None
@@ -101,7 +104,7 @@ class NodeConfig(IgnoredOptions):
 
     @property
     def in_memory(self) -> bool:
-        """Whether the node forgets everything when it stops."""
+        """Whether the node has no data folder, and so loses its state when it stops."""
         return self.data is None
 
     @property
@@ -110,7 +113,7 @@ class NodeConfig(IgnoredOptions):
         return self.advertise or self.listen
 
     def check_trust(self, address: str) -> None:
-        """Raise `UsageError` if an API at this address would be open to the network by mistake."""
+        """Raise `UsageError` if an API at ``address`` would be exposed to the network without authentication."""
         if self.trust == "all" and not self.insecure and not is_loopback(split_address(address)[0]):
             raise UsageError(
                 f"with --trust all, everybody who reaches {address} can do everything; add --insecure if only your proxy can"
@@ -118,13 +121,13 @@ class NodeConfig(IgnoredOptions):
 
     @property
     def https_files(self) -> TlsFiles | None:
-        """The certificate of the API, with the authority for its clients; None without TLS."""
+        """The API's certificate and the CA that verifies its clients; None without HTTPS."""
         if self.https_cert:
             return TlsFiles(self.tls.ca if self.tls else "", self.https_cert, self.https_key)
         return self.tls if self.https else None
 
     def bound_to(self, address: str) -> NodeConfig:
-        """Return the same, with the port of ``address`` in place of port 0: the system has chosen it."""
+        """Return this configuration with port 0 in ``listen`` replaced by the port of the bound ``address``."""
         host, port = split_address(self.listen)
         if port:
             return self
@@ -132,7 +135,7 @@ class NodeConfig(IgnoredOptions):
         return replace(self, listen=f"{shown}:{address.rpartition(':')[2]}")
 
     def checked(self) -> NodeConfig:
-        """Return this configuration, or raise `UsageError` that says what to change."""
+        """Validate this configuration and return it. Raises `UsageError`, which says what to change."""
         for address in (self.listen, *self.join, *filter(None, (self.advertise,))):
             split_address(address)
         if self.groups is not None and not 1 <= self.groups <= 256:

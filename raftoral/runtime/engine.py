@@ -1,7 +1,7 @@
-"""Everything of one node that lives in the node's own loop: opened, wired, ticked, closed.
+"""The engine: starts, connects, ticks and stops the components that run on a node's event loop.
 
-Owns the order of starting and stopping. Nothing here decides anything: it puts store, transport,
-host, executors and manager together and hands events from one to the next.
+This module fixes the order of startup and shutdown and holds no policy. It connects the store, transport, host,
+executors and cluster manager, and forwards events between them.
 """
 
 from __future__ import annotations
@@ -84,16 +84,16 @@ EXECUTORS_EVERY_S: Final = 0.25
 SEEK_EVERY_S: Final = 1.0
 WARN_EVERY_S: Final = 5.0
 GIVE_BACK_EVERY_S: Final = 60.0
-"""It takes a few milliseconds."""
+"""How often free memory is returned to the system, which takes a few milliseconds."""
 LEAVES_WITHIN_S: Final = 3.0
-"""How long a node in memory that stops tries to say so."""
+"""How long a stopping in-memory node tries to remove itself from the cluster."""
 
 SAY_WAITING_S: Final = 1.0
-"""How often a node that starts looks whether it has to say what it waits for."""
+"""How often a starting node checks whether its reason for waiting has changed, to log it."""
 
 
 class Engine:
-    """One node, inside its loop: `start`, use `services`, `stop`."""
+    """The part of a node that runs on its event loop. Call `start`, use `services`, then call `stop`."""
 
     host: Host
     services: Services
@@ -108,12 +108,12 @@ class Engine:
         parts: Environment | None = None,
         claim: Claim | None = None,
     ) -> None:
-        """``parts`` is what the node takes from the machine; the real ones, if it is None.
+        """Create the components. ``parts`` supplies the clock, network and disk; None selects the real ones.
 
-        ``claim`` is that to the data folder, if this process has it already.
+        ``claim`` is the lock on the data folder, if this process already holds it.
         """
         self.warnings: list[WarningView] = []
-        """What only this node knows, from its start."""
+        """Warnings raised during startup. Other nodes cannot see them."""
         self.config, self._tls = self._certified(config.checked())
         codec = (
             KeyRing(config.encryption) if isinstance(config.encryption, str) else config.encryption
@@ -131,21 +131,21 @@ class Engine:
         )
         self.tally = self._attempts.tally
         self.lanes = lanes()
-        """Where requests wait before they enter this loop; used from the callers' threads."""
+        """Admission queues for requests that are about to enter this loop; used from the callers' threads."""
         self.incarnation = self._parts.unique()
         self.is_settled = False
-        """Whether group 0 knows this node as it is now: the start is over, and the stop has not begun."""
+        """Whether this node is registered in group 0 and running: startup has finished and shutdown has not started."""
         self.asking = "this node opens its data"
-        """What the start waits for while there are no groups yet, and what a stop does."""
+        """Describes the current phase of startup or shutdown, for log lines and errors."""
         self._stops = False
-        """Whether it was told to stop."""
+        """Whether a graceful stop has started."""
         self._is_new = False
-        """Whether the cluster may have too few copies yet to acknowledge anything."""
+        """Whether the cluster is still bootstrapping, and may have too few replicas to acknowledge writes."""
         self._starting: asyncio.Task[Any] | None = None
         self._winding_down: asyncio.Task[Any] | None = None
         self._store: NodeStore | None = None
         self._retires = False
-        """Whether its own log says that this node has left, so that what it stores can go."""
+        """Whether this node's own log records its removal, so that its data can be deleted."""
         self._manager: Manager | None = None
         self._names: Names | None = None
         self._background: list[asyncio.Task[None]] = []
@@ -154,7 +154,7 @@ class Engine:
         self._told = LoggedWarnings()
 
     def _certified(self, config: NodeConfig) -> tuple[NodeConfig, Tls | None]:
-        """Load the certificates, if there are any: the node is called what its own one says."""
+        """Load the certificates, if configured, and take the node's name from its certificate."""
         if config.tls is None:
             return config, None
         tls = Tls(config.tls, datetime.now(UTC), config.tls_mode)
@@ -177,7 +177,7 @@ class Engine:
         return self.transport.local.node
 
     def wall(self) -> Millis:
-        """Return the time of this machine's clock."""
+        """Return this machine's wall-clock time."""
         return self._parts.clock.wall()
 
     @property
@@ -187,15 +187,15 @@ class Engine:
 
     # -------------------------------------------------------------- starting
     async def start(self) -> None:
-        """Open everything and wait, as long as it takes, until this node has its place in the cluster.
+        """Open all components and wait, without a timeout, until this node is registered in the cluster.
 
-        Raises `UsageError`, `CorruptionError` or `StorageFailed`, and `NodeStopped` if `stop` is called
-        meanwhile, which has to be called in any case. Groups are here, and answer, before this returns.
+        Raises `UsageError`, `CorruptionError` or `StorageFailed`, or `NodeStopped` if `stop` is called during
+        startup. The caller must call `stop` in every case. Groups already serve requests before this returns.
         """
         self._starting = asyncio.current_task()
         said = asyncio.create_task(self._say_waiting())
         try:
-            # The port first: if it is taken, nothing is written.
+            # Bind the port first, so that nothing is written if it is in use.
             await self.transport.start()
             self.config = self.config.bound_to(self.transport.address)
             self._seeds = Seeds(self.transport, self.config)
@@ -205,7 +205,8 @@ class Engine:
             self._watchdog.start()
             membership = await self._membership(store)
             self._wire(store, membership)
-            # Ids are given once, so one above that number joins a cluster that is founded, whatever is left of it.
+            # Node ids are never reused, so a node with an id above `expect` joins a cluster that has finished
+            # bootstrapping, however few of its nodes remain.
             founders = self.config.expect or 0
             self._is_new = membership.is_new and membership.identity.node <= founders
             await self._or_failure(self._settle_in(membership.identity))
@@ -219,7 +220,7 @@ class Engine:
             said.cancel()
 
     async def _say_waiting(self) -> None:
-        """Log what the start waits for, each time that this changes."""
+        """Log what startup is waiting for, whenever that changes."""
         said = ""
         while True:
             await asyncio.sleep(SAY_WAITING_S)
@@ -229,16 +230,16 @@ class Engine:
 
     @property
     def waiting(self) -> str:
-        """What this node waits for before it can serve requests; empty if it can."""
+        """What this node is waiting for before it can serve requests; empty if it is ready."""
         return waiting_for(self) if hasattr(self, "services") else self.asking
 
     def check_open(self) -> None:
-        """Raise `Unavailable` while there is nothing that could answer a request."""
+        """Raise `Unavailable` if startup has not progressed far enough to handle requests."""
         if not hasattr(self, "services") or self._is_new:
             raise Unavailable(f"this node is starting: {self.asking}")
 
     async def _or_failure(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do ``work``, unless this node fails meanwhile; then raise why."""
+        """Await ``work``. If this node fails first, cancel ``work`` and raise the failure."""
         task = asyncio.ensure_future(work)
         either: set[asyncio.Future[Any]] = {task, self.failed}
         try:
@@ -270,7 +271,7 @@ class Engine:
                     f"the node in {self.config.data} had not heard from its cluster when it was "
                     "stopped, so it does not know the others yet; start it with --join once more"
                 )
-            # Asking again with the nonce on the disk gives the same id, and the others' addresses.
+            # Joining again with the stored nonce returns the same id, and the peers' addresses.
         if self.config.join:
             return await joining.join(
                 store, self.transport, self.config, self._seeds, self._ask_for
@@ -339,7 +340,7 @@ class Engine:
         self.host.start()
         for member in self.host.groups.values():
             if member.raw.conf.voters == (identity.node,):
-                member.raw.campaign()  # Nobody else can lead, so there is nothing to wait for.
+                member.raw.campaign()  # The only voter need not wait for an election timeout.
         self._manager = Manager(identity.node, self.incarnation, config, self.host, self)
         self._manager.stopped = store.last_stopped()
         self._admission.open(self.host)
@@ -354,14 +355,14 @@ class Engine:
         self._background.append(asyncio.get_running_loop().create_task(self._seek()))
 
     async def _seek(self) -> None:
-        """Ask the seeds where the others are while no leader is heard: perhaps all have moved."""
+        """Poll the seeds for peer addresses while group 0 has no known leader: all peers may have moved."""
         while self.config.join:
             if not self.host.groups[MANAGEMENT].leader:
                 await self._seeds.ask()
             await asyncio.sleep(SEEK_EVERY_S)
 
     def condition(self) -> Condition:
-        """Return what this machine is like now."""
+        """Return this node's report for its peers: disk space, certificate expiry, and whether it is stopping."""
         room, tls = self._parts.room(), self._tls
         if tls is None:
             return Condition(room, stops=self._stops)
@@ -369,14 +370,14 @@ class Engine:
         return Condition(room, until, authority_until, self._stops)
 
     def _members_of(self, group: GroupId) -> list[NodeId]:
-        """Return who may lead a group that may not be here."""
+        """Return the nodes that may lead ``group``, which this node need not host."""
         topology = self.host.groups[MANAGEMENT].state
         if group == MANAGEMENT:
             return [each.id for each in management.nodes(topology)]
         return management.voters_told(topology, group)
 
     def _is_removed(self, node: NodeId) -> bool:
-        """Tell whether a node has left, and has had the time to learn it."""
+        """Return whether ``node`` has been removed and has had time to learn of its removal."""
         zero = self.host.groups[MANAGEMENT]
         return management.is_gone(zero.state, node) and node not in zero.raw.conf.members()
 
@@ -399,7 +400,7 @@ class Engine:
             for why in await deploy_all(own, self.services.definitions)
         ]
 
-    # -------------------------------------------------------------- what the application asks for
+    # -------------------------------------------------------------- calls from the application
     async def view(self) -> ClusterView:
         """Return the cluster as this node sees it."""
         return await cluster_view(self)
@@ -412,7 +413,7 @@ class Engine:
     async def metrics(self) -> str:
         """Return the metrics of this node."""
         from raftoral.runtime.monitoring.metrics import (
-            metrics_of,  # Late: many nodes are never asked.
+            metrics_of,  # Imported lazily: many nodes are never scraped.
         )
 
         return await metrics_of(self)
@@ -421,9 +422,9 @@ class Engine:
         """Return every deployed version."""
         return self.services.definitions.definitions()
 
-    # -------------------------------------------------------------- what the manager asks for
+    # -------------------------------------------------------------- calls from the cluster manager
     def open_group(self, group: GroupId) -> None:
-        """Drive an execution group, and run its runs."""
+        """Start hosting an execution group and executing its runs."""
         self.host.add_group(group, Execution())
         port = GroupPort(self, group)
         executor = Executor(
@@ -434,7 +435,7 @@ class Engine:
         executor.load()
 
     def close_group(self, group: GroupId) -> None:
-        """Drive an execution group that this node has left no more, and remove its data."""
+        """Stop hosting an execution group that this node has left, and delete its data."""
         log.debug("this node has left group %d", group)
         self.executors.pop(group).close()
         self._share_generators()
@@ -446,15 +447,15 @@ class Engine:
             executor.generators_max = GENERATORS_MAX // len(self.executors)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
-        """Say who else is in the cluster, and where."""
+        """Give the transport the ids and addresses of the other nodes."""
         self.transport.set_peers(self._seeds.corrected(peers))
 
     # -------------------------------------------------------------- events
     def application_changed(self, amended: str = "") -> None:
-        """Begin anew with what the application registers now, and have the groups offer their parked runs again.
+        """Reload the application's workflows and activities, and have the groups reassign their parked runs.
 
-        Attempts continue, except those of the workflow ``amended``. In development any code may have been
-        replaced, so there the node becomes a new incarnation.
+        Attempts in flight continue, except those of the workflow ``amended``. In development mode any code may
+        have changed, so the node starts a new incarnation instead.
         """
         assert self._manager is not None, "the application changes after the start"
         if self.config.dev:
@@ -494,37 +495,37 @@ class Engine:
             self._tls.revoked |= tokens.revoked_certificates(self.host.groups[MANAGEMENT].state)
 
     def _amended(self, definition: Definition) -> None:
-        """Let runs go on with corrected code. Running attempts stay, if the old code is kept for them."""
+        """Switch runs to amended code. Attempts in flight continue if the catalog keeps the old code for them."""
         topology = self.host.groups[MANAGEMENT].state
         is_kept = definition.kind == "rwf" and supports(
             management.cluster_format(topology), "revisions"
         )
         if not is_kept or any(each.owners()[NOBODY] for each in self.executors.values()):
-            # Only this gives owners to runs that have none.
+            # Runs without an owner are assigned one only when a node publishes again.
             self.application_changed("" if is_kept else definition.name)
         for executor in self.executors.values():
             executor.amended()
 
     def _replaced(self, group: GroupId, _index: Index) -> None:
-        """A snapshot replaced the group's state: begin again from it."""
+        """Reload everything derived from a group's state, after a snapshot or a rewrite replaced it."""
         if group == MANAGEMENT:
             self.transport.names_changed()
             self._take_revoked()
             self._look_for_the_end()
             for executor in self.executors.values():
-                executor.amended()  # The snapshot may hold corrections.
+                executor.amended()  # The snapshot may contain amended definitions.
         if group in self.executors:
             self.executors[group].replaced()
             self.services.replaced(group)
 
     def _look_for_the_end(self) -> None:
-        """Stop, after the drain, if group 0 says here that this node has left."""
+        """Stop this node after the current drain if the local replica of group 0 records its removal."""
         if management.is_gone(self.host.groups[MANAGEMENT].state, self.node):
             self._retires = True
             asyncio.get_running_loop().call_soon(self._expelled)
 
     def _expelled(self) -> None:
-        """This node was removed: nothing that it does counts any more, so it does nothing."""
+        """Stop all work and fail with `NodeRemoved`: the cluster has removed this node and ignores it."""
         identity = self._store.identity() if self._store is not None else None
         if self.failed.done() or identity is None:
             return
@@ -537,7 +538,7 @@ class Engine:
         self._fail(NodeRemoved(_removed(identity)))
 
     def _fail(self, error: BaseException) -> None:
-        """The disk failed: this node stops, so that it acknowledges nothing that it may not have."""
+        """Record a fatal error such as a disk failure. The node stops, so it never acknowledges unstored data."""
         if isinstance(error, ReleaseTooOld):
             error = self.services.releases.too_old(error)
         if not self.failed.done():
@@ -550,14 +551,14 @@ class Engine:
         self.services.tick()
 
     def _log_warnings(self) -> None:
-        """Write to the log which warnings begin and which are over; a start says itself why it waits."""
+        """Log new and resolved health warnings. During startup, `_say_waiting` logs instead."""
         if not self.is_settled:
             return
         begun, over = self._told.look(warnings_now(self))
         levels = {"error": logging.ERROR, "warning": logging.WARNING, "note": logging.INFO}
         for each in begun:
             if self.config.dev and each.severity == "note":
-                continue  # One node is what is wanted.
+                continue  # A single node is intentional in development.
             said = ". ".join(filter(None, (each.text, each.hint)))
             log.log(levels[each.severity], "%s [%s]", said, each.code)
         for each in over:
@@ -569,7 +570,7 @@ class Engine:
                 try:
                     work()
                 except Exception as error:
-                    # Going on without this work would look alive and take over nothing.
+                    # A node that continued without this task would look healthy but never take over runs.
                     trace = None if isinstance(error, RaftoralError) else error
                     log.critical("this node stops: %s", error, exc_info=trace)
                     self.host.stop()
@@ -581,10 +582,11 @@ class Engine:
 
     # -------------------------------------------------------------- stopping
     async def wind_down(self) -> None:
-        """Let activities end and give the runs to other nodes; see `raftoral.runtime.cluster.stopping`.
+        """Let activities finish and hand runs over to other nodes; see `raftoral.runtime.cluster.stopping`.
 
-        Requests are answered meanwhile. Activities that ignore their interruption are waited for, so that
-        no other process repeats them meanwhile; but not if they end with this process, or nothing can repeat them.
+        The node serves requests throughout. It also waits for activities that ignore their interruption, so that
+        no other process repeats them while they run. That wait is bounded if this process is exiting, or if no
+        other process could repeat them.
         """
         if not self.is_settled or self.failed.done() or self._manager is None:
             return
@@ -599,9 +601,9 @@ class Engine:
         self._winding_down = asyncio.current_task()
         try:
             assert self._store is not None
-            # First, since an activity that ignores its interruption makes the process end abruptly.
+            # Do this first: an activity that ignores its interruption makes the process exit abruptly.
             self._store.mark_stopped(self.incarnation)
-            self.services.conditions.tick()  # So the others do not take its silence for a failure.
+            self.services.conditions.tick()  # So that peers do not mistake the stop for a failure.
             await wind_down(
                 self._manager,
                 self.host,
@@ -615,15 +617,14 @@ class Engine:
         except asyncio.CancelledError:
             if self._winding_down is not None:
                 raise
-            # Else `stop` has ended this, not who waits for it.
+            # Otherwise `stop` cancelled this task, and the caller should not see that.
         finally:
             self._winding_down = None
 
     async def stop(self) -> None:
-        """Close everything; what is not settled is done again after the next start.
+        """Close all components. Unsettled work is repeated after the next start.
 
-        A node in memory has no next start, so it leaves the cluster first, if that takes no longer than
-        some seconds.
+        An in-memory node cannot restart, so it first spends up to `LEAVES_WITHIN_S` leaving the cluster.
         """
         under_way = [each for each in (self._starting, self._winding_down) if each is not None]
         self._starting = self._winding_down = None
@@ -660,7 +661,7 @@ class Engine:
                 self._store.close()
 
     async def _take_leave(self) -> None:
-        """Have the others forget this node, which forgets them; they need nothing more of it."""
+        """Remove this in-memory node from the cluster, unless it may vote. Its peers need no data from it."""
         zero = self.host.groups[MANAGEMENT]
         if not zero.leader or self.node in management.may_vote(zero.state):
             return

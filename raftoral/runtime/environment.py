@@ -1,6 +1,6 @@
-"""What one node takes from the machine that it runs on: clocks, chance, network, disk.
+"""A node's dependencies on its machine: clock, randomness, network and disk.
 
-Owns the choice between the real ones and those of a simulator; nothing above asks which they are.
+The simulator supplies its own `Environment`. No other code checks whether it is real or simulated.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.node")
 
 STEP_SHARE: Final = 0.8
-"""How much of the shortest election timeout one step of a workflow may take."""
+"""The fraction of the shortest election timeout that one step of workflow code may take."""
 
 
 class Network(Transport, Protocol):
-    """A transport that asks for the names of nodes; see `raftoral.transport.tcp`."""
+    """A transport with callbacks that look up the names and states of peers; see `raftoral.transport.tcp`."""
 
     name_of: Callable[[NodeId], str | None]
     on_unknown: Callable[[NodeId], None]
@@ -49,13 +49,13 @@ class Network(Transport, Protocol):
     has_stopped: Callable[[NodeId], object]
 
     def names_changed(self) -> None:
-        """Look again at which node has which name."""
+        """Recheck the peers' names, which may have changed."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The machine around one node. Each text that ``unique`` makes is a new one."""
+    """The real or simulated machine that a node runs on. ``unique`` returns a new id on every call."""
 
     clock: Clock
     chance: Callable[[int], int]
@@ -64,17 +64,19 @@ class Environment:
     transport: Network
     open_store: Callable[[], NodeStore]
     room: Callable[[], DiskSpace] = DiskSpace
-    """How much room the disk has."""
+    """Measures the disk space."""
     give_back: Callable[[], object] = bool
-    """Gives memory that is free back to the system."""
+    """Returns free memory to the operating system."""
     open_folder: Callable[[Callable[[str], None]], Awaitable[NodeStore]] | None = None
-    """Replaces ``open_store`` for a data folder, which may take long; reports what it does meanwhile."""
+    """Used instead of ``open_store`` for a data folder. Opening can be slow, so it takes a progress callback."""
 
 
 async def open_folder(path: str, claim: Claim | None, report: Callable[[str], None]) -> NodeStore:
     """Open the store in a folder; migrate it first if commit a8fbda7 wrote it."""
     claim = claim or Claim(path)
-    with closing(claim.copy()) as held:  # A store that fails to open closes its claim.
+    with closing(
+        claim.copy()
+    ) as held:  # A store that fails to open closes its claim, so keep a copy.
         with suppress(MigrationNeeded):
             return RocksNodeStore(path, claim)
         from raftoral.runtime.migration import migrate_in_thread
@@ -84,9 +86,9 @@ async def open_folder(path: str, claim: Claim | None, report: Callable[[str], No
 
 
 def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) -> Environment:
-    """Return the clock, the chance, the sockets and the disk of this machine.
+    """Return the environment of this machine: its clock, random source, sockets and disk.
 
-    ``claim`` is that to the data folder, if this process has it already.
+    ``claim`` is the lock on the data folder, if this process already holds it.
     """
     clock = SystemClock()
     chance = random.SystemRandom().randrange
@@ -116,10 +118,10 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
 
 
 def _give_back() -> Callable[[], object]:
-    """Return a function that makes the C library return what it does not use.
+    """Return a function that makes the C library release unused memory to the operating system.
 
-    What RocksDB and Python allocate in the node's thread leaves gaps: within an hour glibc held 35 MB of which 10
-    were in use. Other C libraries need no help, or give none.
+    RocksDB and Python fragment the heap of the node's thread: within an hour glibc held 35 MB, of which 10 MB
+    were in use. Other C libraries either do not need this or do not offer it.
     """
     try:
         return partial(ctypes.CDLL(None).malloc_trim, 0)

@@ -1,4 +1,4 @@
-"""Why a run stands where it stands, in words. The command line and the console both take them from here."""
+"""Sentences that explain the state of a run, shared by the command line and the console."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import AttentionView, CauseView, RunView, StandingView
 
 FAILING_FROM: Final = 5
-"""From which attempt on a step that is still tried needs a person."""
+"""The attempt number from which a step that is still being retried needs attention."""
 
 
 class Why(NamedTuple):
-    """The answer, what a run or a person has said (an error, a reason, a result), and what happens if nobody acts.
+    """An explanation of a run's state.
 
-    ``kind`` is that of a `CauseView`, or running, completed or ended.
+    ``title`` summarizes the state, ``detail`` quotes an error, reason or result, and ``then`` says what happens
+    next. ``kind`` is a kind of `CauseView`, or ``running``, ``completed`` or ``ended``.
     """
 
     kind: str
@@ -30,7 +31,7 @@ class Why(NamedTuple):
 
     @property
     def line(self) -> str:
-        """The answer for a list."""
+        """The title and detail on one line, for lists."""
         return _joined(self.title, self.detail)
 
     def __str__(self) -> str:
@@ -38,7 +39,7 @@ class Why(NamedTuple):
 
 
 def why(run: RunView, now: int) -> Why:
-    """Return why a run is where it is; ``now`` is in milliseconds since 1970."""
+    """Explain the state of a run. ``now`` is in milliseconds since the Unix epoch."""
     if run.ended:
         return _ended(run, f"{took(now - (run.ended_at or now))} ago")
     if run.status == "parked" and not run.owner:
@@ -105,23 +106,23 @@ def _waiting(steps: list[StandingView], now: int) -> Why:
 
 
 def main_step(steps: list[StandingView]) -> StandingView:
-    """Return the step that a run is counted and found by: one that may need a person, else the oldest."""
+    """Return the step that counts and filters use for a run: a failing step, an awaited signal, or the oldest."""
     return (failing(steps) or awaited(steps) or steps)[0]
 
 
 def awaited(steps: list[StandingView]) -> list[StandingView]:
-    """Return the signals that a run waits for, unless work of it is under way."""
+    """Return the signal steps that a run is waiting for; empty while an activity or a child is in flight."""
     is_busy = any(each.kind in ("compute", "call") for each in steps)
     return [] if is_busy else [each for each in steps if each.kind == "signal"]
 
 
 def failing(steps: list[StandingView]) -> list[StandingView]:
-    """Return the steps that have failed often and are still tried."""
+    """Return the steps that keep failing and are still being retried."""
     return [each for each in steps if each.error and each.attempt >= FAILING_FROM]
 
 
 def cause_line(cause: CauseView) -> str:
-    """Return in one line what some runs have in common."""
+    """Describe a cause that several runs share, in one line."""
     title = {
         "failed": f"{cause.step or cause.workflow} failed",
         "failing": f"{cause.step or cause.workflow} keeps failing",
@@ -129,12 +130,12 @@ def cause_line(cause: CauseView) -> str:
     }.get(cause.kind, cause.kind.capitalize())
     message = re.sub(
         r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message
-    )  # The file's name is enough.
+    )  # Drop the directory; the file name is enough.
     return _joined(title, cause.error, message)
 
 
 def headline(found: AttentionView) -> str:
-    """Return how much needs a person."""
+    """Return a summary of how many causes need attention."""
     number = len(found.causes)
     things = "1 thing needs" if number == 1 else f"{'More than ' * found.more}{number} things need"
     parts = [f"{things} a person"] * bool(number)
@@ -146,7 +147,7 @@ def headline(found: AttentionView) -> str:
 
 
 def took(ms: int) -> str:
-    """Return milliseconds as people say them, such as ``312 ms`` or ``2 h 18 min``; less than 0 is 0."""
+    """Format a duration in milliseconds, such as ``312 ms`` or ``2 h 18 min``. Negative durations become 0."""
     minutes = ms // 60_000
     if ms < 60_000:
         return f"{max(ms, 0)} ms" if ms < 1_000 else f"{ms // 1_000} s"
@@ -161,7 +162,7 @@ def plural(number: int, noun: str) -> str:
 
 
 def literal(value: object) -> str:
-    """Return a text or a number as a filter has it."""
+    """Format a string or a number as a filter literal."""
     return json.dumps(value, ensure_ascii=False).replace("{", r"\{").replace("}", r"\}")
 
 

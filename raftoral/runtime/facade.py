@@ -1,7 +1,7 @@
-"""The public methods that nodes and clients share: their signatures and docstrings.
+"""The public methods that nodes and clients share.
 
-Each builds an operation (`raftoral.runtime.operations`), which checks the arguments, and gives it to the
-transport. Nodes, worker processes and clients differ only in that transport.
+Each method builds an operation (`raftoral.runtime.operations`), which validates the arguments, and passes it to
+the transport. Nodes, worker processes and clients differ only in that transport.
 """
 
 from __future__ import annotations
@@ -62,18 +62,18 @@ PARAMETERS_KEPT_S: Final = 60.0
 
 
 class OperationCaller(ABC):
-    """An object that executes operations: a `Node` or a client."""
+    """Base class of the objects that execute operations: a `Node` or a client."""
 
     @property
     @abstractmethod
     def _transport(self) -> Transport:
-        """Where operations go now."""
+        """The transport that currently executes operations."""
 
     def _interceptors(self) -> Sequence[Interceptor]:
         return ()
 
     def _unique(self) -> str:
-        """Return a new id; a simulator has its own."""
+        """Return a new unique id. The simulator overrides this."""
         return uuid4().hex
 
     async def _perform(self, op: Operation[R], *, intercept: bool = True) -> R:
@@ -91,7 +91,7 @@ class RunCalls(OperationCaller):
     """The methods of `Node` for runs."""
 
     async def _bring(self, workflow: Workflow[Any, Any]) -> None:
-        """Deploy a workflow that is to be started, where that is done without being asked for."""
+        """Deploy a workflow before starting it, in subclasses that deploy automatically."""
 
     async def _started(self, op: ops.runs.Start) -> Run[Any]:
         if op.code is not None:
@@ -105,7 +105,7 @@ class RunCalls(OperationCaller):
     async def _warn_of_options(
         self, op: ops.runs.Start, args: Sequence[object], **options: object
     ) -> None:
-        """Warn if an option has the name of a workflow parameter, which then does not get the value."""
+        """Warn if an option shadows a workflow parameter of the same name, which then receives no value."""
         if not (given := [name for name, value in options.items() if value is not None]):
             return
         for name in (await self._parameters(op))[len(args) :]:
@@ -126,10 +126,10 @@ class RunCalls(OperationCaller):
         return {}
 
     async def _parameters(self, op: ops.runs.Start) -> Sequence[str]:
-        """Return the parameter names of a workflow, as far as this caller can know them."""
+        """Return a workflow's parameter names, or an empty list if this caller cannot look them up."""
         if op.code is not None:
             return [*op.code.signature.parameters]
-        from raftoral.registry.catalog import parameters_of  # Late: commands do without it.
+        from raftoral.registry.catalog import parameters_of  # Lazy import: the CLI rarely needs it.
 
         cache, key, now = self._known_parameters, (op.workflow, op.version), time.monotonic()
         expires, names = cache.get(key, (now, ()))
@@ -139,11 +139,11 @@ class RunCalls(OperationCaller):
             try:
                 names = parameters_of(await self._perform(ops.definitions.Definition(*key)))
             except Forbidden:
-                pass  # A token may be allowed to start runs and not to read.
+                pass  # A token may allow starting runs but not reading definitions.
             except BaseException as error:
                 cache.pop(key, None)
                 if isinstance(error, UnknownDefinition):
-                    return ()  # The start reports it, unless it joins a run.
+                    return ()  # The start raises this itself, unless it joins an existing run.
                 raise
             cache[key] = now + PARAMETERS_KEPT_S, names
         return names
@@ -185,9 +185,9 @@ class RunCalls(OperationCaller):
     ) -> Run[Any]:
         """Start a run, as `run` does, and return its handle without waiting for the result.
 
-        The arguments are those of the workflow, all by position or all by name. `start_run` says what
-        the options mean, and takes the input as one value. A keyword that names an option is always the option;
-        if the workflow has a parameter of that name, pass it by position, or there is a warning.
+        Pass the workflow's arguments either all by position or all by name. `start_run` describes the options. A
+        keyword that names an option is always treated as the option. If the workflow has a parameter of that
+        name, pass it by position; otherwise this method warns.
         """
         op = _start(workflow, as_input(args, kwargs), id, version, policy, request)
         policy_given = None if policy == "join" else policy
@@ -209,24 +209,24 @@ class RunCalls(OperationCaller):
         key: str | int = "",
         priority: int = PRIORITY,
     ) -> Run[Any]:
-        """Start a run and return its handle. ``input`` maps parameters to values, or lists them.
+        """Start a run from a single ``input`` value and return its handle.
 
-        Any other value is the only argument. This is for callers that have the input as one value; the others
-        use `start`.
+        ``input`` is a mapping of parameter names to values, or a list of arguments. Any other value is the only
+        argument. To pass the arguments separately, use `start`.
 
-        Without an ``id`` the run gets a new one. If a run with this id exists, ``policy`` decides:
-        ``join`` returns it if workflow and input are the same, ``reject`` never does, and
-        ``retry_failed`` starts it again if it ended without completing, and else joins it. Raises
-        `RunConflict` if it returns no run, and `ResultExpired` if the run that it would join was
-        removed after its retention time. You can repeat the call with the same ``request``: it starts
-        one run under every policy.
+        Without an ``id``, a new one is generated. If a run with this id exists, ``policy`` decides: ``join``
+        returns it if the workflow and input are the same, ``reject`` never returns it, and ``retry_failed``
+        restarts it if it ended without completing and otherwise joins it. Raises `RunConflict` if the policy
+        rejects the start, and `ResultExpired` if the run to join was deleted after its retention time. Calls with
+        the same ``request`` id start only one run, under every policy.
 
-        With a ``queue`` the run waits there until the limits let it start, and counts until it has ended;
-        `resume` starts it at once. ``key`` and ``priority`` are those of `Compute.queue`. A `Queue` that the
-        node's registry lacks is declared with its limits. In a queue that has no limits yet, the run waits for them.
+        With a ``queue``, the run waits until the queue's limits admit it, and counts against them until it ends;
+        `resume` starts it immediately. ``key`` and ``priority`` work as in `Compute.queue`. A `Queue` that is not
+        in the node's registry is declared with its limits. If the queue has no limits yet, the run waits until
+        they are set.
 
-        Raises `DefinitionRefused` for a new run if the version is deployed with other code than
-        ``workflow`` has. A run that exists is joined anyway.
+        Raises `DefinitionRefused` for a new run if the deployed code of the version differs from ``workflow``. An
+        existing run is still joined.
         """
         op = _start(workflow, input, id, version, policy, request, queue, key, priority)
         return await self._started(op)
@@ -261,7 +261,7 @@ class RunCalls(OperationCaller):
     ) -> Any:
         """Start a run (or join it, see `start_run`) and return its result: ``run(order, a, b, id="o-1")``.
 
-        Options and arguments share the keywords, as in `start`. Raises the errors of `Run.result`, and
+        Keywords are options or workflow arguments, as in `start`. Raises the same errors as `Run.result`, and
         `InvalidInput` for invalid arguments.
         """
         op = _start(workflow, as_input(args, kwargs), id, version)
@@ -269,31 +269,31 @@ class RunCalls(OperationCaller):
         await self._warn_of_options(op, args, id=id, version=version, timeout=timeout)
         return await self._result(op, timeout)
 
-    # -------------------------------------------------------------- looking
+    # -------------------------------------------------------------- reading and controlling
     async def show(self, id: str, *, local: bool = False) -> RunView:
-        """Return the state of a run; ``local`` reads this node's own copy, which may be old.
+        """Return the state of a run. ``local`` reads this node's replica, which may be stale.
 
-        If most nodes of the run's group do not respond, a node shows its copy: ``unconfirmed`` is True then.
-        Raises `UnknownRun`, or `ResultExpired` if the run was removed after its retention time.
+        If a majority of the run's group does not respond, the node reads its own replica and sets
+        ``unconfirmed``. Raises `UnknownRun`, or `ResultExpired` if the run was deleted after its retention time.
         """
         return await self._perform(ops.runs.Show(id, local=local))
 
     async def wait(
         self, id: str, timeout: float | None = None, *, or_parked: bool = False
     ) -> RunView:
-        """Wait until a run has ended, for at most ``timeout`` seconds; return its state.
+        """Wait up to ``timeout`` seconds for a run to end, and return its state.
 
-        With ``or_parked`` also return when the run is parked: its `reason` says why.
+        With ``or_parked``, also return when the run is parked; its `reason` says why.
         """
         return await self._perform(ops.runs.Show(id, timeout, or_parked))
 
     async def signal(
         self, run_id: str, signal: str, payload: Any = None, *, id: str | None = None, by: str = ""
     ) -> None:
-        """Send a signal to a run. You can send it again with the same ``id``: it arrives once.
+        """Send a signal to a run. Signals with the same ``id`` are delivered only once.
 
-        Raises `InvalidInput` if the workflow has no signal with this name, or if ``payload`` does not
-        match the declared type, and `UnknownRun` if the run does not exist (yet).
+        Raises `InvalidInput` if the workflow has no signal with this name or ``payload`` does not match the
+        declared type, and `UnknownRun` if the run does not exist (yet).
         """
         await self._perform(ops.runs.Signal(run_id, signal, payload, id, by))
 
@@ -308,11 +308,11 @@ class RunCalls(OperationCaller):
         by: str = "",
         returns: Any = Any,
     ) -> Any:
-        """Send an update to a run and return its response. The run handles the same ``id`` once.
+        """Send an update to a run and return its response. Updates with the same ``id`` are handled only once.
 
-        ``returns`` is the type of the response; without it, objects in the response are plain data.
+        ``returns`` is the type to convert the response to; without it, objects are returned as plain data.
 
-        Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects it,
+        Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects the update,
         `RunEnded` if the run ends before it responds, and `TimeoutError` after ``timeout`` seconds.
         """
         answer = await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
@@ -321,18 +321,18 @@ class RunCalls(OperationCaller):
     async def cancel(
         self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
     ) -> None:
-        """Cancel a run: `Cancelled` is raised at the step where it waits; it cleans up and ends.
+        """Cancel a run: `Cancelled` is raised at the step it is waiting for, so that it can clean up and end.
 
-        You can repeat `cancel`, `terminate`, `pause` and `resume` with the same ``request``: each
-        takes effect once. A run remembers the last 64 of these ids. ``by`` names the caller: `show` lists it
-        under ``actions``, for these calls and for `signal`, `update`, `skip` and `retry`.
+        `cancel`, `terminate`, `pause` and `resume` take effect only once per ``request`` id. A run stores the
+        last 64 of these ids. ``by`` names the caller, which `show` lists under ``actions``; the same applies to
+        `signal`, `update`, `skip` and `retry`.
         """
         await self._perform(ops.runs.Cancel(id, reason, request, by))
 
     async def terminate(
         self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
     ) -> None:
-        """End a run at once: its code does not clean up, and no compensations run."""
+        """End a run immediately, without running its cleanup code or its compensations."""
         await self._perform(ops.runs.Terminate(id, reason, request, by))
 
     async def skip(
@@ -340,8 +340,8 @@ class RunCalls(OperationCaller):
     ) -> None:
         """Skip a compensation that cannot succeed. The run continues as if it had completed.
 
-        ``step`` is its path, for example ``undo/payment``; `UsageError` for any other step, and for one
-        that the run does not try any more.
+        ``step`` is the compensation's path, for example ``undo/payment``. Raises `UsageError` if the step is not
+        a compensation or is no longer being attempted.
         """
         await self._perform(ops.runs.Skip(id, step, reason, request, by))
 
@@ -358,38 +358,37 @@ class RunCalls(OperationCaller):
     async def retry(
         self, id: str, *, generation: int | None = None, new_keys: bool = False, by: str = ""
     ) -> int:
-        """Retry a run that failed, was cancelled or was terminated, from the step that failed.
+        """Retry a failed, cancelled or terminated run from the step that failed.
 
-        Steps that were compensated are done again; the results of other completed steps stay. If a
-        compensation failed, the run continues with that, and then ends with its first error. Failed child
-        runs are retried too. A step that is attempted again keeps its idempotency key, unless you request
-        ``new_keys``. All failures that the run did not recover from are retried at once, and the deadlines and
-        timeouts of open steps start again. `UsageError` if the run would end the same way again; the message says what to do.
+        Compensated steps run again; other completed steps keep their results. If a compensation failed, the run
+        resumes at that compensation and then ends with its original error. Failed children are retried too. A
+        retried step keeps its idempotency key unless you pass ``new_keys``. All failures that the run did not
+        recover from are retried together, and the deadlines and timeouts of open steps restart. Raises
+        `UsageError` if the run would only end the same way again; the message says what to do.
 
-        Returns the new generation of the run. ``generation`` is the one that ended: with it you can
-        repeat the call, and the run is retried once.
+        Returns the run's new generation. Pass the ``generation`` that ended to make the call idempotent.
         """
         return await self._perform(ops.runs.Retry(id, generation, new_keys, by))
 
     async def fork(
         self, id: str, position: int, *, new_id: str | None = None, version: int | None = None
     ) -> Run[Any]:
-        """Start a new run with the first ``position`` events of another one; return its handle.
+        """Start a new run from the first ``position`` events of another run, and return its handle.
 
-        It continues from there, with the same version or with another one that replays these events.
+        The new run continues from there, on the same version or on another ``version`` that can replay those events.
         """
         return Run(self, await self._perform(ops.runs.Fork(id, position, new_id, version)))
 
     async def complete_callback(self, token: str, value: Any = None) -> None:
-        """Complete the callback with this ``token``; ``value`` is its result.
+        """Complete the callback identified by ``token``, with ``value`` as its result.
 
-        You can repeat the call; a second, different result raises `CallbackOver`.
+        The call is idempotent. Completing the callback again with a different result raises `CallbackOver`.
         """
         await self._perform(ops.runs.CompleteCallback(token, value))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
-        """Let the callback with this ``token`` fail with ``error``."""
-        from raftoral.replay.failures import failure_of  # Late: most commands do without it.
+        """Fail the callback identified by ``token`` with ``error``."""
+        from raftoral.replay.failures import failure_of  # Lazy import: the CLI rarely needs it.
 
         failure: Any = failure_of(
             checked("error", instance_of(BaseException, "an exception"), error)
@@ -397,78 +396,80 @@ class RunCalls(OperationCaller):
         await self._perform(ops.runs.FailCallback(token, *failure[:3]))
 
     async def beat_callback(self, token: str) -> None:
-        """Send a heartbeat for the callback with this ``token``: the work on it continues."""
+        """Send a heartbeat for the callback identified by ``token``, to report that its work is in progress."""
         await self._perform(ops.runs.BeatCallback(token))
 
     async def query(
         self, run_id: str, query: str, *, consistent: bool = False, returns: Any = Any
     ) -> Any:
-        """Run a query of the workflow on the committed cells of a run, and return its result.
+        """Run one of the workflow's queries on a run's committed checkpoints, and return the result.
 
-        The result may be slightly stale; with ``consistent`` it includes every change made before
-        this call. Raises `UnknownQuery`, which lists the queries, or `QueryFailed` if the query
-        itself raises. ``returns`` is as for `update`.
+        The result may be slightly stale; with ``consistent`` it reflects every change made before this call.
+        Raises `UnknownQuery`, which lists the available queries, or `QueryFailed` if the query itself raises.
+        ``returns`` works as in `update`.
         """
         return result_as(await self._perform(ops.runs.Query(run_id, query, consistent)), returns)
 
     async def history(
         self, id: str, *, local: bool = False, generation: int | None = None
     ) -> HistoryView:
-        """Return the history of a run; ``local`` reads this node's own copy, which may be old.
+        """Return the history of a run. ``local`` reads this node's replica, which may be stale.
 
-        A run starts a new ``generation`` (counted from 0) when it continues as new, is retried or is
-        replaced; None is the newest. Earlier ones are kept for the retention time of the run; after it
-        this raises `ResultExpired`, which says which generation is the oldest.
+        A run starts a new ``generation`` (counted from 0) when it continues as new, is retried or is replaced;
+        None selects the newest. Earlier generations are kept for the run's retention time. After that, this
+        raises `ResultExpired`, which names the oldest remaining generation.
 
-        It shows callback tokens without their secrets.
+        Callback tokens appear without their secrets.
         """
         return await self._perform(ops.runs.History(id, local, generation))
 
     def watch(self, id: str) -> AsyncIterator[RunView]:
-        """Yield the state of a run now, and after each change of its status, owner or reason.
+        """Yield a run's current state, then its state after each change of status, owner or reason.
 
-        Stops when the run has ended.
+        Stops when the run ends.
         """
         return self._stream(ops.runs.Watch(id))
 
     def follow(self, id: str, *, generation: int = 0, position: int = 0) -> AsyncIterator[Steps]:
-        """Yield the events of a run as they are recorded, in batches, until the run has ended.
+        """Yield batches of a run's events as they are recorded, until the run ends.
 
-        Starts at ``position`` of ``generation``, or at the start of the next one that exists.
+        Starts at ``position`` in ``generation``, or at the start of the next generation that still exists.
         """
         return self._stream(ops.runs.Follow(id, generation, position))
 
     async def count(self, *by: str, where: str = "") -> list[CountView]:
-        """Return numbers of runs, the largest first: by any of ``workflow``, ``version``, and ``status`` or ``step``.
+        """Count runs, grouped by any of ``workflow``, ``version``, and either ``status`` or ``step``; largest first.
 
-        By step it counts live runs, each at one step that it waits for. Counts are kept up to date, so this reads
-        no run, unless you give a filter as for `list`. They may be slightly old.
+        Grouping by step counts each live run once, at a step that it is waiting for. The counts are maintained
+        incrementally, so no run is read unless you pass a ``where`` filter (see `list`). They may be slightly
+        stale.
         """
         return await self._perform(ops.runs.Count(by, where))
 
     async def attention(self) -> AttentionView:
-        """Return what needs a person, one row for each cause: runs that failed, are parked or paused, or wait for a signal.
+        """Return the runs that need attention, grouped by cause: failed, parked, paused, or waiting for a signal.
 
-        An error that a workflow declares under ``raises`` is an outcome, and is not listed. It may be slightly old.
+        Errors that a workflow declares under ``raises`` are expected outcomes and are not listed. The result may
+        be slightly stale.
         """
         return await self._perform(ops.runs.Attention())
 
     def changes(self, *, where: str = "", limit: int = 50) -> AsyncIterator[list[RunView]]:
-        """Yield the newest runs that match a filter of `list`: now, and at most once a second if they have changed."""
+        """Yield the newest runs that match a `list` filter: now, then after changes, at most once a second."""
         return self._stream(ops.runs.Changes(where, limit))
 
     async def stops(
         self, id: str, first: int | None = None, last: int | None = None, *, whole: bool = False
     ) -> ReplayView:
-        """Replay a run, and return its positions and values after the events ``first`` to ``last``.
+        """Replay a run, and return its code positions and values after each event from ``first`` to ``last``.
 
-        They are counted from 1; the default is the newest alone, and `InvalidInput` is raised for more than 200. Values
-        have 200 characters; with ``whole`` those of the first stop have 20,000. Another process does the replay, and
-        imports the module of a Python workflow for it. No activity is called.
+        Events are counted from 1; the default is only the newest. Raises `InvalidInput` for more than 200 events.
+        Values are truncated to 200 characters, or with ``whole`` to 20,000 at the first stop. The replay runs in
+        a separate process, which imports the module of a Python workflow. No activity is called.
         """
         return await self._perform(ops.runs.Stops(id, first, last, whole))
 
-    # Last, because its name hides the type `list` from annotations behind it.
+    # Defined last, because its name shadows the type `list` in later annotations.
     async def list(
         self,
         status: Status | None = None,
@@ -484,9 +485,10 @@ class RunCalls(OperationCaller):
     ) -> Page[RunView]:
         """Return runs, newest first. For the next page, pass this page's ``after``, or the id of its last run.
 
-        Arguments that are None do not filter. ``started_after`` is inclusive. ``attributes`` maps
-        cells to their required values; the workflow must name these cells in ``search``. ``where`` is a
-        filter such as ``error == "Timeout" or (age > 2h and cells.total >= 100EUR)``; `InvalidInput` for a bad one.
+        Arguments that are None do not filter. ``started_after`` is inclusive. ``attributes`` maps checkpoint
+        names to required values; the workflow must list these checkpoints in ``search``. ``where`` is a filter
+        such as ``error == "Timeout" or (age > 2h and cells.total >= 100EUR)``. Raises `InvalidInput` for an
+        invalid filter.
         """
         period = started_after, started_before
         op = ops.runs.List(status, name, version, *period, attributes, limit, after, where)
@@ -498,7 +500,7 @@ class RunCalls(OperationCaller):
         except UnknownRun:
             if (place := place_of(op.after or "")) is None:
                 raise
-            # Nodes before 0.4 take a cursor for the id of a child.
+            # Nodes before 0.4 mistake a cursor for the id of a child.
             page = Page(await self._perform(op.replace(after=place.run_id)))
         self._cursors.note(filters, page)
         return page
@@ -523,15 +525,17 @@ class ScheduleCalls(OperationCaller):
     ) -> ScheduleView:
         """Create or replace the schedule ``id``, which starts runs of a workflow.
 
-        ``when`` is a cron expression such as ``"0 9 * * MON-FRI"`` in the time zone ``zone``, or an
-        interval such as ``"every 15m"``, which ignores the zone and warns of one. Each run has an id such as ``id@2026-11-25T09:00:00Z``.
-        ``overlap`` says what to do at a time when the last run has not ended: leave the new one out
-        (``skip``), start it after the last one (``buffer_one``; one can wait), beside it (``allow``), or
-        once the last one was stopped (``cancel_other``, ``terminate_other``).
-        Runs that were missed while the cluster was down start later: one after the other with ``skip``
-        and ``buffer_one``, at once with ``allow``, and only the newest with the other two. None starts
-        that is more than ``catch_up`` late (default: seven days), and only the newest 1,000 do. Without
-        a version each run uses the newest one.
+        ``when`` is a cron expression such as ``"0 9 * * MON-FRI"`` in the time zone ``zone``, or an interval such
+        as ``"every 15m"``, which ignores the zone (with a warning). Runs have ids such as
+        ``id@2026-11-25T09:00:00Z``. Without a ``version``, each run uses the newest one.
+
+        ``overlap`` applies when a run is due and the previous run has not ended: skip the new run (``skip``),
+        start it after the previous run (``buffer_one``; at most one waits), start it concurrently (``allow``), or
+        stop the previous run first (``cancel_other``, ``terminate_other``).
+
+        Runs that were missed while the cluster was down start later: one at a time with ``skip`` and
+        ``buffer_one``, all together with ``allow``, and only the newest with the other two. At most the newest
+        1,000 start, and none that is more than ``catch_up`` late (default: seven days).
         """
         name, version = _target(workflow, version)
         view = await self._perform(
@@ -544,21 +548,21 @@ class ScheduleCalls(OperationCaller):
         return view
 
     async def schedule(self, id: str) -> ScheduleView:
-        """Return the state of a schedule; `UnknownSchedule` if there is none."""
+        """Return the state of a schedule. Raises `UnknownSchedule` if it does not exist."""
         return await self._perform(ops.schedules.ShowSchedule(id))
 
     async def schedules(self) -> list[ScheduleView]:
-        """Return all schedules, by id."""
+        """Return all schedules, sorted by id."""
         return await self._perform(ops.schedules.ListSchedules())
 
     async def pause_schedule(
         self, id: str, *, reason: str = "", request: str | None = None
     ) -> None:
-        """Pause a schedule: it starts no runs, and those that it misses do not start later."""
+        """Pause a schedule. It starts no runs while paused, and does not make up for them later."""
         await self._perform(ops.schedules.PauseSchedule(id, reason, request))
 
     async def resume_schedule(self, id: str, *, request: str | None = None) -> None:
-        """Resume a paused schedule, from now on."""
+        """Resume a paused schedule from the current time."""
         await self._perform(ops.schedules.ResumeSchedule(id, request))
 
     async def drop_schedule(self, id: str, *, revision: int | None = None) -> None:
@@ -569,18 +573,18 @@ class ScheduleCalls(OperationCaller):
         await self._perform(ops.schedules.DropSchedule(id, revision))
 
     async def trigger_schedule(self, id: str, *, at: datetime | None = None) -> str:
-        """Start a run of a schedule now, even if another one is running; return its id.
+        """Start a run of a schedule now, even if another of its runs is live, and return the run's id.
 
-        You can repeat the call with the same ``at``: it starts one run. `UsageError` if ``at`` is a time of the
-        schedule that has not come yet.
+        Calls with the same ``at`` start only one run. Raises `UsageError` if ``at`` is one of the schedule's own
+        future times.
         """
         return await self._perform(ops.schedules.TriggerSchedule(id, at))
 
     async def backfill_schedule(self, id: str, start: datetime, end: datetime) -> list[str]:
-        """Start the runs that a schedule has from ``start`` to ``end``, both included.
+        """Start the runs that a schedule would have started from ``start`` to ``end``, inclusive.
 
-        At most 1,000, even if others are running. Returns all ids; existing runs do not start again. Times
-        that have not come yet are left to the schedule; `UsageError` if ``start`` is in the future.
+        Starts at most 1,000 runs, regardless of overlap, and returns all their ids. Existing runs are not
+        restarted, and future times are left to the schedule. Raises `UsageError` if ``start`` is in the future.
         """
         return await self._perform(ops.schedules.BackfillSchedule(id, start, end))
 
@@ -590,7 +594,7 @@ class ClusterCalls(OperationCaller):
 
     @abstractmethod
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
-        """Deploy a workflow of the application's registry."""
+        """Deploy a Python workflow from the application's registry."""
 
     # -------------------------------------------------------------- definitions
     async def amend(
@@ -598,8 +602,8 @@ class ClusterCalls(OperationCaller):
     ) -> DefinitionView:
         """Replace the code of a deployed version; its live runs continue with the new code.
 
-        `raftoral amend` first checks that their histories replay on it. ``instead_of`` is the meaning hash
-        of the code that it replaces; raises `DefinitionRefused` if the version has another one now.
+        `raftoral amend` first checks that their histories replay on the new code. ``instead_of`` is the meaning
+        hash of the code to replace. Raises `DefinitionRefused` if the version's current hash differs.
         """
         return (await self._perform(ops.definitions.Amend(definition, instead_of, signature)))[0]
 
@@ -612,14 +616,15 @@ class ClusterCalls(OperationCaller):
         max_failed: float | None = None,
         min_runs: int | None = None,
     ) -> list[DefinitionView]:
-        """Deploy a `.rwf` file (a `Path`), a `.rwf` text, or a Python workflow of the registry.
+        """Deploy a `.rwf` file (a `Path`), `.rwf` source (a string), or a Python workflow from the registry.
 
-        Error messages show ``path`` as the file name of a source string. Returns one view for each workflow.
-        Raises `DefinitionRefused` with all diagnostics, or if the version exists with other code.
+        ``path`` is the file name that error messages show for a source string. Returns one view per workflow.
+        Raises `DefinitionRefused` with all diagnostics, or if the version is already deployed with different
+        code.
 
-        With ``percent``, a new version is a canary: it takes that share of the new runs from the start.
-        The cluster rolls it back if more than ``max_failed`` percent of its runs fail or park, once
-        ``min_runs`` (20) have. A version that is deployed already keeps its share.
+        With ``percent``, a new version is a canary that receives only that share of new runs. The cluster rolls
+        it back if more than ``max_failed`` percent of its runs fail or are parked, once ``min_runs`` (default:
+        20) have an outcome. A version that is already deployed keeps its share.
         """
         share = percent, max_failed, min_runs
         if isinstance(what, Workflow):
@@ -646,13 +651,15 @@ class ClusterCalls(OperationCaller):
         max_failed: float | None = None,
         min_runs: int | None = None,
     ) -> list[DefinitionView]:
-        """Deploy several workflows, all or none; `raftoral deploy` first checks them and their live runs.
+        """Deploy several workflows atomically. `raftoral deploy` checks them and their live runs, then calls this.
 
-        ``checked_against`` has for each the meaning hash of the version that new runs took then, empty if
-        there was none; raises `DefinitionRefused` if another one was deployed since, or if the nodes have a
-        ``deploy_key`` and the ``signature`` is not for it. ``checks`` has for each what the replay of runs has
-        found; `definitions` shows it. ``percent`` and the failure limit are those of `deploy`. You can safely
-        repeat the call.
+        ``checked_against`` holds, for each definition, the meaning hash of the version that new runs used at the
+        time of that check, or an empty string if there was none. ``checks`` holds each definition's replay
+        results, which `definitions` shows. ``percent`` and the failure limit work as in `deploy`. The call is
+        idempotent.
+
+        Raises `DefinitionRefused` if another version was deployed since the check, or if the nodes have a
+        ``deploy_key`` that ``signature`` does not match.
         """
         share = percent, max_failed, min_runs
         return await self._perform(
@@ -666,26 +673,26 @@ class ClusterCalls(OperationCaller):
         return await self._perform(ops.definitions.Definitions())
 
     async def definition(self, name: str, version: int | None = None) -> Definition:
-        """Return a deployed version with its source; without a number the one that new runs take."""
+        """Return a deployed version with its source; by default, the version that new runs use."""
         return await self._perform(ops.definitions.Definition(name, version))
 
     async def describe(self, name: str, version: int | None = None) -> WorkflowView:
-        """Return a deployed version with its errors, JSON schemas and picture; `UnknownDefinition` if there is none."""
+        """Return a deployed version with its errors, JSON schemas and diagram. Raises `UnknownDefinition`."""
         return await self._perform(ops.definitions.Describe(name, version))
 
     async def migrate(self, run_id: str, version: int, *, other_undo: bool = False) -> None:
         """Migrate a live run to another version of its workflow.
 
-        The run keeps its id, cells, timers and mail. Raises `RunConflict` if the code of that version does not
-        repeat the run's history, or would undo a completed step in another way, unless ``other_undo`` accepts
-        that; and `Unavailable` if a step was attempted all the time.
+        The run keeps its id, checkpoints, timers and mailbox. Raises `RunConflict` if that version cannot replay
+        the run's history, or if it would compensate a completed step differently and ``other_undo`` is False.
+        Raises `Unavailable` if the run always had an attempt in flight while this call waited.
         """
         await self._perform(ops.runs.Migrate(run_id, version, other_undo))
 
     async def missing(self, definitions: Sequence[Definition]) -> list[dict[int, str]]:
-        """Return for each definition why nodes could not run it, by node; an empty text if one could.
+        """Return, for each definition, a map from node id to the reason that the node cannot run it.
 
-        Nodes that do not respond are left out.
+        The reason is empty if the node can run it. Nodes that do not respond are omitted.
         """
         return await self._perform(ops.definitions.Missing(definitions))
 
@@ -703,10 +710,11 @@ class ClusterCalls(OperationCaller):
     ) -> None:
         """Make a version ``active``, ``retiring`` or ``removed``.
 
-        New runs take the newest active version, or ``percent`` of them do and the others take the one
-        before. To roll back, activate the older version: the newer ones retire. Runs continue with the version
-        that they have. Raises `DefinitionRefused`, for example if a run needs a version that you remove.
-        A version with a share keeps its failure limit (see `deploy`) unless you give another.
+        New runs use the newest active version, or ``percent`` of them do and the rest use the previous version.
+        To roll back, activate the older version, which retires the newer ones. Existing runs stay on their
+        version. A version with a share keeps its failure limit (see `deploy`) unless you pass a new one.
+
+        Raises `DefinitionRefused`, for example if you remove a version that a run still needs.
         """
         limit = max_failed, min_runs
         await self._perform(
@@ -721,11 +729,11 @@ class ClusterCalls(OperationCaller):
         max_failed: float | None = None,
         min_runs: int | None = None,
     ) -> ComparisonView:
-        """Compare a version with the one before, by the runs that started since its share was set.
+        """Compare a version with the previous one, over the runs started since its share was set.
 
-        By default that is the newest version that is active or was rolled back. ``max_failed`` (percent) and
-        ``min_runs`` replace its own failure limit for the verdict. Raises `UnknownDefinition` if there is no
-        older version.
+        ``version`` defaults to the newest version that is active or was rolled back. ``max_failed`` (percent) and
+        ``min_runs`` override its failure limit for this verdict. Raises `UnknownDefinition` if there is no older
+        version.
         """
         return await self._perform(
             ops.definitions.CompareVersions(name, version, max_failed, min_runs)
@@ -733,45 +741,46 @@ class ClusterCalls(OperationCaller):
 
     # -------------------------------------------------------------- the cluster
     async def nodes(self) -> list[NodeView]:
-        """Return the nodes of the cluster, as this one knows them."""
+        """Return the nodes of the cluster, as this node sees them."""
         return await self._perform(ops.cluster.Nodes())
 
     async def remove_node(self, node: int | str, *, grace: Span | None = None) -> None:
-        """Remove a node, by number or name, from the cluster permanently; `nodes` shows the progress.
+        """Permanently remove a node, given by id or name, from the cluster. `nodes` shows the progress.
 
-        Other nodes continue its runs, and a spare node replaces it, even if it does not respond. Its
-        running activities have ``grace`` to end, an hour by default. You can repeat the call, also with
-        another ``grace``. Raises `UnknownNode`, or `UsageError` if it is the last node, or if the
-        other nodes would have no majority (the message says what to do).
+        Other nodes continue its runs and a spare node replaces it, even if it does not respond. Its running
+        activities have ``grace`` to finish (default: one hour). You can repeat the call, with the same or a
+        different ``grace``. Raises `UnknownNode`, or `UsageError` if it is the last node or the remaining nodes
+        would have no majority; the message says what to do.
         """
         await self._perform(ops.cluster.RemoveNode(node, grace))
 
     async def set_replicas(self, replicas: int) -> None:
-        """Keep 3 or 5 replicas of each group: five survive two failures, if there are five nodes with data folders.
+        """Keep 3 or 5 replicas of each group. Five survive two failures, given five nodes with data folders.
 
-        Returns at once. The groups change a few at a time, and ``survives`` of `status` shows the effect.
+        Returns immediately. The groups change a few at a time; ``survives`` in `status` shows the effect.
         """
         await self._perform(ops.cluster.SetReplicas(replicas))
 
     async def queues(self) -> list[QueueView]:
-        """Return the queues of the cluster, by name, with how many calls run and wait in each."""
+        """Return the cluster's queues, sorted by name, with the numbers of running and waiting calls."""
         return await self._perform(ops.cluster.Queues())
 
     async def set_queue(self, queue: Queue, *, request: str | None = None) -> None:
-        """Give a queue other limits, at once and on all nodes: ``set_queue(Queue("emails", concurrency=5))``.
+        """Change a queue's limits immediately on all nodes: ``set_queue(Queue("emails", concurrency=5))``.
 
-        They hold until an application starts whose code declares other limits than before. Calls that run go
-        on, also if there are too many now. The same ``request`` sets them once.
+        The limits apply until an application starts whose code declares different limits than it did before.
+        Running calls continue, even if they exceed the new limits. Calls with the same ``request`` id take effect
+        only once.
         """
         checked("queue", instance_of(Queue, "a Queue"), queue)
         limits = queue.concurrency, queue.rate, queue.per, queue.per_key
         await self._perform(ops.cluster.PutQueue(queue.name, *limits, request))
 
     async def finish_upgrade(self) -> None:
-        """Enable what the newest release brought, once all nodes run it; `status` shows what is missing.
+        """Enable the features of the newest release, once all nodes run it. `status` shows what is missing.
 
-        After that no node can go back to an older release. Raises `UsageError` with what to do first. You
-        can repeat the call.
+        Afterwards, no node can be downgraded. Raises `UsageError`, which says what to do first, if the cluster is
+        not ready. The call is idempotent.
         """
         await self._perform(ops.cluster.FinishUpgrade())
 
@@ -780,14 +789,14 @@ class ClusterCalls(OperationCaller):
         return await self._perform(ops.cluster.Status())
 
     async def metrics(self) -> str:
-        """Return the metrics of this node in the text format of Prometheus, as ``/metrics`` does."""
+        """Return this node's metrics in the Prometheus text format, as ``/metrics`` does."""
         return await self._perform(ops.cluster.Metrics())
 
     def backup(self) -> AsyncIterator[bytes]:
-        """Yield the bytes of a backup of the whole cluster as it is now; `raftoral restore` reads them.
+        """Yield a backup of the whole cluster's current state, in chunks that `raftoral restore` reads.
 
-        The backup is complete only if the iteration ends without an error. It contains all inputs and
-        results, and the tokens of callbacks. Raises `Unavailable` if a group has no leader.
+        The backup is complete only if the iteration ends without an error. It contains all inputs, results and
+        callback tokens. Raises `Unavailable` if a group has no leader.
         """
         return self._stream(ops.cluster.Backup())
 
@@ -798,9 +807,9 @@ class AccessCalls(OperationCaller):
     async def create_token(
         self, scopes: str | Sequence[str], *, name: str = "", expires: Span = "90d"
     ) -> str:
-        """Make a token for the API and return it. The cluster keeps only its digest.
+        """Create an API token and return it. The cluster stores only its digest.
 
-        ``scopes`` are some of read, values, act, operate and admin, or ``all``. ``name`` is for the audit log.
+        ``scopes`` is any of read, values, act, operate and admin, or ``all``. ``name`` appears in the audit log.
         """
         token = new_token()
         await self.add_token(digest_of(token), scopes, name=name, expires=expires)
@@ -809,31 +818,31 @@ class AccessCalls(OperationCaller):
     async def add_token(
         self, digest: str, scopes: str | Sequence[str], *, name: str = "", expires: Span = "90d"
     ) -> TokenView:
-        """Accept a long random text of your own as a token, by its SHA-256. You can repeat the call."""
+        """Register your own long random string as a token, given its SHA-256 ``digest``. The call is idempotent."""
         return await self._perform(ops.cluster.AddToken(digest, scopes, name, expires))
 
     async def tokens(self) -> list[TokenView]:
-        """Return all tokens without their secrets, the oldest first."""
+        """Return all tokens without their secrets, oldest first."""
         return await self._perform(ops.cluster.Tokens())
 
     async def check_token(self, digest: str) -> TokenView:
-        """Return the token with this SHA-256; `Unauthenticated` unless it is valid."""
+        """Return the token with this SHA-256 ``digest``. Raises `Unauthenticated` if it is not valid."""
         return await self._perform(ops.cluster.CheckToken(digest))
 
     async def revoke_token(self, id: str) -> list[int]:
-        """Revoke a token, by its id or by itself. Return the nodes that have not confirmed it yet.
+        """Revoke a token, given its id or the token itself, and return the nodes that have not confirmed yet.
 
-        Those may accept it for up to five minutes. You can repeat the call.
+        Those nodes may accept the token for up to five more minutes. The call is idempotent.
         """
         return await self._perform(ops.cluster.RevokeToken(id))
 
     async def revoke_certificate(self, serial: str) -> list[int]:
-        """Revoke the certificate of a node or a client, by its serial number in hexadecimal; see `revoke_token`."""
+        """Revoke a node's or client's certificate, given its hexadecimal serial number; see `revoke_token`."""
         return await self._perform(ops.cluster.RevokeCertificate(serial))
 
 
 class Calls(RunCalls, ScheduleCalls, ClusterCalls, AccessCalls):
-    """The calls of a node, for its own application and for clients."""
+    """All public methods of a node, shared by its own application and by clients."""
 
 
 def _target(workflow: str | Workflow[Any, Any], version: int | None) -> tuple[str, int | None]:

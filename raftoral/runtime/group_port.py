@@ -1,4 +1,4 @@
-"""One execution group of a running node, as its executor sees it."""
+"""Connects an executor to its execution group on a running node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class GroupPort:
-    """`raftoral.runtime.execution.port.Port` over the host of a node."""
+    """Implements `raftoral.runtime.execution.port.Port` on top of the node's host."""
 
     def __init__(self, engine: Engine, group: GroupId) -> None:
         self._engine = engine
@@ -45,18 +45,18 @@ class GroupPort:
     def submit(
         self, command: bytes, tell: Callable[[Result | RaftoralError], None], quiet: bool = False
     ) -> None:
-        """Put a command on its way into the group's log."""
+        """Propose a command to the group, and pass the result or error to the callback."""
         if self._is_full():
             tell(ProposalDropped("the disks of the group are full; this is tried again"))
             return
         self._host.submit(self._group, command, self._timeout_s, _Timed(self, tell), quiet)
 
     def now(self) -> Millis:
-        """Return the group's clock."""
+        """Return the current time on the group's clock."""
         return self._host.stamp_now(self._group)
 
     def connected(self) -> bool:
-        """Return whether the group's leader was heard within an election timeout, and can write."""
+        """Return whether the group can write, and its leader was in contact within the last election timeout."""
         leader = self._host.groups[self._group].raw.leader
         if not leader or self._is_full():
             return False
@@ -64,31 +64,31 @@ class GroupPort:
         return leader == host.node or host.heard(leader) <= self._engine.config.election_timeout_s
 
     def _is_full(self) -> bool:
-        """Return whether the group writes nothing until its disks have room again."""
+        """Return whether the group has stopped writing because its disks are full."""
         short = self._engine.services.conditions.short
         return self._group in short and short[self._group] is Level.LAST
 
     def published(self) -> bool:
-        """Return whether the group has applied this start's `Publish`."""
+        """Return whether the group has applied the `Publish` of this node's current incarnation."""
         if self._engine.config.dev and not self._engine.is_settled:
-            return False  # Its runs would be parked for code that is about to be replaced.
-        # Also if it is marked as down by now: only its owner can hand a run over without a loss.
+            return False  # Runs would be parked because of code that is about to be replaced.
+        # True even if the node has since been marked down: only the owner can hand a run over without losing work.
         known = runs.members(self.reader).get(self._engine.node)
         return known is not None and known[0] == self._engine.incarnation
 
     def supports(self, feature: str) -> bool:
         """Return whether the cluster's format allows ``feature``; see `raftoral.formats.supports`."""
-        # The host refuses nothing once the cluster has the newest format. This is called for every step.
+        # Fast path, as this runs for every step: in the newest format the host refuses nothing.
         return self._host.refusal is None or self._engine.services.routing.supports(feature)
 
     def ask_permit(
         self, place: Place, since: Millis, told: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Have a call wait in a queue."""
+        """Request a queue permit for a call."""
         return self._engine.services.permits.ask(place, since, told)
 
     def definition(self, run: Run) -> Definition | None:
-        """Return the definition that the run is pinned to; None while the registry is behind."""
+        """Return the definition that the run is pinned to, or None if this node's catalog is still behind."""
         registry = self._host.groups[MANAGEMENT].state
         found = catalog.revision(registry, run.name, run.version, run.meaning_hash)
         if found is not None and found.runs(run.meaning_hash):
@@ -101,22 +101,22 @@ class GroupPort:
         )
 
     def newest(self, run: Run) -> tuple[Definition | None, Index]:
-        """Return what a new run would take, and the index of group 0 that knew it."""
+        """Return the definition that a new run would use, and the applied index of group 0."""
         zero = self._host.groups[MANAGEMENT]
         return catalog.for_new_runs(zero.state, run.name, run.id), zero.store.applied
 
     def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
-        """Return the newest code of the run's own version, and the index of group 0 that knew it."""
+        """Return the newest revision of the run's own version, and the applied index of group 0."""
         zero = self._host.groups[MANAGEMENT]
         return catalog.find(zero.state, run.name, run.version), zero.store.applied
 
     def sealer(self) -> Sealer:
-        """Return the codec of the cluster."""
+        """Return the cluster's sealer, which encrypts and decrypts values."""
         return self._engine.services.routing.encryption.sealer()
 
 
 class _Timed:
-    """Counts how long a commit took. A closure would be five objects for the collector, for each entry."""
+    """A result callback that records commit latency. A closure would add five GC-tracked objects per entry."""
 
     __slots__ = ("_began", "_port", "_tell")
 

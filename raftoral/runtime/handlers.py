@@ -1,4 +1,4 @@
-"""Which service of a node executes each operation, and the way there from the application's loop."""
+"""Maps each operation to the service that executes it, and carries calls over to the node's event loop."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 CATCH_UP: Final = "7d"
-"""How late the run of a schedule may start by default."""
+"""The default for how late a scheduled run may start."""
 
 
 LANES: Final[dict[type, str]] = {
@@ -48,46 +48,46 @@ LANES: Final[dict[type, str]] = {
     )
     for kind in kinds
 }
-"""The operations that applications send in bursts."""
+"""The admission lane of each operation that applications send in bursts."""
 
 
 def lane_of(op: Operation[Any]) -> str | None:
-    """Return where an operation waits for admission; None if it needs none, as for waiting for a result."""
+    """Return the admission lane of an operation, or None if it bypasses admission, as waiting for a result does."""
     if isinstance(op, runs.Show) and (op.timeout or op.local):
         return None
     return LANES.get(type(op))
 
 
 class Handlers:
-    """The transport of a caller that is in the node's loop already."""
+    """The transport for callers that already run on the node's loop."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
 
     @cached_property
     def table(self) -> dict[type, Any]:
-        """The handler of each operation. The engine has its services only once it has started."""
+        """The handler of each operation. Built lazily, because the engine has no services until it starts."""
         return _table(self.engine)
 
     async def call(self, op: Operation[R]) -> R:
-        """Return the result."""
+        """Execute an operation and return its result."""
         return cast("R", await self.table[type(op)](op))
 
     async def call_admitted(self, op: Operation[R], ticket: Ticket) -> R:
-        """Return the result; the handler may release the ticket before it ends."""
+        """Execute an admitted operation. Its handler may release the ticket early."""
         current_ticket.set(ticket)
         return await self.call(op)
 
     def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
-        """Yield the results."""
+        """Execute a streaming operation and yield its results."""
         return cast("AsyncGenerator[R]", self.table[type(op)](op))
 
 
 class LocalTransport:
-    """The transport of an embedded node: it crosses to the node's loop, and serialises nothing.
+    """The transport of an embedded node: runs operations on the node's loop without serializing them.
 
-    ``running`` returns the engine or raises why there is none; ``cross`` runs a coroutine in its loop.
-    Operations wait for admission before they cross; with ``may_refuse``, only in a queue that is not full.
+    ``running`` returns the engine, or raises if it is not running. ``cross`` runs a coroutine on the engine's
+    loop. Operations wait for admission first; with ``may_refuse``, they are refused if their lane is full.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class LocalTransport:
         return handlers
 
     async def call(self, op: Operation[R]) -> R:
-        """Return the result."""
+        """Execute an operation and return its result."""
         handlers = self._current()
         if (lane := lane_of(op)) is None:
             return cast("R", await self._cross(handlers.call(op)))
@@ -120,7 +120,7 @@ class LocalTransport:
             ticket.release()
 
     async def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
-        """Yield the results."""
+        """Execute a streaming operation and yield its results."""
         items = self._current().stream(op)
 
         async def following() -> R | None:
@@ -153,7 +153,7 @@ async def _start(e: Engine, op: runs.Start) -> str:
         await e.services.queues.declare(op.queue, Limits.parse(op.queue_limits))
     if not op.single:
         return await start(op.input)
-    # One object is the first argument, or its fields are the arguments. The second is usual for `.rwf`.
+    # A single object is either the first argument or a map of all arguments. The latter is usual for `.rwf`.
     found = await e.services.definitions.find(op.workflow, op.version, op.id or "")
     first, second = (op.input, [op.input]) if found.kind == "rwf" else ([op.input], op.input)
     try:
@@ -220,7 +220,9 @@ async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
 
 async def _set_replicas(e: Engine, op: cluster.SetReplicas) -> None:
     await e.services.routing.propose(MANAGEMENT, SetReplicas(op.replicas).encode())
-    await e.services.routing.barrier(MANAGEMENT)  # The next status of this node shows it.
+    await e.services.routing.barrier(
+        MANAGEMENT
+    )  # So that this node's next status shows the change.
 
 
 def _limit(seconds: float) -> float | None:

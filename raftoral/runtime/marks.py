@@ -1,6 +1,6 @@
-"""Marks for the fields of views: which of them a caller without the scope ``values`` may see.
+"""Annotations that say which fields of a view a caller without the scope ``values`` may see.
 
-A field without a mark is hidden, and a test rejects it. `raftoral.runtime.redaction` applies the marks.
+An unmarked field is hidden, and a test rejects it. `raftoral.runtime.redaction` applies the marks.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ class Mark(Enum):
 
 
 class PublicKeys:
-    """Marks a dict of which only these keys are public: ``Annotated[dict[str, Any], PublicKeys("path")]``."""
+    """Marks a dict in which only the given keys are public: ``Annotated[dict[str, Any], PublicKeys("path")]``."""
 
     def __init__(self, *keys: str) -> None:
         self.keys = keys
 
 
 Public: TypeAlias = Annotated[T, Mark.PUBLIC]
-"""A name, path, state, count or time. Views inside it are redacted by their own marks."""
+"""A name, path, state, count or timestamp. Nested views are redacted by their own marks."""
 
 Secret: TypeAlias = Annotated[T, Mark.SECRET]
-"""Anything that can hold a run's data: inputs, results, cells, reasons, error messages, tracebacks."""
+"""Anything that can hold a run's data: inputs, results, checkpoints, reasons, error messages, tracebacks."""

@@ -1,8 +1,8 @@
-"""Migrates a data folder of commit a8fbda7, at the start of its node. Imported only for that.
+"""Migrates a data folder written by commit a8fbda7 when its node starts. Imported only in that case.
 
-Each node migrates its own folder and needs no other. It converts the state that it had applied, and keeps
-term, vote and the log entries behind that state, so Raft's guarantees carry over
-(`raftoral.machines.legacy`). `raftoral.storage.legacy` makes the change atomic.
+Each node migrates its own folder, independently of its peers. It converts its applied state and keeps its term,
+its vote and the log entries after that state, so Raft's guarantees still hold (`raftoral.machines.legacy`).
+`raftoral.storage.legacy` makes the change atomic.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ LOG_EVERY_S: Final = 5.0
 
 
 async def migrate_in_thread(path: str, claim: Claim, report: Callable[[str], None]) -> None:
-    """Run `migrate` without blocking the loop, so that the node answers probes and can be stopped."""
+    """Run `migrate` in a thread, so that the node still responds to probes and can be stopped."""
     stopping = threading.Event()
 
     def progress(text: str) -> None:
@@ -61,10 +61,10 @@ async def migrate_in_thread(path: str, claim: Claim, report: Callable[[str], Non
 
 
 def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: None) -> None:
-    """Migrate the folder, or finish a migration that was interrupted. ``claim`` stays open.
+    """Migrate the folder, or finish an interrupted migration. ``claim`` stays open.
 
-    ``report`` is called after each batch, and aborts the migration if it raises. Raises `StorageFailed`
-    or `CorruptionError`; nothing is lost then, and the next start tries again.
+    ``report`` is called after each batch, and aborts the migration if it raises. Raises `StorageFailed` or
+    `CorruptionError`; no data is lost, and the next start tries again.
     """
     folder = Path(path)
     try:
@@ -105,13 +105,13 @@ def _build(folder: Path, claim: Claim, report: Callable[[str], None]) -> None:
             new.retire()
         identity = old.identity()
         assert identity is not None, "its identity showed that the store is old"
-        # With another cluster id on the wire, old and new nodes refuse each other's connections:
-        # neither could apply the other's entries.
+        # A different cluster id on the wire makes old and new nodes refuse each other's connections: neither
+        # could apply the other's entries.
         new.set_identity(replace(identity, cluster=identity.cluster + MIGRATED, format=MIGRATED_TO))
 
 
 class _Progress:
-    """Counts the migrated runs, and reports them."""
+    """Counts the migrated runs and reports progress."""
 
     def __init__(self, total: int, report: Callable[[str], None]) -> None:
         self.runs = 0
@@ -137,7 +137,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
         node.flush(sync=False)
         progress.batch_written()
 
-    if old.applied:  # Else this member still waits for its first snapshot.
+    if old.applied:  # Otherwise this member is still waiting for its first snapshot.
         new.bootstrap(old.snapshot().meta)
         convert = state.converted_management if old.group == MANAGEMENT else state.converted
         size = 0

@@ -1,8 +1,8 @@
-"""`Node`: the cluster's member inside an application, without the HTTP API that `raftoral.Node` adds.
+"""`Node`: a cluster member embedded in an application, without the HTTP API that `raftoral.Node` adds.
 
-Owns the node's thread. Raft, storage and the workflows run there, in a loop of their own, so that a
-busy application cannot hold up heartbeats; async activities run on the application's loop, plain
-ones in threads. Every method here may be awaited on the application's loop.
+Raft, storage and workflow code run on the node's own thread and event loop, so that a busy application cannot
+delay heartbeats. Async activities run on the application's loop, and synchronous ones in threads. Await the
+methods of `Node` on the application's loop.
 """
 
 from __future__ import annotations
@@ -56,46 +56,46 @@ class Node(Calls):
     """One member of a cluster: ``async with Node(registry, data="./data") as node: ...``.
 
     - ``registry``: the application's workflows and activities.
-    - ``data``: the node's own data folder; None keeps everything in memory. Such a node runs workflows, but
-      does not vote beside nodes with data folders, and leaves the cluster when it stops. Processes with the
-      same settings share a folder: one is the node, the others call it, and one of them takes over when it ends.
-    - ``role``: a ``client`` sends its calls to the process that has the ``data`` folder, and never executes runs
-      itself; `Unavailable` if there is none. A ``server`` may become the node. None is a server, except for a
-      `BlockingNode` that is started during ``django.setup()``: see docs/django.md.
-    - ``name``: what lists and logs call this node; with ``tls`` it is that of the certificate.
-    - ``listen``: the address for other nodes; ``advertise`` if they must use a different one.
-    - ``http``: where the HTTP API listens, for `raftoral` commands and clients, such as ``127.0.0.1:7480``,
-      or ``unix:PATH`` for a Unix socket. None: there is no HTTP API.
-    - ``trust``: who needs no token there: ``none``; this ``user`` on loopback, as with ``dev``; or ``all``, behind a
-      proxy that authenticates callers. ``origins`` are the web pages that may call the API.
-    - ``grpc``: where the same API listens for gRPC; it needs the extra ``grpc``.
-    - ``https``: serve it by TLS, with the certificate of ``tls``, or with ``https_cert`` and ``https_key``.
-    - ``join``: the addresses of the nodes, or a DNS name that resolves to all of them; the same for every
-      node. Empty for the first node, if it bootstraps the cluster alone.
-    - ``expect``: how many nodes found a cluster together, if those of ``join`` have none yet.
+    - ``data``: the node's data folder; None keeps everything in memory. An in-memory node runs workflows, but
+      does not vote if other nodes have data folders, and leaves the cluster when it stops. Processes with the
+      same settings can share a folder: one is the node, the others forward their calls to it, and one of them
+      takes over when it exits.
+    - ``role``: a ``client`` sends its calls to the process that holds the ``data`` folder, raises `Unavailable`
+      if there is none, and never executes runs itself. A ``server`` may become the node. None means server,
+      except for a `BlockingNode` started during ``django.setup()``: see docs/django.md.
+    - ``name``: the node's name in lists and logs. With ``tls``, the name comes from the certificate.
+    - ``listen``: the address to listen on for peers. Set ``advertise`` if they must connect to a different one.
+    - ``http``: the address of the HTTP API, for `raftoral` commands and clients, such as ``127.0.0.1:7480``, or
+      ``unix:PATH`` for a Unix socket. None disables the HTTP API.
+    - ``trust``: who may call the API without a token: ``none``; this ``user`` on loopback, as with ``dev``; or
+      ``all``, behind a proxy that authenticates callers. ``origins`` lists the web origins that may call the API.
+    - ``grpc``: the address of the same API over gRPC; requires the extra ``grpc``.
+    - ``https``: serve the API over TLS, with the certificate in ``tls`` or with ``https_cert`` and ``https_key``.
+    - ``join``: the addresses of the nodes, or a DNS name that resolves to all of them; the same on every node.
+      Leave it empty on a first node that bootstraps the cluster alone.
+    - ``expect``: how many nodes bootstrap a cluster together, if the nodes in ``join`` have none yet.
     - ``groups``: the number of execution groups; only for a new cluster.
-    - ``replicas``: the copies of each group in a new cluster: 3, or 5 to survive two failures. `set_replicas`
-      changes it later.
-    - ``tls``: the folder that `raftoral certs issue` made for this node, or `TlsFiles`. Without it
-      nodes use no encryption, and addresses beyond this machine need ``insecure=True``.
-    - ``tls_mode``: ``accept``, ``prefer`` and ``require`` take a running cluster to TLS, in this order.
-    - ``remove_lost_after``: after so many seconds without contact, other nodes remove this one, if
-      they can replace it in all its groups. None: never.
-    - ``stop_grace``: how many seconds activities in flight have to end when the node stops.
-    - ``takeover_after``: how many seconds a silent node keeps its runs. If its port refuses connections, its
-      process has ended, and the others take over at once. Use the same value on every node.
-    - ``zone``: what may fail together with this node, such as its rack or data centre. Groups are
-      spread over zones.
-    - ``retention``: how long a run that is started here keeps its history and result after its end;
-      ``id_retention``: how long its id cannot be used again. A workflow may set its own times. Use the
-      same values on every node. Time when the cluster is down does not count.
-    - ``dev``: for development on one node. An edited workflow takes the place of what is deployed under its
-      version. Live runs continue with it if their histories replay on it; the log names the others.
-    - ``encryption``: a file from `raftoral keys create`, or a `Codec`: the values of new runs are stored and sent
-      encrypted, but for the searched cells named in ``plain_cells``. Use the same on every node.
-    - ``deploy_key``: a file with the public key that deployments from outside must be signed for. What the
-      application itself registers needs no signature. Use the same key on every node.
-    - ``config``: a complete `NodeConfig`, in place of all settings above but ``registry`` and ``role``.
+    - ``replicas``: the number of replicas of each group in a new cluster: 3, or 5 to survive two failures.
+      `set_replicas` changes it later.
+    - ``tls``: the folder that `raftoral certs issue` created for this node, or `TlsFiles`. Without it, peer
+      traffic is not encrypted, and non-loopback addresses require ``insecure=True``.
+    - ``tls_mode``: to migrate a running cluster to TLS, use ``accept``, then ``prefer``, then ``require``.
+    - ``remove_lost_after``: after this many seconds without contact, the other nodes remove this one, if they can
+      replace it in all its groups. None means never.
+    - ``stop_grace``: how many seconds activities in flight have to finish when the node stops.
+    - ``takeover_after``: how many seconds an unresponsive node keeps its runs. If its port refuses connections,
+      its process has exited, and the other nodes take over immediately. Use the same value on every node.
+    - ``zone``: the node's failure domain, such as its rack or data centre. Groups are spread over zones.
+    - ``retention``: how long a run started on this node keeps its history and result after it ends;
+      ``id_retention``: how long its id stays reserved. A workflow may override them. Use the same values on every
+      node. Cluster downtime does not count.
+    - ``dev``: for development on a single node. An edited workflow replaces the code deployed under its version.
+      Live runs continue on the new code if their histories replay on it; the log lists the others.
+    - ``encryption``: a file from `raftoral keys create`, or a `Codec`. The values of new runs are stored and sent
+      encrypted, except for the searchable checkpoints named in ``plain_cells``. Use the same on every node.
+    - ``deploy_key``: a file with the public key that verifies the signatures of remote deployments. Workflows
+      that the application registers itself need no signature. Use the same key on every node.
+    - ``config``: a complete `NodeConfig`, which replaces all settings above except ``registry`` and ``role``.
     """
 
     def __init__(
@@ -174,12 +174,12 @@ class Node(Calls):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._process: int | None = None
-        """Which process has started the node."""
+        """The id of the process that started the node."""
         self._start: futures.Future[None] | None = None
         self._closing = asyncio.Lock()
         self._claim: Claim | None = None
 
-    # -------------------------------------------------------------- life
+    # -------------------------------------------------------------- lifecycle
     @overload
     async def start(self, workflow: None = None, /) -> Self: ...
     @overload
@@ -189,13 +189,14 @@ class Node(Calls):
     async def start(
         self, workflow: str | Workflow[Any, Any] | None = None, /, *args: Any, **options: Any
     ) -> Self | Run[Any]:
-        """Start the node; or, with a workflow and its arguments, a run of it.
+        """Start the node or, given a workflow and its arguments, start a run.
 
-        ``start(order, a, b, id="o-1")`` returns the handle of the run; its options are those of `start_run`.
+        ``start(order, a, b, id="o-1")`` returns a handle to the run; `start_run` describes the options.
 
-        Without a workflow this returns the node when it can serve requests. It waits for the nodes that it
-        needs as long as it takes; `status` and the log say for which. Use `asyncio.timeout` for a limit. Raises `UsageError` (a port or folder is in use, the data is from
-        another cluster ...), `Unavailable` if the port for HTTP is in use, `CorruptionError` or `StorageFailed`.
+        Without a workflow, this returns the node once it can serve requests. It waits indefinitely for the peers
+        that it needs, which `status` and the log name; use `asyncio.timeout` to set a limit. Raises `UsageError`
+        (for example if a port or folder is in use, or the data belongs to another cluster), `Unavailable` if the
+        HTTP port is in use, `CorruptionError` or `StorageFailed`.
         """
         if workflow is not None or args or options:
             return await super().start(cast("Any", workflow), *args, **options)
@@ -215,7 +216,7 @@ class Node(Calls):
             self._begin_anew()
         self._process = os.getpid()
         try:
-            # The servers and tasks that start here outlive this call, and serve other callers.
+            # Use an empty context: the servers and tasks started here outlive this call and serve other callers.
             await asyncio.create_task(self._enter(), context=Context())
         except BaseException:
             await self.stop()
@@ -223,15 +224,15 @@ class Node(Calls):
         return self
 
     def _begin_anew(self) -> None:
-        """Forget what a parent process has started, which goes on there."""
+        """Reset the state inherited through `os.fork`. The parent process keeps running the original node."""
         former = dict(vars(self))
         vars(self).clear()
         Node.__init__(self, former["registry"], role=former["role"], config=former["config"])
-        # Kept, because what is dropped closes itself, and part of it is shared with the parent.
+        # Keep a reference: garbage collection would close resources that are shared with the parent.
         self._former = former
 
     async def _enter(self) -> None:
-        """Take this node's place in the cluster; `_close` has to follow, also if this fails."""
+        """Start the node's thread and engine. `_close` must follow, even if this fails."""
         loop, self._thread = loop_in_thread("raftoral-node")
         self._bridge = Bridge(loop)
         self._loop = loop
@@ -241,7 +242,7 @@ class Node(Calls):
         await asyncio.wrap_future(self._start)
 
     async def _serve(self) -> str:
-        """Begin to serve HTTP; return the address that other nodes are told. Here there is no HTTP."""
+        """Start the HTTP server and return the address to advertise. This base class has no server."""
         return ""
 
     async def _made(self, application: asyncio.AbstractEventLoop, http: str) -> Engine:
@@ -250,19 +251,20 @@ class Node(Calls):
         )
 
     async def _unserve(self) -> None:
-        """Serve HTTP no more."""
+        """Stop the HTTP server."""
 
     async def stop(self) -> None:
-        """Stop the node. Other nodes continue its runs, or this one does after the next start.
+        """Stop the node. Other nodes continue its runs, or this node does after it restarts.
 
-        It starts no more activities, and those in flight have ``stop_grace`` to end;
-        meanwhile it still serves requests. Then async activities are cancelled. A plain one cannot be, so
-        this waits for it, and no other node starts the same step until then. An activity that uses `remember`
-        ends after its current part. If you cancel `stop`, or call it again meanwhile, the node stops at
-        once. It stays a member of the cluster.
+        The node starts no new activities, gives those in flight ``stop_grace`` to finish, and serves requests
+        until then. After that, async activities are cancelled. A synchronous activity cannot be cancelled, so
+        this waits for it, and no other node starts the same step until it returns. An activity that uses
+        `remember` stops after its current part.
+
+        If you cancel `stop` or call it a second time, the node stops immediately. It remains a member of the cluster.
         """
         if self._process != os.getpid():
-            return  # In a forked process nothing is left to stop.
+            return  # Not started, or started by the parent of this forked process.
         try:
             if self._engine is not None:
                 await self._call(self._engine.wind_down())
@@ -277,7 +279,7 @@ class Node(Calls):
         if engine is not None:
             await self._call(engine.stop())
         if self._start is not None:
-            # A start that is under way learns on the node's loop that the node stops, so that must run.
+            # A start in flight needs the node's loop to notice the stop, so keep the loop running until it has.
             ended = asyncio.gather(asyncio.wrap_future(self._start), return_exceptions=True)
             await asyncio.wait([ended], timeout=10)
         self._end_thread()
@@ -288,7 +290,7 @@ class Node(Calls):
         if loop is None or thread is None:
             return
         loop.call_soon_threadsafe(loop.stop)
-        # Here and not in a thread of a pool: there is none any more when the interpreter ends.
+        # Join here rather than in a thread pool: pools are gone during interpreter shutdown.
         thread.join()
         self._bridge.flush()
         loop.close()
@@ -297,7 +299,7 @@ class Node(Calls):
         return self.registry.interceptors
 
     async def check_certificate(self, serial: str) -> None:
-        """Raise `Unauthenticated` if a certificate is revoked; for the node's own server."""
+        """Raise `Unauthenticated` if a certificate is revoked. Used by the node's own server."""
         await self._ask(lambda engine: engine.services.access.check_certificate(serial))
 
     async def failed(self) -> BaseException:
@@ -324,14 +326,14 @@ class Node(Calls):
 
     @property
     def id(self) -> int:
-        """This node's number in the cluster."""
+        """This node's id in the cluster."""
         return self._running().node
 
     async def leave(self, timeout: float | None = None, *, grace: Span | None = None) -> None:
-        """Leave the cluster permanently, then stop this node. Running activities have ``grace`` to end, or an hour.
+        """Leave the cluster permanently, then stop this node.
 
-        Raises the errors of `remove_node`, and `Unavailable` after ``timeout`` seconds; the node
-        then continues to leave.
+        Running activities have ``grace`` to finish (default: one hour). Raises the same errors as `remove_node`,
+        and `Unavailable` after ``timeout`` seconds; the removal then continues in the background.
         """
         engine = self._running()
         await self.remove_node(engine.node, grace=grace)
@@ -351,7 +353,7 @@ class Node(Calls):
         newest = await self._ask(lambda engine: engine.services.definitions.newest())
         return [schemas_of(definition, self.registry) for definition in newest]
 
-    # -------------------------------------------------------------- into the node's thread
+    # -------------------------------------------------------------- calls into the node's thread
     def _running(self) -> Engine:
         if self._process not in (None, os.getpid()):
             raise NodeStopped(
@@ -401,10 +403,11 @@ class Node(Calls):
 
 
 class Local(Calls):
-    """What a node's own servers call: always the engine in this process.
+    """The `Calls` that a node's own servers use, which always go to the engine in this process.
 
-    A worker that takes over still sends its calls to the socket, which by then is its own. An overloaded node
-    refuses requests from the network, but never those of its ``workers``.
+    The servers cannot use the `Node` itself: a worker that has taken over still sends its calls to the socket,
+    which it now serves. An overloaded node refuses requests from the network, but never requests from its
+    ``workers``.
     """
 
     def __init__(self, node: Node, *, workers: bool = False) -> None:
@@ -431,4 +434,4 @@ class Local(Calls):
 
 
 Served: TypeAlias = Node | Local
-"""What the HTTP API and gRPC serve."""
+"""The object behind the HTTP and gRPC servers."""

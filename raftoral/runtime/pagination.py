@@ -1,7 +1,7 @@
-"""Pages of runs, and the cursors that say where the next one starts.
+"""Pages of runs, and the cursors that mark where the next page starts.
 
-A cursor holds the start time that the last run of a page had when it was listed. That run may be started again
-or removed before the next page is read, so its id alone does not mark a place in the list.
+A cursor holds the id of a page's last run, and its start time when it was listed. The id alone does not mark a
+position, because the run may be restarted or deleted before the next page is read.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ V = TypeVar("V", bound=RunView)
 REMEMBERED_MAX: Final = 256
 
 _CURSOR: Final = re.compile(r"([0-9]{1,15})/at/(.+)")
-"""No run id looks like this: the second segment of a child's id is a number."""
+"""Cannot match a run id: the second segment of a child's id is a number."""
 
 
 class Place(NamedTuple):
-    """A place in the list of runs: when a run started, and its id."""
+    """A position in the list of runs: a run's start time and id."""
 
     started_at: Millis
     run_id: RunId
 
 
 def cursor_of(run: RunView) -> str:
-    """Return the value of ``after`` that continues a list behind this run."""
+    """Return the value of ``after`` that continues a list after this run."""
     return f"{run.started_at}/at/{run.id}"
 
 
 def place_of(after: str) -> Place | None:
-    """Return the place that a cursor names; None if ``after`` is a run id."""
+    """Parse a cursor. Returns None if ``after`` is a run id instead."""
     found = _CURSOR.fullmatch(after)
     return None if found is None else Place(Millis(int(found[1])), RunId(found[2]))
 
@@ -48,17 +48,17 @@ class Page(list[V]):
 
 
 class Cursors:
-    """The cursors of the pages that one caller has read last, for code that pages by the last run's id."""
+    """The cursors of a caller's most recent pages, for code that passes the last run's id as ``after``."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, str], str] = {}
 
     def find(self, filters: str, after: str) -> str:
-        """Return the cursor of the page that ended with the run ``after``, or else ``after``."""
+        """Return the cursor of the page that ended with run ``after``; if there is none, return ``after``."""
         return self._known.get((filters, after), after)
 
     def note(self, filters: str, page: Page[RunView]) -> None:
-        """Remember where a page ends, and forget older places of its runs."""
+        """Record where a page ends, and drop older cursors for its runs."""
         for run in page:
             self._known.pop((filters, run.id), None)
         if page:

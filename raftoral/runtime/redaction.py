@@ -1,7 +1,7 @@
-"""What a caller without the scope ``values`` gets: names, paths, states and times, but none of a run's data.
+"""Redacts results for callers without the scope ``values``: names, paths, states and times stay, run data goes.
 
-A field is hidden unless it is marked public (`raftoral.runtime.marks`). A sentence that mixes names with
-data is a secret field; `restate` writes it again from the redacted view, so it cannot contain data.
+A field is hidden unless it is marked public (`raftoral.runtime.marks`). A sentence that mixes names with data is
+a secret field; `restate` rebuilds it from the redacted view, so it cannot contain data.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def redact(result: T) -> T:
 
 
 def redact_error(error: Exception) -> Exception:
-    """Return an error with its explanation, but without what it quotes from a run."""
+    """Return an error with its explanation, but without any text that it quotes from a run."""
     if isinstance(error, WorkflowFailed):
         return from_fields({"code": error.code, "name": error.name, "quoted": HIDDEN})
     if isinstance(error, RaftoralError) and error.quoted:
@@ -54,7 +54,7 @@ def redact_error(error: Exception) -> Exception:
 
 
 def marks_of(kind: type) -> dict[str, Mark | PublicKeys | None]:
-    """Return the mark of each field of a view; None for a field that has none."""
+    """Return the mark of each field of a view; None for an unmarked field."""
     hints = get_type_hints(kind, include_extras=True)
     return {
         each.name: next(
@@ -70,7 +70,7 @@ def marks_of(kind: type) -> dict[str, Mark | PublicKeys | None]:
 
 
 def _public(value: Any) -> Any:
-    """Return the content of a public field: the views in it are redacted."""
+    """Return the value of a public field, with any nested views redacted."""
     if value is None or isinstance(value, str | int):
         return value
     if is_dataclass(value):
@@ -90,7 +90,7 @@ def _rules(kind: type) -> list[tuple[str, Callable[[Any], Any]]]:
 
 
 def _rule(field: Field[Any], hint: Any, mark: Mark | PublicKeys | None) -> Callable[[Any], Any]:
-    """Return the function that redacts one field. A hidden one is empty, and keeps its type."""
+    """Return the function that redacts one field. A hidden field becomes an empty value of its type."""
     if mark is Mark.PUBLIC:
         return _public
     if isinstance(mark, PublicKeys):
@@ -104,7 +104,7 @@ def _rule(field: Field[Any], hint: Any, mark: Mark | PublicKeys | None) -> Calla
 # ------------------------------------------------------------------ sentences
 @singledispatch
 def restate(view: Any) -> Any:
-    """Return a redacted view with its sentences written from the fields that are left."""
+    """Return a redacted view with its sentences rebuilt from the remaining fields."""
     return view
 
 

@@ -1,7 +1,7 @@
-"""`remember`: how an activity keeps parts of its work from being done again.
+"""`remember`: records parts of an activity's work, so that later attempts do not repeat them.
 
-Owns the way from a call to its settled result. The rule it keeps: an activity goes on with a result only
-once a majority has it, and as the next attempt will read it.
+Invariant: an activity receives a part's result only after a majority has stored it, and in exactly the form that
+the next attempt would read.
 """
 
 from __future__ import annotations
@@ -36,19 +36,20 @@ def remember(
     part: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
 ) -> Any: ...
 def remember(part: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Do a part of an activity's work once: call ``function`` and keep its result in the run's history.
+    """Run one part of an activity's work once: call ``function`` and record its result in the run's history.
 
-    When the activity is attempted again, on this node or another one, it gets that result and ``function``
-    is not called. A failure is not kept. If the node dies before the result is settled, the part is done
-    again, with the same `ActivityContext.idempotency_key`.
+    A later attempt of the activity, on any node, receives the recorded result without calling ``function``.
+    Failures are not recorded. If the node dies before the result is settled, the part runs again with the same
+    `ActivityContext.idempotency_key`.
 
-    ``part`` is a name that is the same in each attempt; an attempt can use it once. Parts of a part are
-    named inside it. In an activity with ``async def``, await this; in a plain one, it returns the result.
-    While the run is paused, the activity waits after its current part; its timeouts keep running.
+    ``part`` is a name that must be the same in every attempt and unique within an attempt. The names of nested
+    parts are scoped to their enclosing part. In an ``async def`` activity, await this call; in a synchronous
+    activity, it returns the result. While the run is paused, the activity waits after its current part, and its
+    timeouts keep running.
 
-    Raises `UsageError` outside an activity or for a name that is taken, `LimitExceeded` when the history has
-    no capacity for more parts, `Unavailable` before the upgrade of all nodes has ended, and `WorkflowFailed` named
-    ``BadResult`` for a result that cannot be stored.
+    Raises `UsageError` outside an activity or for a duplicate name, `LimitExceeded` if the history cannot hold
+    more parts, `Unavailable` until the upgrade of all nodes is finished, and `WorkflowFailed` named ``BadResult``
+    if the result cannot be stored.
     """
     around = current()
     inside = around.inside(part)
@@ -115,7 +116,7 @@ def _read(inside: ActivityContext, function: Callable[..., Any], stored: Any) ->
 
 
 def _rules(inside: ActivityContext) -> Rules:
-    """Return the rules for parts. They are Python's values also where the workflow is written in `.rwf`."""
+    """Return the conversion rules for parts, which hold Python values even in a `.rwf` workflow."""
     return rules_of(inside.rules.number)
 
 

@@ -1,4 +1,4 @@
-"""The handle of one run, as an application holds it."""
+"""`Run`: an application's handle to one run."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ R = TypeVar("R")
 
 
 class Run(Generic[R]):
-    """A run that was started or joined; `result` waits for its end.
+    """A handle to a run that was started or joined. `result` waits for the run to end.
 
-    Its other methods are those of `raftoral.Node` for this run.
+    The other methods call the matching methods of `raftoral.Node` with this run's id.
     """
 
     def __init__(self, node: RunCalls, run_id: str, kind: Any = Any) -> None:
@@ -29,11 +29,11 @@ class Run(Generic[R]):
         self._kind = kind
 
     async def result(self, timeout: float | None = None) -> R:
-        """Return the result, as the type that a Python workflow declares.
+        """Wait for the run to end and return its result, converted to the type that a Python workflow declares.
 
-        Raises `WorkflowFailed` with the run's failure (named ``Cancelled`` or ``Terminated`` if it
-        was), `RunParked` if it cannot continue by itself, because its code has a bug or no node has it,
-        and `TimeoutError` after ``timeout`` seconds (the run continues).
+        Raises `WorkflowFailed` if the run failed, or was cancelled or terminated (the error is then named
+        ``Cancelled`` or ``Terminated``). Raises `RunParked` if the run cannot continue because its code has a bug
+        or is missing on every node, and `TimeoutError` after ``timeout`` seconds (the run continues).
         """
         view = await self._node.wait(self.id, timeout, or_parked=True)
         result: R = result_in(view, self._kind, timeout)
@@ -44,19 +44,19 @@ class Run(Generic[R]):
         return await self._node.show(self.id)
 
     def watch(self) -> AsyncIterator[RunView]:
-        """Yield the state of the run now, and after each change, until it has ended."""
+        """Yield the run's current state, then its state after each change, until the run ends."""
         return self._node.watch(self.id)
 
     async def history(self, *, generation: int | None = None) -> HistoryView:
-        """Return the history; of the newest generation, if none is given."""
+        """Return the history of a ``generation``; by default, the newest."""
         return await self._node.history(self.id, generation=generation)
 
     def follow(self) -> AsyncIterator[Steps]:
-        """Yield the events as they are recorded, in batches, until the run has ended."""
+        """Yield batches of events as they are recorded, until the run ends."""
         return self._node.follow(self.id)
 
     async def signal(self, signal: str, payload: Any = None, *, id: str | None = None) -> None:
-        """Send a signal to the run. You can send it again with the same ``id``: it arrives once."""
+        """Send a signal to the run. Signals with the same ``id`` are delivered only once."""
         await self._node.signal(self.id, signal, payload, id=id)
 
     async def update(
@@ -68,13 +68,13 @@ class Run(Generic[R]):
         timeout: float | None = None,
         returns: Any = Any,
     ) -> Any:
-        """Send an update to the run and return its response; the run handles the same ``id`` once."""
+        """Send an update to the run and return its response. The same ``id`` is handled only once."""
         return await self._node.update(
             self.id, update, payload, id=id, timeout=timeout, returns=returns
         )
 
     async def query(self, query: str, *, consistent: bool = False, returns: Any = Any) -> Any:
-        """Run a query on the committed cells of the run, and return its result."""
+        """Run a query on the run's committed checkpoints, and return the result."""
         return await self._node.query(self.id, query, consistent=consistent, returns=returns)
 
     async def cancel(self, *, reason: str = "", request: str | None = None) -> None:
@@ -82,11 +82,11 @@ class Run(Generic[R]):
         await self._node.cancel(self.id, reason=reason, request=request)
 
     async def terminate(self, *, reason: str = "", request: str | None = None) -> None:
-        """End the run at once, without cleaning up."""
+        """End the run immediately, without cleaning up."""
         await self._node.terminate(self.id, reason=reason, request=request)
 
     async def skip(self, step: str, *, reason: str = "", request: str | None = None) -> None:
-        """Let a compensation be that will never succeed, for example ``undo/payment``."""
+        """Skip a compensation that cannot succeed, for example ``undo/payment``."""
         await self._node.skip(self.id, step, reason=reason, request=request)
 
     async def pause(self, *, reason: str = "", request: str | None = None) -> None:
@@ -106,13 +106,13 @@ class Run(Generic[R]):
 
 
 def result_kind(workflow: Workflow[Any, Any] | None) -> Any:
-    """Return the type of the result that a Python workflow declares."""
+    """Return the result type that a Python workflow declares."""
     declared = getattr(result_type(workflow.function), "__args__", ()) if workflow else ()
     return declared[-1] if declared else Any
 
 
 def result_in(view: RunView, kind: Any, timeout: float | None) -> Any:
-    """Return the result of a run that was waited for, or raise as `Run.result` does."""
+    """Return the result from the view that a wait returned, or raise as `Run.result` does."""
     if view.status == "parked":
         raise RunParked(f"run {view.id} is parked").quoting(view.reason)
     if not view.ended:

@@ -1,7 +1,7 @@
-"""The settings of a node: one table for options, environment, file and documentation.
+"""The settings of a node: one table for command-line options, environment variables, the file and the docs.
 
-Owns where a value comes from: an argument goes before the environment, and that before the file. Reads nothing
-by itself but the file that it is told. What the values mean together is checked by `raftoral.runtime.config`.
+Arguments override the environment, which overrides the file. No file is read unless it is named.
+`raftoral.runtime.config` validates combinations of values.
 """
 
 from __future__ import annotations
@@ -18,19 +18,20 @@ if TYPE_CHECKING:
 LISTEN: Final = "127.0.0.1:7400"
 HTTP: Final = "127.0.0.1:7480"
 STOP_GRACE_S: Final = 8.0
-"""Docker kills a container ten seconds after it was told to stop."""
+"""Below the ten seconds after which Docker kills a container that it is stopping."""
 TAKEOVER_AFTER_S: Final = 10.0
-"""Longer than the usual pauses of a live process: a call that holds the GIL, a collection, a migrating VM."""
+"""Longer than the usual pauses of a live process: a call that holds the GIL, garbage collection, VM migration."""
 
 PREFIX: Final = "RAFTORAL_"
 FILE: Final = "config"
-"""The setting that names the file; the only one that cannot stand in it."""
+"""The setting that names the file. It is the only one that cannot appear in the file."""
 
 
 class Kind(NamedTuple):
-    """What values look like: ``read`` takes the text of an option, or what a TOML file has.
+    """The type of a setting.
 
-    It raises `ValueError` for all others; ``what`` says what they should be.
+    ``read`` parses an option's string or a TOML value, and raises `ValueError` if it is invalid. ``what``
+    describes the valid values, for error messages.
     """
 
     what: str
@@ -40,7 +41,7 @@ class Kind(NamedTuple):
 
 def _text(given: Any) -> str:
     if not isinstance(given, str):
-        raise ValueError(given)  # noqa: TRY004 - as `int` and `float` do for texts
+        raise ValueError(given)  # noqa: TRY004 - like `int` and `float` for an invalid string
     return given
 
 
@@ -55,7 +56,7 @@ def _flag(given: Any) -> bool:
     if isinstance(given, str) and given.lower() in known:
         return known[given.lower()]
     if not isinstance(given, bool):
-        raise ValueError(given)  # noqa: TRY004 - the same
+        raise ValueError(given)  # noqa: TRY004 - as in `_text`
     return given
 
 
@@ -104,7 +105,7 @@ PATH: Final = TEXT._replace(metavar="PATH")
 
 
 class Setting(NamedTuple):
-    """One setting, by its name in Python and in the file."""
+    """One setting. ``name`` is its name in Python and in the file."""
 
     name: str
     kind: Kind
@@ -261,7 +262,7 @@ SETTINGS: Final = (
 
 
 class Found(NamedTuple):
-    """The value of a setting, and where it comes from, for people."""
+    """The value of a setting, and a readable description of its source."""
 
     setting: Setting
     value: Any
@@ -269,10 +270,10 @@ class Found(NamedTuple):
 
 
 def find(given: Mapping[str, object], environment: Mapping[str, str]) -> list[Found]:
-    """Return all settings, in the order of the table.
+    """Resolve all settings, in the order of `SETTINGS`.
 
-    ``given`` are the arguments, None for those that are left out. An empty variable counts as none. Raises
-    `UsageError` for a value that cannot be read, and for a file that is not there or has other keys.
+    ``given`` holds the arguments, with None for omitted ones. An empty environment variable counts as unset.
+    Raises `UsageError` for an invalid value, a missing file, or an unknown key in the file.
     """
     path = given.get(FILE) or environment.get(PREFIX + FILE.upper())
     file = _file(Path(str(path))) if path else {}
@@ -330,7 +331,7 @@ def _file(path: Path) -> dict[str, object]:
 
 
 def shown(value: object) -> str:
-    """Return a value for people."""
+    """Format a setting's value for display."""
     if value is None:
         return "-"
     if isinstance(value, float):
@@ -339,9 +340,9 @@ def shown(value: object) -> str:
 
 
 def arguments(found: list[Found]) -> dict[str, Any]:
-    """Return what of it `raftoral.Node` takes; settings without a value are left out.
+    """Return the keyword arguments for `raftoral.Node`, omitting settings that have no value.
 
-    Raises `UsageError` if the files for TLS are given twice or in part.
+    Raises `UsageError` if the TLS files are given twice or are incomplete.
     """
     values = {each.setting.name: each.value for each in found if each.value is not None}
     values.pop("app", None)
@@ -360,9 +361,8 @@ def arguments(found: list[Found]) -> dict[str, Any]:
 def settings(config: str | Path | None = None, **given: Any) -> dict[str, Any]:
     """Return arguments for a node in an application: ``Node(registry, **settings())``.
 
-    They come from the environment (``RAFTORAL_LISTEN`` for ``listen``) and from the TOML file ``config``, or that
-    which ``RAFTORAL_CONFIG`` names. What else you give here goes before both. Raises `UsageError` for a value
-    that cannot be used.
+    They come from the environment (``RAFTORAL_LISTEN`` for ``listen``) and from the TOML file named by ``config``
+    or ``RAFTORAL_CONFIG``. Other keyword arguments override both. Raises `UsageError` for an invalid value.
     """
     found = find({FILE: config}, os.environ)
     return {**arguments([each for each in found if each.source != "default"]), **given}

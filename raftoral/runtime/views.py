@@ -13,34 +13,38 @@ if TYPE_CHECKING:
     from raftoral.errors import WorkflowFailed
     from raftoral.values import Value
 else:
-    # At run time the views are read from JSON and described as schemas, and a recursive alias of
-    # texts has no schema; `Value` is checked where values are made.
+    # At run time the views are decoded from JSON and described by schemas, and a recursive alias with forward
+    # references has no schema. `Value` is checked where values are created.
     Value = Any
 
 Status: TypeAlias = Literal[
     "running", "paused", "parked", "completed", "failed", "cancelled", "terminated"
 ]
-"""``paused``: its owner starts nothing more until it is resumed. ``parked``: no member of the group
-can go on with the run. Its `reason` says why. The last four are over.
+"""The state of a run. The last four are final.
+
+``paused``: the owner starts no new steps until the run is resumed. ``parked``: no member of the group can
+continue the run; its `reason` says why.
 """
 
 
 Policy: TypeAlias = Literal["join", "reject", "retry_failed"]
-"""What a start does if its id is taken: see `raftoral.machines.commands.StartRun`."""
+"""What a start does if its id is already in use: see `raftoral.machines.commands.StartRun`."""
 
 
 Overlap: TypeAlias = Literal["skip", "buffer_one", "allow", "cancel_other", "terminate_other"]
-"""What a schedule does with a time that comes while its last run goes on: leave it out; begin
-behind it (one waits); begin beside it; cancel or terminate it, and begin then.
+"""What a schedule does when a run is due and the previous run is still live.
+
+In order: skip the new run; start it afterwards (at most one waits); start it concurrently; cancel the previous
+run first; terminate the previous run first.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorView:
-    """A failure as data: the name, the message and the declared fields.
+    """A failure as data: its name, message and declared fields.
 
-    ``where`` is the line of the activity that raised it, such as ``shop.py:41 in charge``, if it is known.
-    ``traceback`` has its causes and the application's frames.
+    ``where`` is the line of the activity that raised it, such as ``shop.py:41 in charge``, if known.
+    ``traceback`` shows its causes and the application's frames.
     """
 
     name: Public[str]
@@ -57,12 +61,12 @@ class ErrorView:
 
 @dataclass(frozen=True, slots=True)
 class AttemptView:
-    """A step that is being attempted, or waits for its next attempt.
+    """A step that is being attempted or is waiting for its next attempt.
 
     ``attempt`` started ``running_ms`` ago, or starts in ``next_ms``; both are 0 while the run is paused or
-    parked. ``error`` is the last failure of the step, ``heartbeat`` the last details of an attempt. Before
-    its first attempt a step may wait in a ``queue``. ``error_name`` is the name of the last failure alone,
-    ``traceback`` has its causes and frames.
+    parked. ``error`` is the step's last failure, ``error_name`` only its name, and ``traceback`` its causes and
+    frames. ``heartbeat`` holds the latest heartbeat details. Before its first attempt, a step may wait in a
+    ``queue``.
     """
 
     path: Public[str]
@@ -82,17 +86,19 @@ class AttemptView:
         if not newest:
             del plain["error_name"], plain["traceback"]
         if not self.queue:
-            del plain["queue"]  # Nodes of older releases do not know it.
+            del plain["queue"]  # Release 0.2 rejects this field.
         return plain
 
 
 @dataclass(frozen=True, slots=True)
 class StandingView:
-    """A step that a run waits for, or has failed by. Times are milliseconds since 1970; 0 is none or unknown.
+    """A step that a run is waiting for, or that failed the run.
 
-    ``kind`` is compute, signal, update, call, callback or sleep, and ``name`` the activity, signal, update or workflow.
-    ``line`` is that of the stored source, or of the Python file. At ``due`` the wait ends, or ``attempt`` starts, one ``of`` so many.
-    ``error`` and ``message`` are the last failure. Before its first attempt a step may wait in a ``queue``.
+    ``kind`` is compute, signal, update, call, callback or sleep; ``name`` is the activity, signal, update or
+    workflow. ``line`` refers to the stored source or the Python file. At ``due`` the wait ends or the next
+    ``attempt`` starts; ``of`` is the maximum number of attempts. ``error`` and ``message`` describe the last
+    failure. Before its first attempt, a step may wait in a ``queue``. Times are milliseconds since 1970; 0 means
+    none or unknown.
     """
 
     path: Public[str]
@@ -110,7 +116,7 @@ class StandingView:
 
 @dataclass(frozen=True, slots=True)
 class OwnerView:
-    """A node owned a run from the event at ``position`` and the time ``at`` on; 0 is no node."""
+    """A change of owner: ``node`` (0 for none) owned the run from event ``position`` and time ``at``."""
 
     position: Public[int]
     node: Public[int]
@@ -119,7 +125,7 @@ class OwnerView:
 
 @dataclass(frozen=True, slots=True)
 class ActionView:
-    """Who changed a run, when, and by what: ``retry``, ``signal approved``."""
+    """An action on a run: when it happened, who requested it, and what it was (``retry``, ``signal approved``)."""
 
     at: Public[int]
     by: Public[str]
@@ -128,18 +134,18 @@ class ActionView:
 
 @dataclass(frozen=True, slots=True)
 class RunView:
-    """One run as its group knows it. Times are milliseconds since 1970 on the group's clock.
+    """The state of one run. Times are milliseconds since 1970 on its group's clock.
 
-    ``events`` counts those of this ``generation``. ``parent`` is the run or schedule that requested
-    it. ``attributes`` are the cells that runs are listed by, and their values. ``set_aside`` names the
-    signals that did not match what the code waited for, and why. ``attempts`` are the steps that are being
-    attempted, the first twenty of them; lists of runs leave them out. ``unconfirmed``: the run's group has
-    no majority now, so this is the copy of one node, which may be old.
+    ``events`` is the number of events in this ``generation``. ``parent`` is the run or schedule that started it.
+    ``attributes`` maps its searchable checkpoints to their values. ``set_aside`` lists the signals that did not
+    match what the code was waiting for, with the reasons. ``attempts`` holds the first twenty steps that are
+    being attempted; lists of runs omit it. ``unconfirmed`` means that the run's group has no majority, so the
+    view comes from one replica and may be stale.
 
-    ``standing`` are the first twenty steps that it waits for, or the one that it failed by; a list may lack them for a
-    run that has just started. Its error is ``declared`` if the workflow lists it under ``raises``. It is paused while it
-    waits in a ``queue``. Only `show` has ``owners`` and ``actions``, the last 32 of each. An ``unassigned`` run is
-    parked only until a member of its group is up.
+    ``standing`` holds the first twenty steps that the run is waiting for, or the step that failed it; in lists it
+    may be empty for a run that has just started. ``declared`` means that the workflow lists the run's error under
+    ``raises``. A run that waits in a ``queue`` has the status paused. Only `show` fills in ``owners`` and
+    ``actions``, with the last 32 of each. An ``unassigned`` run is parked only until a member of its group is up.
     """
 
     id: Public[str]
@@ -171,22 +177,22 @@ class RunView:
 
     @property
     def blocked(self) -> bool:
-        """Return whether the run is parked and does not resume when a node is up."""
+        """Whether the run is parked for a reason other than that no member of its group is up."""
         return self.status == "parked" and not (
             self.unassigned or is_unassigned(self.status, self.reason)
         )
 
     @property
     def ended(self) -> bool:
-        """Return whether the run has ended."""
+        """Whether the run has ended."""
         return self.status in ("completed", "failed", "cancelled", "terminated")
 
 
 def is_unassigned(status: str, reason: str) -> bool:
-    """Return whether a run is parked for lack of a member, by the constant that is stored as its reason."""
+    """Return whether a run is parked because no member is up, judging by its stored reason."""
     if status != "parked":
         return False
-    from raftoral.machines.owners import NOBODY_YET  # Late: clients seldom need it.
+    from raftoral.machines.owners import NOBODY_YET  # Lazy import: clients rarely need it.
 
     return reason == NOBODY_YET
 
@@ -195,25 +201,25 @@ _LISTS: dict[str, type] = {"standing": StandingView, "owners": OwnerView, "actio
 
 
 def plain_run(view: RunView, *, newest: bool = False) -> Value:
-    """Return a view as a map that a message can hold; with the fields of format 3 only if ``newest``."""
-    # Not `asdict`, which would take an amount of money in the result apart.
+    """Convert a view to a map for a peer message. The fields of format 3 are included only if ``newest``."""
+    # Not `asdict`, which would turn a `Money` in the result into a dict.
     plain: dict[str, Any] = {each.name: getattr(view, each.name) for each in fields(view)}
     if view.error is not None:
         plain["error"] = {each.name: getattr(view.error, each.name) for each in fields(view.error)}
         if not view.error.traceback:
-            del plain["error"]["traceback"]  # Nodes of older releases do not know it.
+            del plain["error"]["traceback"]  # Release 0.2 rejects this field.
     plain["attempts"] = [each.plain(newest=newest) for each in view.attempts]
-    del plain["unassigned"]  # It follows from the reason.
+    del plain["unassigned"]  # The receiver derives it from the reason.
     for name in _LISTS:
         plain[name] = [*map(asdict, plain[name])]
     for name in ("unconfirmed", "declared", "queue", *_LISTS):
         if not plain[name]:
-            del plain[name]  # Nodes of older releases do not know it.
+            del plain[name]  # Release 0.2 rejects these fields.
     return plain
 
 
 def run_of(plain: Value) -> RunView:
-    """Return the view that `plain_run` made a map of."""
+    """Convert a map from `plain_run` back to a view."""
     known = dict(cast("dict[str, Any]", plain))
     error = known["error"]
     known["error"] = None if error is None else ErrorView(**error)
@@ -230,13 +236,13 @@ def run_of(plain: Value) -> RunView:
 
 @dataclass(frozen=True, slots=True)
 class SpecView:
-    """What a schedule starts, and when.
+    """The workflow that a schedule starts, and when.
 
-    ``version`` 0 is the newest each time; ``input`` is a map by name or a list by position. ``when``
-    is a cron expression or an interval (`raftoral.runtime.schedules.calendars.Calendar`), by the clock of
-    ``zone``. Only times from ``start_at`` to ``end_at`` count (milliseconds since 1970, 0 for no
-    bound), and none that is more than ``catch_up_ms`` late (0: however late). ``overlap`` says what
-    happens while the last run is still running: `Overlap`.
+    ``version`` 0 means the newest version at each start. ``input`` is a map of named arguments or a list of
+    positional ones. ``when`` is a cron expression or an interval
+    (`raftoral.runtime.schedules.calendars.Calendar`) in the time zone ``zone``. Runs start only from ``start_at``
+    to ``end_at`` (milliseconds since 1970; 0 for no bound), and at most ``catch_up_ms`` late (0 for no limit).
+    ``overlap`` says what happens if the previous run is still live: see `Overlap`.
     """
 
     name: Public[str]
@@ -256,9 +262,9 @@ class SpecView:
 
 @dataclass(frozen=True, slots=True)
 class QueueView:
-    """A queue: its limits (None: no limit), and how many calls run and wait now.
+    """A queue: its limits (None for no limit) and the current numbers of running and waiting calls.
 
-    Up to ``rate`` calls start in any ``per_ms`` milliseconds. One that is not ``declared`` starts nothing.
+    At most ``rate`` calls start in any ``per_ms`` milliseconds. A queue that is not ``declared`` admits no calls.
     """
 
     name: Public[str]
@@ -273,7 +279,7 @@ class QueueView:
 
 @dataclass(frozen=True, slots=True)
 class RecentView:
-    """A run of a schedule."""
+    """A recent run of a schedule."""
 
     id: Public[str]
     status: Public[str]
@@ -281,13 +287,13 @@ class RecentView:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleView:
-    """One schedule as its group knows it. Times are milliseconds since 1970, 0 for none.
+    """The state of one schedule. Times are milliseconds since 1970; 0 means none.
 
-    ``current`` is the run that the next one has to wait for, ``waiting_at`` the time of the one that
-    does. ``fired`` counts the runs that it started, ``left_out`` the times that have none, ``missed``
-    those that came while the group had no leader, and whose runs have yet to start. The list of all schedules
-    has the seven ``recent`` runs of each, the newest last. ``warning`` says how its times differ from what
-    ``when`` and ``zone`` suggest, if they do.
+    ``current`` is the run that the next run must wait for, and ``waiting_at`` is the scheduled time of the run
+    that is waiting. ``fired`` counts the runs started, and ``left_out`` the times skipped. ``missed`` counts the
+    times that passed while the group had no leader and whose runs have yet to start. In the list of all
+    schedules, ``recent`` holds the last seven runs, newest last. ``warning`` is set if the actual times differ
+    from what ``when`` and ``zone`` suggest.
     """
 
     id: Public[str]
@@ -308,16 +314,16 @@ class ScheduleView:
     def plain(self) -> dict[str, Any]:
         """Return the fields as maps."""
         plain = {each.name: getattr(self, each.name) for each in fields(self)}
-        del plain["recent"]  # They are in other groups.
-        del plain["warning"]  # It follows from the spec.
+        del plain["recent"]  # The runs are stored in other groups.
+        del plain["warning"]  # The receiver derives it from the spec.
         return {**plain, "spec": self.spec.plain()}
 
 
 class Steps(NamedTuple):
-    """Some settled steps of one generation of a run, from ``position`` on, as canonical bytes.
+    """A batch of events of one generation of a run, starting at ``position``, as canonical bytes.
 
-    ``times`` say when each was settled. ``complete`` says that the run has ended with the last of
-    them.
+    ``times`` holds the time at which each event was settled. ``complete`` means that the run ended with the last
+    event.
     """
 
     generation: int
@@ -329,13 +335,13 @@ class Steps(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class HistoryView:
-    """The settled steps of one run: canonical bytes of each event, and their digest.
+    """The history of one run: the canonical bytes of each event, and their digest.
 
-    ``times`` say when each event was settled: milliseconds since 1970 on the group's clock.
+    ``times`` holds the time at which each event was settled, in milliseconds since 1970 on the group's clock.
 
-    ``kind``, ``source`` and ``ir`` are those of the definition that it is pinned to, so that an
-    exported history can be stepped through anywhere. ``stored`` are the events of an encrypted run as its
-    group keeps them; an export holds only those.
+    ``kind``, ``source`` and ``ir`` come from the definition that the run is pinned to, so that an exported
+    history can be replayed anywhere. For an encrypted run, ``stored`` holds the events as its group stores them;
+    an export contains only those.
     """
 
     run_id: Public[str]
@@ -354,10 +360,10 @@ class HistoryView:
 
 @dataclass(frozen=True, slots=True)
 class CheckView:
-    """The result of replaying some ``runs`` with equal histories on a version, before it was deployed.
+    """The result of replaying a number of ``runs`` with equivalent histories on a version before deploying it.
 
-    ``kind`` says whether they were live or had ended; ``example`` is the id of one. Unless the code
-    ``fits``, ``misfit`` says where it leaves their history.
+    ``kind`` says whether the runs were live or had ended, and ``example`` is the id of one of them. ``fits``
+    means that the code is compatible; otherwise ``misfit`` says where it diverges from their history.
     """
 
     kind: Public[str]
@@ -370,7 +376,7 @@ class CheckView:
 
     @property
     def summary(self) -> str:
-        """Which runs were replayed, and the result."""
+        """A description of the replayed runs and the result."""
         one = self.runs == 1
         which = f"{self.runs} run{'s' * (not one)} of version {self.version}, {self.events} events"
         result = f"fit{'s' * one}" if self.fits else f"do{'es' * one} not fit"
@@ -378,7 +384,7 @@ class CheckView:
 
     @property
     def line(self) -> str:
-        """The line in `DefinitionView.check`."""
+        """This result's line in `DefinitionView.check`."""
         return f"{self.kind}: {self.summary}"
 
     def stored(self) -> str:
@@ -387,10 +393,10 @@ class CheckView:
 
 
 def checks_of(stored: str) -> list[CheckView]:
-    """Return the results in a stored check; none for free text, which releases up to 0.3 store."""
+    """Parse a stored check. Returns an empty list for free text, which releases up to 0.3 store."""
     found = []
     for line in stored.split("\n"):
-        with suppress(ValueError, RecursionError):  # The last line may be cut off.
+        with suppress(ValueError, RecursionError):  # The last line may be truncated.
             match json.loads(line):
                 case [str(), int(), str(), int(), int(), bool(), str()] as values:
                     found.append(CheckView(*values))
@@ -403,14 +409,15 @@ def checks_of(stored: str) -> list[CheckView]:
 class DefinitionView:
     """One deployed version. ``new`` says whether this call added it.
 
-    New runs take the newest version whose ``state`` is ``active``, or ``percent`` of them do. One that is
-    ``retiring`` takes none, and its runs continue. ``by`` said so ``at`` (milliseconds since 1970, 0 if that
-    is not known), with a ``note``. ``check`` is what came of replaying runs on it before it was deployed,
-    as text; ``replays`` has the same as fields, unless a release up to 0.3 stored it.
+    New runs use the newest version whose ``state`` is ``active``, or ``percent`` of them do. A ``retiring``
+    version receives no new runs, but its existing runs continue. ``by``, ``at`` (milliseconds since 1970; 0 if
+    unknown) and ``note`` record the last change of state. ``check`` holds the results of replaying runs on the
+    version before it was deployed, as text; ``replays`` holds the same as fields, unless a release up to 0.3
+    stored them.
 
-    ``share`` is the percentage of the new runs that it gets, given the other versions. A `.rwf` version with
-    a share lists the versions of other workflows that it ``calls``. ``max_failed`` and ``min_runs`` are its
-    failure limit, and ``rollback`` says why the cluster retired it.
+    ``share`` is the percentage of new runs that the version actually receives, given the other versions. For a
+    `.rwf` version with a share, ``calls`` lists the versions of other workflows that it calls. ``max_failed`` and
+    ``min_runs`` are its failure limit, and ``rollback`` says why the cluster rolled it back.
     """
 
     name: Public[str]
@@ -434,16 +441,17 @@ class DefinitionView:
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
-    """One node of the cluster, seen from the responding node.
+    """One node of the cluster, as the responding node sees it.
 
-    ``groups`` are those that have it as a member or are meant to; ``leaving``: it is on its way out;
-    ``in_memory``: it has no data folder; ``stopped``: it was stopped, less than a minute ago.
-    ``release`` is the one that it runs, or ran when it was last heard; empty if that is not known.
-    ``wrong_clock_ms`` is how far its clock is ahead of the median of all, if so far that the node leads
-    nothing; else 0. ``disk_free`` and ``disk_size`` are bytes, 0 if it has no disk or has not reported yet. Its
-    certificate, and that of its authority, end at ``certificate_until`` and ``authority_until``
-    (milliseconds since 1970, 0 for none). ``gaps`` says which Python workflows its application lacks, and which
-    function differs, where it has other code than was deployed.
+    ``groups`` lists the groups that it is a member of or is assigned to. ``leaving`` means that it is being
+    removed, ``in_memory`` that it has no data folder, and ``stopped`` that it was stopped less than a minute ago.
+    ``release`` is the release that it last reported; empty if unknown.
+
+    ``wrong_clock_ms`` is how far its clock is ahead of the cluster's median, if the offset bars it from leading
+    groups; otherwise 0. ``disk_free`` and ``disk_size`` are bytes; 0 if it has no disk or has not reported yet.
+    ``certificate_until`` and ``authority_until`` are the expiry times of its certificate and its CA's
+    (milliseconds since 1970; 0 for none). ``gaps`` lists the Python workflows that its application lacks, and the
+    functions that differ from the deployed code.
     """
 
     id: Public[int]
@@ -471,13 +479,13 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """One Raft group, seen from the responding node (``member`` False: as a non-member).
+    """One Raft group, as the responding node sees it. ``member`` says whether that node is a member.
 
-    ``meant`` are the nodes that are to be its voters; while they differ from ``members``, it changes.
-    ``difference`` says which members have another state than the others; empty if none is known.
-    On a non-member, what only members know is 0 if none responds. ``behind`` is how many committed entries
-    each of the members and then of the learners lacks, as the leader knows it; empty if it does not respond.
-    ``undeclared_queues`` are its queues in which work waits because they have no limits yet.
+    ``meant`` lists the intended voters; the group is being reconfigured while they differ from ``members``.
+    ``difference`` says which members' state differs from the others'; empty if no difference is known. On a
+    non-member, the fields that only members can report are 0 if no member responds. ``behind`` is the number of
+    committed entries that each member, then each learner, lacks according to the leader; empty if the leader does
+    not respond. ``undeclared_queues`` lists the queues in which work is waiting because they have no limits yet.
     """
 
     id: Public[int]
@@ -497,16 +505,16 @@ class GroupView:
 
 
 Severity: TypeAlias = Literal["error", "warning", "note"]
-"""``error``: something does not work now. ``warning``: something will not, if nothing is done."""
+"""``error``: something is broken now. ``warning``: something will break unless an operator acts."""
 
 
 @dataclass(frozen=True, slots=True)
 class WarningView:
-    """Something about the cluster that a person should know.
+    """A condition of the cluster that an operator should know about.
 
-    ``code`` never changes; ``text`` says what it is and what follows from it, ``hint`` what to do. ``node`` or
-    ``group`` is what it is about, if that is one. The text of a warning about a ``run`` can quote that run,
-    so it is replaced for a caller without the scope ``values``.
+    ``code`` is stable across releases. ``text`` describes the condition and its consequences, and ``hint`` says
+    what to do. ``node`` or ``group`` identifies the affected node or group, if there is just one. The text of a
+    warning about a ``run`` can quote the run's data, so it is replaced for callers without the scope ``values``.
     """
 
     code: Public[str]
@@ -522,12 +530,12 @@ class WarningView:
 class ClusterView:
     """The cluster as one node sees it.
 
-    ``waiting`` says what this node waits for before it can serve requests; empty if it can. ``plan``
-    says which replica moves next between nodes, and why. ``warnings`` start with the worst. ``format`` is what
-    nodes write now (`raftoral.formats`); ``upgrade`` says what is left to do to get to a newer one, if some node
-    reads one. ``replicas`` is how many voters each execution group is to have. ``survives`` is how many more
-    nodes may fail now, whichever they are, without stopping a group: -1 if one has no majority, None from a node
-    of an earlier release.
+    ``waiting`` says what this node is waiting for before it can serve requests; empty if it is ready. ``plan``
+    says which replica moves next, and why. ``warnings`` are sorted by severity, worst first. ``format`` is the
+    format that the nodes currently write (`raftoral.formats`); if some node supports a newer one, ``upgrade``
+    says what remains to be done. ``replicas`` is the intended number of voters per execution group. ``survives``
+    is how many more nodes, chosen arbitrarily, can fail without stopping a group: -1 if a group has no majority,
+    and None in the response of an earlier release.
     """
 
     cluster: Public[str]
@@ -560,7 +568,7 @@ class TokenView:
 
 @dataclass(frozen=True, slots=True)
 class CountView:
-    """A number of runs, and what they have in common; what they were not counted by is empty."""
+    """The number of runs in one group of a count. Fields that the count did not group by are empty."""
 
     runs: Public[int]
     status: Public[str] = ""
@@ -572,11 +580,11 @@ class CountView:
 
 @dataclass(frozen=True, slots=True)
 class CauseView:
-    """So many ``runs`` need a person for one cause, the first of them ``since`` then (milliseconds since 1970).
+    """A number of ``runs`` that need attention for the same cause, the oldest ``since`` (milliseconds since 1970).
 
     ``kind`` is failed, parked, failing (a step is at its fifth attempt or later), waits (for a signal) or paused.
-    ``where`` is a filter that finds them, with all other paused or parked runs of their version. ``message`` and
-    ``due`` are those of the first of the ``examples``.
+    ``where`` is a filter that finds these runs; for paused or parked runs, it also finds all others of the same
+    version and status. ``message`` and ``due`` come from the first of the ``examples``.
     """
 
     kind: Public[str]
@@ -594,10 +602,11 @@ class CauseView:
 
 @dataclass(frozen=True, slots=True)
 class AttentionView:
-    """What needs a person, the most urgent first: up to 100 causes, and whether there are ``more``.
+    """Up to 100 causes that need attention, most urgent first, and whether there are ``more``.
 
-    The runs of ``silent`` nodes that wait or keep failing are missing, until they have another owner.
-    ``rollbacks`` are versions that the cluster rolled back, until they are retired, activated or superseded.
+    Waiting and failing runs of unresponsive (``silent``) nodes are missing until they have a new owner.
+    ``rollbacks`` lists the versions that the cluster rolled back, until they are retired, activated or
+    superseded.
     """
 
     causes: Public[list[CauseView]]
@@ -608,10 +617,11 @@ class AttentionView:
 
 @dataclass(frozen=True, slots=True)
 class WorkflowView:
-    """A deployed version for people and forms.
+    """A description of a deployed version, for display and for building input forms.
 
-    ``source`` starts at ``first_line`` of ``file``. ``schemas`` has the JSON schemas of input, result, signals and
-    updates, and their components. ``picture`` is SVG without styles, and empty if the workflow cannot be drawn.
+    ``source`` starts at ``first_line`` of ``file``. ``schemas`` holds the JSON schemas of the input, result,
+    signals and updates, and their components. ``picture`` is an unstyled SVG diagram; empty if the workflow
+    cannot be drawn.
     """
 
     name: Public[str]
@@ -627,9 +637,10 @@ class WorkflowView:
 
 @dataclass(frozen=True, slots=True)
 class BranchView:
-    """The position of the workflow or one of its branches: a ``place`` (``line:column``), and the step that it ``asks`` for.
+    """The position of the workflow or of one of its branches.
 
-    ``values`` are its variables as strings; those of a branch only if the workflow itself has other ones.
+    ``place`` is ``line:column``, and ``asks`` is the step that it is waiting for. ``values`` holds its variables
+    as strings; for a branch, only those that differ from the workflow's.
     """
 
     name: Public[str]
@@ -641,10 +652,10 @@ class BranchView:
 
 @dataclass(frozen=True, slots=True)
 class StopView:
-    """A run after ``position`` events; the last of them came ``at`` that time.
+    """The state of a run after ``position`` events, the last of which was recorded ``at`` the given time.
 
-    ``mark`` is ``retry`` or ``failed`` if it was a failure. ``steps`` has for each place how often its step was done, how
-    often it failed, and how many attempts were repeated.
+    ``mark`` is ``retry`` or ``failed`` if that event was a failure. ``steps`` maps each source position to the
+    numbers of completions, failures and retries of its step.
     """
 
     position: Public[int]
@@ -658,10 +669,11 @@ class StopView:
 
 @dataclass(frozen=True, slots=True)
 class LaneView:
-    """All events of one step or checkpoint, from position ``first`` to ``last``.
+    """The timeline of one step or checkpoint: its events from position ``first`` to ``last``.
 
-    ``columns`` has a letter for each event of the run, or for each of 200 parts of a longer one: ``.`` none, ``b`` begun,
-    ``o`` done, ``r`` to be repeated, ``x`` failed. ``labels`` are the first values of a checkpoint, by position.
+    ``columns`` has one letter per event of the run, or per 200th of a longer run: ``.`` nothing, ``b`` started,
+    ``o`` completed, ``r`` to be retried, ``x`` failed. ``labels`` holds the first values of a checkpoint, by
+    position.
     """
 
     name: Public[str]
@@ -676,11 +688,12 @@ class LaneView:
 
 @dataclass(frozen=True, slots=True)
 class ReplayView:
-    """Some ``stops`` of a run that has so many ``events``, and what is true of all of them.
+    """A replay of a run with ``events`` events: the requested ``stops``, and data about the whole run.
 
-    ``reached`` says after how many events the code first came to each place; with ``!`` after it, raised an error there.
-    ``failures`` are the first positions that have a mark. ``problem`` says why places and values are missing, if they are;
-    ``fault`` is its kind: encrypted, no_code, raised or diverged.
+    ``reached`` maps each source position to the number of events after which the code first reached it or, with
+    the suffix ``!``, first raised an error there. ``failures`` lists the first positions that have a mark. If
+    source positions and values are missing, ``problem`` says why, and ``fault`` is encrypted, no_code, raised or
+    diverged.
     """
 
     run: Public[str]

@@ -1,7 +1,6 @@
-"""What one node can be asked, wired together: the requests, the lists, the subscriptions.
+"""Creates a node's services in dependency order, and forwards group events and ticks to them.
 
-Owns nothing but the order in which these are made, and hands them what happens in the groups. The
-engine knows this one object; `raftoral.runtime.handlers` gives each operation to one of its services.
+The engine holds one `Services`; `raftoral.runtime.handlers` dispatches each operation to one of its services.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ _ONLY_SETTLED: Final = {execution.Settled}
 
 
 class Services:
-    """The services of one node; all methods belong to the node's loop."""
+    """The services of one node. Call all methods on the node's loop."""
 
     def __init__(
         self,
@@ -114,9 +113,9 @@ class Services:
         self.canaries = Canaries(host, self.routing, self.definitions)
         self._drafts = Drafts(host, self.versions)
 
-    # -------------------------------------------------------------- what happens
+    # -------------------------------------------------------------- events
     def applied(self, group: GroupId, events: Sequence[execution.Event]) -> None:
-        """Take what an execution group has just applied."""
+        """Forward the events that an execution group has just applied."""
         self.subscriptions.applied(group, events)
         self.reporting.applied(group, events)
         kinds = {*map(type, events)}
@@ -129,7 +128,7 @@ class Services:
             self._firing.changed(group)
 
     def leads(self, group: GroupId, leads: bool) -> None:
-        """This node leads a group and has applied all of its log, or leads it no longer."""
+        """Called when this node starts leading a group (with its whole log applied) or stops leading it."""
         if group != MANAGEMENT:
             self._outboxes.leads(group, leads)
             self._firing.leads(group, leads)
@@ -137,20 +136,20 @@ class Services:
             self._tending.leads(group, leads)
 
     def replaced(self, group: GroupId) -> None:
-        """The state of an execution group was replaced, or is not here any more."""
+        """Called when an execution group's state was replaced, or the group was removed from this node."""
         self.subscriptions.unsure(group)
         if not self.routing.is_here(group):
             self.leads(group, leads=False)
 
     def peer_lost(self, node: NodeId) -> None:
-        """The connection to a peer is lost."""
+        """Called when the connection to a peer is lost."""
         self.subscriptions.peer_lost(node)
         self.releases.peer_lost(node)
         self.reporting.peer_lost(node)
         self.conditions.peer_lost(node)
 
     def tick(self) -> None:
-        """Do what has to be done from time to time."""
+        """Run the periodic work of each service."""
         self.releases.tick()
         self.access.tick()
         self.subscriptions.tick()
@@ -165,7 +164,7 @@ class Services:
         self.canaries.tick()
 
     def close(self) -> None:
-        """Answer all waiting callers, for the last time."""
+        """Stop the services and release all waiting callers."""
         self.releases.close()
         self.access.close()
         self._resets.close()

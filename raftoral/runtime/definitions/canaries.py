@@ -1,8 +1,8 @@
-"""Compares the runs of a canary version with those of the version before it, and rolls it back.
+"""Compares a canary version with the previous version, and rolls it back if it exceeds its failure limit.
 
-Owns no state: group 0 has the share and the limit. Only its leader judges, and a rollback names the share that was
-judged, so it takes effect once at most and never undoes what an operator did meanwhile. Nothing is rolled back
-unless every group has answered.
+Group 0 stores the share and the limit, and only its leader decides on a rollback. The rollback command names the
+share that was evaluated, so it takes effect at most once and never overrides an operator's later change. Nothing
+is rolled back unless every group has responded.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.node")
 
 SLICE: Final = 200
-"""How many runs are read in one turn of the loop."""
+"""The number of runs to read before yielding to the event loop."""
 
 SAMPLE: Final = 200
-"""Of how many of a group's newest runs of a version the duration, or the error, is read."""
+"""Durations and errors are sampled from this many of the newest runs per group, version and status."""
 
 PAUSE_S: Final = 1.0
 PAUSE_FACTOR: Final = 20
-"""The leader pauses this many times as long as a check took, so that a large canary costs it 5 % at most."""
+"""After a check, the leader pauses for this multiple of its duration, which caps its cost at 5 %."""
 
 
 @dataclass(slots=True)
 class _Tally:
-    """The runs of one version, in some groups. ``errors`` has the count and an example by error and step."""
+    """Run statistics of one version over some groups. ``errors`` maps (error, step) to a count and an example."""
 
     statuses: Counter[str] = field(default_factory=Counter)
     durations: list[int] = field(default_factory=list)
@@ -105,7 +105,7 @@ class _Tally:
 
 
 class Canaries:
-    """The canaries as one node sees them; all methods belong to the node's loop."""
+    """Compares versions and checks failure limits. Call all methods on the node's loop."""
 
     def __init__(self, host: Host, routing: Routing, definitions: DefinitionService) -> None:
         self._host = host
@@ -119,7 +119,7 @@ class Canaries:
     async def compare(
         self, name: str, version: int | None, max_failed: float | None, min_runs: int | None
     ) -> ComparisonView:
-        """Return the comparison of a version with the one before; see `Node.compare_versions`."""
+        """Compare a version with the previous one; see `Node.compare_versions`."""
         await self._routing.barrier(MANAGEMENT)
         topology = self._routing.topology
         if version is None:
@@ -171,7 +171,7 @@ class Canaries:
     async def _tally_here(
         self, groups: list[GroupId], name: str, versions: list[int], since: int
     ) -> list[Any]:
-        """Return a row for each group and version. Runs that started before ``since`` are not read."""
+        """Return one row per group and version. Runs that started before ``since`` are not read."""
         wanted, rows = listing.Filter(name=name, started_from=since), []
         for group in groups:
             tallies = {version: _Tally() for version in versions}
@@ -192,7 +192,7 @@ class Canaries:
 
     # -------------------------------------------------------------- the leader of group 0
     def tick(self) -> None:
-        """Check the versions that have a failure limit, if there are any."""
+        """On the leader of group 0, start a check of the versions that have a failure limit."""
         zero = self._host.groups[MANAGEMENT]
         if not zero.raw.is_leader:
             return
@@ -205,7 +205,7 @@ class Canaries:
     async def _check_all(self) -> None:
         now = asyncio.get_running_loop().time
         began = now()
-        with suppress(UnknownDefinition):  # An operator removed a version meanwhile.
+        with suppress(UnknownDefinition):  # An operator removed a version during the check.
             for name, version in self._limited:
                 await self._check(name, version)
         await asyncio.sleep(max(PAUSE_S, PAUSE_FACTOR * (now() - began)))
@@ -228,5 +228,5 @@ class Canaries:
             log.warning("%s", "; ".join([rollback_line(view), *pinned_callers(views, name)]))
 
     def close(self) -> None:
-        """Stop checking."""
+        """Cancel the check in flight."""
         self._steps.close()

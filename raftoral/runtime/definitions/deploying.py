@@ -1,7 +1,6 @@
-"""Definitions as users bring them, and as requests need them: deployed, listed, found.
+"""Deploys, lists and looks up workflow definitions, which group 0 stores.
 
-Owns nothing: group 0 holds the definitions. The rule it keeps: before a definition is said not to
-be there, the leader of group 0 was asked.
+Invariant: a definition is reported as unknown only after a read barrier with the leader of group 0.
 """
 
 from __future__ import annotations
@@ -41,26 +40,26 @@ DEPLOY_BYTES_MAX: Final = 4 * 2**20
 
 
 class DefinitionService:
-    """The registry as one node sees it."""
+    """One node's access to the catalog of definitions."""
 
     def __init__(
         self, routing: Routing, edits: Edits | None = None, verifier: Verifier | None = None
     ) -> None:
-        """With ``edits`` other code takes the place of what is deployed under the same version.
+        """With ``edits`` (development mode), new code replaces the code deployed under the same version.
 
-        With a ``verifier`` only signed definitions are taken; what the application registers has no signature.
+        With a ``verifier``, definitions must be signed, except those that the application itself registers.
         """
         self._routing = routing
         self._edits = edits
         self._verifier = verifier
         self.ask_nodes: Callable[[list[Definition]], Awaitable[list[dict[int, str]]]] | None = None
-        """Returns for each definition why nodes could not run it, by node."""
+        """Returns, for each definition, a map from node id to the reason that the node cannot run it."""
 
     async def deploy_text(self, path: str, text: str, share: Share = ALL) -> list[DefinitionView]:
-        """Compile a `.rwf` source and deploy every workflow in it; `DefinitionRefused` shows why not."""
+        """Compile a `.rwf` source and deploy every workflow in it. Raises `DefinitionRefused` with the reason."""
         self._check([], b"")
         self._routing.check_room(MANAGEMENT)
-        # A large text takes longer than an election timeout, and the loop has heartbeats to send.
+        # Compiling a large source can exceed an election timeout, and the loop must keep sending heartbeats.
         compiled = await asyncio.to_thread(compile_source, Source(path, text))
         if any(each.severity == "error" for each in compiled.diagnostics):
             raise DefinitionRefused(render_all(compiled.diagnostics, Source(path, text)))
@@ -76,7 +75,7 @@ class DefinitionService:
         return await self.deploy(python_definition(workflow))
 
     async def deploy(self, definition: Definition) -> DefinitionView:
-        """Put a definition into the registry; the same meaning again changes nothing."""
+        """Add a definition to the catalog. Redeploying the same meaning hash changes nothing."""
         self._check_readable([definition])
         definition = self._storable(definition)
         edited = await self._take_edits([definition])
@@ -85,7 +84,7 @@ class DefinitionService:
         return self._view(definition, new=bool(result[1] or edited))
 
     async def _take_edits(self, definitions: list[Definition]) -> list[Definition]:
-        """Put edited code under the versions that it has, where that is allowed; return what was edited."""
+        """In development mode, amend the versions whose code was edited. Return the edited definitions."""
         edited = []
         for new in definitions if self._edits is not None else ():
             assert self._edits is not None
@@ -101,7 +100,7 @@ class DefinitionService:
             self._verifier.check([each.encode() for each in definitions], signature)
 
     def _storable(self, definition: Definition) -> Definition:
-        """Return a definition without what a node of an earlier release could neither store nor match."""
+        """Return a definition without the parts that nodes of the cluster's format could not store or match."""
         if not definition.reach:
             return definition.in_format(management.cluster_format(self._routing.topology))
         try:
@@ -110,17 +109,17 @@ class DefinitionService:
         except CorruptionError as error:
             raise DefinitionRefused(str(error)) from None
         topology = self._routing.topology
-        # Of a removed version only the hash is kept, and release 0.3 may have made it.
+        # Only the hash of a removed version is kept, and release 0.3 may have computed it.
         removed = catalog.standing(topology, definition.name, definition.version)
         if removed.state == catalog.REMOVED and removed.meaning_hash == earlier.meaning_hash:
             return earlier
         return definition.in_format(management.cluster_format(topology))
 
     async def _check_signatures(self, definitions: list[Definition]) -> None:
-        """Refuse `.rwf` code that declares an activity otherwise than a node has it.
+        """Refuse `.rwf` code whose activity declarations do not match the functions on some node.
 
-        What is deployed already only gets a warning, so that an application still starts. So does an edit in
-        development, where the function may be the next thing to be saved.
+        Code that is already deployed only causes a warning, so that an application can still start. So does an
+        edit in development mode, where the developer may be about to save the function.
         """
         asked = [each for each in definitions if each.kind == "rwf" and activities(each.ir)]
         if not asked or self.ask_nodes is None:
@@ -159,7 +158,7 @@ class DefinitionService:
         checks: Sequence[str] = (),
         share: Share = ALL,
     ) -> list[DefinitionView]:
-        """Put several definitions into the registry, all or none; see `raftoral.registry.catalog.add_all`."""
+        """Add several definitions to the catalog atomically; see `raftoral.registry.catalog.add_all`."""
         self._check(definitions, signature)
         return await self._deploy_all(definitions, checked_against, by, note, checks, share)
 
@@ -201,7 +200,7 @@ class DefinitionService:
         ]
 
     def _as_deployed(self, new: Definition) -> Definition:
-        """Return the deployed version if it has this very text: an earlier release may have compiled it differently."""
+        """Return the deployed version if its source is identical: an earlier release may compile it differently."""
         old = catalog.find(self._routing.topology, new.name, new.version)
         if old is None or old.meaning_hash == new.meaning_hash:
             return new
@@ -210,10 +209,10 @@ class DefinitionService:
     async def amend(
         self, definition: Definition, instead_of: str, signature: bytes = b""
     ) -> DefinitionView:
-        """Put other code under a deployed version; its runs go on with it.
+        """Replace the code of a deployed version. Its runs continue with the new code.
 
-        ``instead_of`` is the meaning that the version had when its runs were compared with the new
-        code. `DefinitionRefused` if it is not deployed, or was amended meanwhile.
+        ``instead_of`` is the version's meaning hash at the time that its runs were checked against the new code.
+        Raises `DefinitionRefused` if the version is not deployed or has been amended since.
         """
         self._check([definition], signature)
         await self._check_signatures([definition])
@@ -227,11 +226,11 @@ class DefinitionService:
         return self._view(definition, new=bool(result[1]))
 
     def definitions(self) -> list[DefinitionView]:
-        """Return every deployed version, by name."""
+        """Return every deployed version, sorted by name."""
         return [self._view(each) for each in catalog.all_definitions(self._routing.topology)]
 
     def rollbacks(self) -> list[DefinitionView]:
-        """Return the versions that the cluster rolled back, and that are still the newest of their workflow."""
+        """Return the rolled-back versions that are still the newest of their workflow."""
         return [*map(self._view, catalog.rolled_back(self._routing.topology))]
 
     async def newest(self) -> list[Definition]:
@@ -241,16 +240,16 @@ class DefinitionService:
         ]
 
     def known(self, name: str, version: int, meaning_hash: str) -> Definition | None:
-        """Return a revision of a definition if this node knows it already."""
+        """Return a revision of a definition from this node's replica of the catalog, or None."""
         return catalog.revision(self._routing.topology, name, version, meaning_hash)
 
     async def of_run(self, run: Run) -> Definition:
-        """Return the code that a run goes on with."""
+        """Return the definition that a run currently uses."""
         found = self.known(run.name, run.version, run.meaning_hash)
         return found or await self.find(run.name, run.version)
 
     async def find(self, name: str, version: int | None, run_id: str = "") -> Definition:
-        """Return a deployed definition; without a version the one that a new run with that id takes."""
+        """Return a deployed definition; without a ``version``, the one that a new run ``run_id`` would use."""
         reader = self._routing.topology
         found = None if version is None else catalog.find(reader, name, version)
         if found is None:

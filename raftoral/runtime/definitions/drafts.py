@@ -1,7 +1,7 @@
-"""Lets new runs take the drafts of Python versions, once enough nodes have their code.
+"""Activates draft versions of Python workflows once enough nodes have their code.
 
-Owns no state but what it asked last. The leader of group 0 asks all nodes each second while there is a draft. Two
-members of each group have to have the code, three with five replicas, so that a run survives as many failures as its group.
+While a draft exists, the leader of group 0 polls all nodes every second. Two members of each group must have the
+code (three with five replicas), so that a run survives as many failures as its group.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from raftoral.runtime.definitions.versions import Versions
 
 ASK_EVERY_TICKS: Final = 4
-"""A second."""
+"""One second."""
 
 
 class Drafts:
-    """The drafts, as the node sees them that leads group 0; all methods belong to the node's loop."""
+    """Activates drafts while this node leads group 0. Call all methods on the node's loop."""
 
     def __init__(self, host: Host, versions: Versions) -> None:
         self._host = host
@@ -38,7 +38,7 @@ class Drafts:
         self._ticks = 0
 
     def tick(self) -> None:
-        """Ask the nodes for the code of drafts, if there are any."""
+        """If there are drafts and a poll is due, check which nodes have their code."""
         zero = self._host.groups[MANAGEMENT]
         if not zero.raw.is_leader:
             return
@@ -60,12 +60,12 @@ class Drafts:
                 await self._host.propose(MANAGEMENT, command, timeout=2.0)
 
     def close(self) -> None:
-        """Stop what is under way."""
+        """Cancel the poll in flight."""
         self._steps.close()
 
 
 def _is_enough(topology: Reader, able: Collection[NodeId]) -> bool:
-    """Tell whether a majority of the replicas of each group is among ``able``, or all its members."""
+    """Return whether ``able`` includes a majority of each group's replicas, or all members of a smaller group."""
     copies = management.replicas(topology) // 2 + 1
     learning = management.learners(topology)
     for group, members in management.groups(topology).items():

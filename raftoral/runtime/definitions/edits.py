@@ -1,8 +1,8 @@
-"""Development: other code takes the place of what is deployed under the same version.
+"""Development mode: replaces the code of a deployed version when it is edited.
 
-Owns what a developer has to know of that: what changed, which live runs continue with the new code, and
-which do not fit it. Those keep their `.rwf` code, or are parked until Python code fits them. A node does this only while it is alone, so
-that it never changes the code of a real cluster.
+Reports what changed, and which live runs are compatible with the new code. Incompatible `.rwf` runs keep their
+old code; incompatible Python runs are parked until the code is compatible again. This happens only in a
+single-node cluster, so that it never changes the code of a production cluster.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NAMED_MAX: Final = 10
 
 
 class Edit(NamedTuple):
-    """New code under a deployed version, with the live runs that fit it and those that do not."""
+    """New code for a deployed version, with the ids of the compatible and incompatible live runs."""
 
     old: Definition
     new: Definition
@@ -40,7 +40,7 @@ class Edit(NamedTuple):
     unfit: list[RunId]
 
     def tell(self) -> None:
-        """Log what changed, and what becomes of the live runs. The executor says why one does not fit."""
+        """Log what changed and how it affects the live runs. The executor logs why a run is incompatible."""
         what = changes(self.old, self.new) if self.old.kind == self.new.kind == "python" else ""
         text = f"{self.new} has new code{what and f' ({what} changed)'}"
         if self.fit:
@@ -53,7 +53,7 @@ class Edit(NamedTuple):
 
 
 class Edits:
-    """The edits of one node's application; all methods belong to the node's loop."""
+    """Detects edits to one node's workflows. Call all methods on the node's loop."""
 
     def __init__(self, routing: Routing, loader: Loader, watchdog: Watchdog) -> None:
         self._routing = routing
@@ -61,21 +61,21 @@ class Edits:
         self._watchdog = watchdog
 
     def replaced_by(self, new: Definition) -> Definition | None:
-        """Return the deployed definition whose place ``new`` is to take; None if there is none."""
+        """Return the deployed definition that ``new`` would replace, or None."""
         topology = self._routing.topology
         if len([*management.nodes(topology)]) > 1 or not catalog.conflict(topology, new):
             return None
         return catalog.find(topology, new.name, new.version)
 
     async def compared(self, old: Definition, new: Definition) -> Edit:
-        """Replay the live runs of a version on its new code."""
+        """Replay the live runs of a version on its new code, and sort them by compatibility."""
         edit = Edit(old, new, [], [])
         for run_id, stored in [*self._live(new)]:
             history = (
                 await self._routing.encryption.shown(stored) if is_encrypted(stored) else stored
             )
             (edit.fit if self._repeats(new, run_id, history) else edit.unfit).append(run_id)
-            await asyncio.sleep(0)  # The loop has heartbeats to send.
+            await asyncio.sleep(0)  # Let the loop send heartbeats.
         return edit
 
     def _live(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
@@ -90,6 +90,6 @@ class Edits:
         try:
             with self._watchdog:
                 return explain(run_id, self._loader.start(new), history) is None
-        except BaseException:  # Even a KeyboardInterrupt is the workflow's own here.
+        except BaseException:  # Even a KeyboardInterrupt comes from the workflow's code here.
             log.debug("run %s", run_id, exc_info=True)
             return False

@@ -1,7 +1,7 @@
-"""What becomes of a deployed version: it takes new runs, it does not, or it is removed.
+"""Activates, retires and removes versions, migrates runs between them, and finds nodes that lack their code.
 
-Owns nothing: group 0 holds the versions (`raftoral.registry.catalog`). The rule it keeps: no version is removed
-that a run needs, since a run goes on with the code that it began with.
+Group 0 stores the versions (`raftoral.registry.catalog`). Invariant: a version is never removed while a run needs
+it, because a run stays on the code that it started with.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ AGAIN_S: Final = 0.05
 
 
 class Versions:
-    """The versions as one node changes them."""
+    """One node's operations on versions."""
 
     def __init__(
         self,
@@ -62,13 +62,13 @@ class Versions:
         self._gaps: tuple[int, list[str]] = -1, []
 
     async def migrate(self, run_id: str, version: int, other_undo: bool = False) -> None:
-        """Let a live run go on with another version; its owner compares that with the history.
+        """Migrate a live run to another version. The run's owner checks that version against the history.
 
-        For a run without an owner any member does that has the new code; the old code is not needed. Raises
-        `RunConflict` if it does not fit, and `Unavailable` if a step of the run stays under way.
+        If the run has no owner, any member with the new code does so; the old code is not needed. Raises
+        `RunConflict` if the version is incompatible, and `Unavailable` if the run keeps having a step in flight.
         """
         now = asyncio.get_running_loop().time
-        # Soon enough that the caller gets the reason, and not a timeout of its own.
+        # Stop retrying early enough that the caller receives the reason rather than its own timeout.
         until = now() + self._routing.timeout_s / 2
         asked = False
         while True:
@@ -110,14 +110,15 @@ class Versions:
         if not run.owner and (missing := self._loader.missing(definition)):
             raise UnknownDefinition(missing)  # Another member may have it.
         index = Index(self._routing.applied(MANAGEMENT))
-        self._routing.check_here([group])  # It may have moved meanwhile.
+        self._routing.check_here([group])  # The group may have moved while this task waited.
         await self._executors[group].migrate(run.id, definition, index, other_undo=other_undo)
         return None
 
     async def missing(self, definitions: list[Definition]) -> list[dict[int, str]]:
-        """Return for each definition why nodes could not own its runs, by node; empty for one that could.
+        """Return, for each definition, a map from node id to the reason that the node cannot own its runs.
 
-        Nodes that do not answer within two seconds, or run an older release, are left out.
+        The reason is empty if it can. Nodes that do not respond within two seconds, or that run an older release,
+        are omitted.
         """
         encoded: list[Value] = [replace(each, source="").encode() for each in definitions]
         found: list[dict[int, str]] = [{} for _ in definitions]
@@ -128,12 +129,12 @@ class Versions:
         return found
 
     async def gaps(self) -> dict[NodeId, list[str]]:
-        """Return why nodes could not own new runs of some Python workflows; only nodes with a reason."""
+        """Return the reasons why nodes cannot own new runs of Python workflows. Nodes without any are omitted."""
         found = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
         return {node: [str(why) for why in reasons] for node, reasons in found.items() if reasons}
 
     async def _serve_gaps(self) -> Value:
-        """Return what this application lacks; worked out anew when group 0 has changed."""
+        """Return the deployed Python code that this application lacks. Cached until group 0 changes."""
         index = self._routing.applied(MANAGEMENT)
         if self._gaps[0] != index:
             deployed = catalog.in_use(self._routing.topology)
@@ -149,7 +150,7 @@ class Versions:
     async def stand(
         self, name: str, version: int, state: str, share: Share, by: str, note: str
     ) -> None:
-        """Activate, retire or remove a version; `DefinitionRefused` says what has to happen first."""
+        """Activate, retire or remove a version. Raises `DefinitionRefused`, which says what to do first."""
         if state == catalog.REMOVED:
             runs = await self._listing.page(Filter(name=name, version=version), SHOWN, None)
             if runs:

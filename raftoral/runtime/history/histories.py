@@ -1,8 +1,8 @@
-"""The settled steps of runs: fetched whole, or followed as they are settled.
+"""Reads the histories of runs, either whole or as a stream of new events.
 
-Owns the paging of histories between nodes. The history of a generation only grows, so its pages fit
-together. The rule it keeps: what is given to a user holds no secret of a callback's token; only the
-members of a group read their events as stored.
+Histories travel between nodes in pages. A generation's history is append-only, so its pages are always
+consistent. Invariant: events returned to users contain no callback token secrets. Only the members of a group
+read its events as stored.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PAGE_EVENTS_MAX: Final = 500
 
 
 class HistoryPrefix(NamedTuple):
-    """The first events of a run, and the run as it stood then."""
+    """The first events of a run, and the run's view at the time they were read."""
 
     run: RunView
     events: list[bytes]
@@ -45,7 +45,7 @@ class HistoryPrefix(NamedTuple):
 
 
 class Histories:
-    """The histories as one node can show them."""
+    """Reads histories from this node's replicas or from peers."""
 
     def __init__(
         self,
@@ -61,13 +61,14 @@ class Histories:
         routing.serve("run.history", self._serve_history)
         routing.serve("run.steps", self._serve_steps)
 
-    # -------------------------------------------------------------- whole
+    # -------------------------------------------------------------- whole histories
     async def history(
         self, run_id: str, *, local: bool, generation: int | None = None
     ) -> HistoryView:
-        """Return a run's settled steps; ``local`` reads what this very node has stored.
+        """Return a run's history. ``local`` reads this node's replica.
 
-        ``generation`` None is the newest; `ResultExpired` if that one was removed after its time.
+        ``generation`` None selects the newest. Raises `ResultExpired` if the generation was deleted after its
+        retention time.
         """
         view = await self.stored(run_id, local=local, generation=generation)
         if not is_encrypted(view.events):
@@ -75,7 +76,7 @@ class Histories:
         return with_events(view, await self._routing.encryption.shown(view.events), view.events)
 
     async def stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
-        """Return `history` without decrypting it."""
+        """Like `history`, but without decrypting the events."""
         chosen = runs.check_known_id(run_id)
         group = self._routing.group_of(chosen)
         if not self._routing.is_here(group):
@@ -94,7 +95,7 @@ class Histories:
         events = [*map(without_secrets, _events(state, run, generation))]
         started = decode(events[0])
         assert isinstance(started, RunStarted), "a history begins with the start"
-        # The run may have moved to other code since it began.
+        # The run may have been migrated to other code since it started.
         code = run if generation in (None, run.generation) else started
         return self._with_source(
             HistoryView(
@@ -110,7 +111,7 @@ class Histories:
         )
 
     def _with_source(self, view: HistoryView) -> HistoryView:
-        """Add the definition, which every node has."""
+        """Add the source of the run's definition from the local catalog."""
         definition = self._definitions.known(view.name, view.version, view.meaning_hash)
         if definition is None:
             return view
@@ -119,7 +120,7 @@ class Histories:
     async def _history_elsewhere(
         self, group: GroupId, run_id: RunId, generation: int | None
     ) -> HistoryView:
-        """Fetch a history page by page, all of one generation: the run may start another meanwhile."""
+        """Fetch a history from a peer page by page. The generation is pinned, as the run may start a new one."""
         if generation is None:
             generation = (await self._lookup.show(run_id)).generation
         events: list[bytes] = []
@@ -133,7 +134,7 @@ class Histories:
             events += page
             times += some
             if len(events) >= total or not page:
-                if len(times) != len(events):  # A node before 0.4 has the wrong ones after a retry.
+                if len(times) != len(events):  # Before 0.4, a retried run has wrong times here.
                     times = await self._times(group, run_id, generation, len(events))
                 digest = sha256(b"".join(events)).hexdigest()
                 whole = HistoryView(**{**head, "events": events, "times": times, "sha256": digest})
@@ -154,13 +155,13 @@ class Histories:
     async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
         view = await self.stored(run_id, local=False, generation=generation)
         head = {**asdict(view), "events": [], "times": [], "source": "", "ir": b""}
-        del head["stored"]  # Nodes of older releases do not know it.
+        del head["stored"]  # Releases before 0.4 reject this field.
         page = _cut(view.events[start:])
         times = view.times[start : start + len(page)]
         return cast("Value", [head, page, times, len(view.events)])
 
     async def beginning(self, run_id: str, count: int) -> HistoryPrefix:
-        """Return the first ``count`` events of a run; `UsageError` if it has fewer."""
+        """Return the first ``count`` events of a run. Raises `UsageError` if it has fewer."""
         view = await self._lookup.show(run_id)
         chosen, group = RunId(view.id), GroupId(view.group)
         events: list[bytes] = []
@@ -168,16 +169,16 @@ class Histories:
         while len(events) < count:
             steps = await self._steps(group, chosen, view.generation, len(events))
             if steps.generation != view.generation:
-                return await self.beginning(run_id, count)  # It began again meanwhile.
+                return await self.beginning(run_id, count)  # A new generation has started.
             if not steps.events:
                 raise UsageError(f"run {run_id} has {len(events):,} events, not {count:,}")
             events += steps.events
             times += steps.times
         return HistoryPrefix(view, events[:count], times[:count])
 
-    # -------------------------------------------------------------- followed
+    # -------------------------------------------------------------- streams
     async def follow(self, run_id: str, generation: int, position: int) -> AsyncGenerator[Steps]:
-        """Yield the steps of a run as they are settled, from one on, until it has ended."""
+        """Yield a run's events from ``position`` onwards, as they are settled, until the run ends."""
         steps = Steps(generation, position, [], [], complete=False)
         while not steps.complete:
             position = steps.position + len(steps.events)
@@ -185,9 +186,9 @@ class Histories:
             yield steps
 
     async def next_steps(self, run_id: str, generation: int, position: int) -> Steps:
-        """Return the next steps of a run from one on, once there are any or it has ended.
+        """Wait until a run has events from ``position`` onwards or has ended, and return the next page.
 
-        ``position`` counts in ``generation``; in a later generation the steps begin at 0.
+        ``position`` refers to ``generation``; if the run is in a later generation, the page starts at 0.
         """
         chosen = runs.check_known_id(run_id)
         topic = Topic(self._routing.group_of(chosen), chosen, STEPS)
@@ -201,7 +202,7 @@ class Histories:
         return found
 
     async def shown(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
-        """Return a page of the steps that are there from one on, as users may see them."""
+        """Return a page of events from ``position`` onwards, decrypted and without token secrets."""
         found = await self._steps(group, run_id, generation, position)
         if any(map(may_be_sealed, found.events)):
             found = found._replace(events=await self._routing.encryption.shown(found.events))
@@ -226,7 +227,7 @@ class Histories:
 
 
 def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
-    """Return the events of a generation of a run; there is always one."""
+    """Return the events of a generation of a run; never an empty list."""
     if generation is not None and not 0 <= generation <= run.generation:
         raise UsageError(
             f"run {run.id} has no generation {generation}; it is at generation {run.generation}"
@@ -241,7 +242,7 @@ def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
 
 
 def _cut(events: list[bytes]) -> list[bytes]:
-    """Return as many events as one message takes, at least one if there is any."""
+    """Return the leading events that go into one message; at least one, unless ``events`` is empty."""
     size = 0
     for count, data in enumerate(events):
         size += len(data)

@@ -1,7 +1,7 @@
-"""Replays and pictures for people. They take processor time, so another process makes them, one at a time.
+"""Serves replays and workflow diagrams from a helper process, one at a time, because they are CPU-bound.
 
-Owns that process, `raftoral_repl.serving`. It is started at the first question, has a low priority, and ends with
-its node or after five idle minutes. It keeps the last few histories, so only new events are read for it.
+The process (`raftoral_repl.serving`) starts on the first request, runs at low priority, and exits with its node
+or after five idle minutes. It caches the last few histories, so only new events are sent to it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _REPLAY: Final = record_reader(tuple[ReplayView])
 
 
 class Replays:
-    """The replays of one node; all methods belong to the node's loop."""
+    """One node's client of the replay process. Call all methods on the node's loop."""
 
     def __init__(
         self, lookup: Lookup, histories: Histories, definitions: DefinitionService, loader: Loader
@@ -49,7 +49,7 @@ class Replays:
         self._closed = False
 
     async def describe(self, name: str, version: int | None) -> WorkflowView:
-        """Return a deployed version with its picture."""
+        """Return a deployed version with its diagram."""
         definition = await self._definitions.find(name, version)
         async with self._turn:
             answer = await self._knowing(definition).ask("describe", str(definition))
@@ -58,7 +58,7 @@ class Replays:
     async def stops(
         self, run_id: str, first: int | None, last: int | None, whole: bool
     ) -> ReplayView:
-        """Return some stops of a run; see `Node.stops`."""
+        """Return a run's state after each event from ``first`` to ``last``; see `Node.stops`."""
         run = await self._lookup.show(run_id, or_copy=True)
         first = first or last or run.events
         last = last or first
@@ -82,7 +82,7 @@ class Replays:
         return cast("ReplayView", _REPLAY(answer)[0])
 
     def _knowing(self, definition: Definition) -> _Process:
-        """Return the process, which has this very code. It imports a module once, so other code needs a new process."""
+        """Return a process with ``definition`` loaded. Changed code needs a new process, as modules import once."""
         if self._closed:
             raise NodeStopped("this node stops; ask another one")
         name, process = str(definition), self._process
@@ -109,7 +109,7 @@ class Replays:
         return process
 
     def close(self) -> None:
-        """End the process."""
+        """Kill the replay process."""
         self._closed = True
         if self._process is not None:
             self._process.close()
@@ -121,13 +121,13 @@ class _Process:
         self._socket, theirs = socket.socketpair()
         self._socket.setblocking(False)
         with theirs:
-            self._process = subprocess.Popen(  # noqa: S603 - this interpreter, on our own module
+            self._process = subprocess.Popen(  # noqa: S603 - runs our own module with this interpreter
                 [sys.executable, "-P", "-m", "raftoral_repl.serving", str(theirs.fileno())],
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
                 env=django_support.environment(),
                 stdout=subprocess.DEVNULL,
-                process_group=0,  # So that Ctrl-C reaches the node only.
+                process_group=0,  # So that Ctrl-C reaches only the node.
             )
         self.known: dict[str, Definition] = {}
         self._unsent = framed("path", [*map(str, sys.path)])
@@ -139,11 +139,11 @@ class _Process:
         return self._process.poll() is not None
 
     def tell(self, *record: Any) -> None:
-        """Send a message that has no answer, with the next question."""
+        """Queue a message that has no response. It is sent with the next request."""
         self._unsent += framed(*record)
 
     async def ask(self, *record: Any) -> bytes:
-        """Return the answer. It is read to its end also if the caller goes away, as a closed page does."""
+        """Send a request and return the response, which is read completely even if the caller is cancelled."""
         if self._asking is not None:
             await asyncio.wait([self._asking])
         self.tell(*record)

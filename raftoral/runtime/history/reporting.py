@@ -1,7 +1,7 @@
-"""Gives the histories of ended runs to the application's interceptors.
+"""Passes the histories of ended runs to the application's interceptors.
 
-The owner does it. What it gave may still be in a buffer when it dies, so the other members remember the runs of the
-last minute, and one of them does it again if they lose that owner.
+The run's owner reports it. An interceptor may still be buffering the report when the owner dies, so the other
+members keep the last minute's runs, and one of them reports those again if they lose the connection to the owner.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class _Ended(NamedTuple):
 
 
 class EndedRunReporter:
-    """All methods belong to the node's loop."""
+    """Reports ended runs to interceptors. Call all methods on the node's loop."""
 
     def __init__(
         self, routing: Routing, histories: Histories, plugins: Sequence[Interceptor]
@@ -49,7 +49,7 @@ class EndedRunReporter:
         self._task: asyncio.Task[None] | None = None
 
     def applied(self, group: GroupId, events: Sequence[execution.Event]) -> None:
-        """Take what a group has just applied."""
+        """Pick out the runs that ended in the events that a group has just applied."""
         for event in events if self._plugins else ():
             match event:
                 case execution.Settled(run, _, [*_, last]) if is_kind(last, RunEnded) or is_kind(
@@ -60,7 +60,7 @@ class EndedRunReporter:
                     pass
 
     def peer_lost(self, node: NodeId) -> None:
-        """Repeat what a lost owner may not have finished."""
+        """Report again the recent runs of a lost owner, which may not have finished reporting them."""
         known, self._of_others = self._of_others, deque()
         for each in known:
             self._take(each, lost=node)
@@ -103,7 +103,7 @@ class EndedRunReporter:
                     )
 
     async def rest(self) -> None:
-        """Finish what is due, within two seconds, and stop."""
+        """Wait up to two seconds for pending reports, then stop."""
         if self._task is not None:
             await asyncio.wait([self._task], timeout=2)
             self._task.cancel()

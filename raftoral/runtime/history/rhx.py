@@ -1,10 +1,11 @@
-"""`.rhx`: one exported history in a file, to be opened by the debugger elsewhere.
+"""Reads and writes `.rhx` files: exported histories that the debugger can open elsewhere.
 
-One record: the word ``rhx``, the format's number, then the fields of a `HistoryView` in their
-order. A later release may add fields at the end, each with a default; a file without them is still
-read. The runs below it follow in one more field, if it has any. The digest is checked on reading, which detects a damaged file. Tokens of
-callbacks stand in it without their secrets (`history.without_secrets`), in each place alike; so the code
-repeats the history, unless it cuts or hashes a token itself.
+A file is one record: the string ``rhx``, the format number, then the fields of a `HistoryView` in order. A later
+release may append fields with defaults, and still reads files without them. If the run has descendants, their
+histories follow in one more field. Reading verifies the digest, which detects a damaged file.
+
+Callback tokens are stored without their secrets (`history.without_secrets`). Every occurrence is changed in the
+same way, so the history still replays unless the workflow slices or hashes a token.
 """
 
 from __future__ import annotations
@@ -28,23 +29,23 @@ if TYPE_CHECKING:
 FORMAT: Final = 1
 NAMES: Final = tuple(each.name for each in fields(HistoryView) if each.name != "stored")
 FIELDS_MIN: Final = 11
-"""How many fields format 1 began with; files of commit a8fbda7 lack ``times``."""
+"""The original number of fields in format 1. Files from commit a8fbda7 lack ``times``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Export(HistoryView):
-    """A history with those of its children, their children and so on."""
+    """A history together with the histories of all its descendants."""
 
     below: list[HistoryView] = field(default_factory=list)
 
 
 def requests(view: HistoryView) -> Iterator[ChildRequested]:
-    """Yield the events by which a run asked for its children."""
+    """Yield the events in which a run requested its children."""
     return (cast("ChildRequested", decode(data)) for data in view.events if is_child(data))
 
 
 def with_children(view: HistoryView, fetch: Callable[[str], HistoryView | None]) -> HistoryView:
-    """Return a history with those below it that ``fetch`` finds by their ids."""
+    """Return a history with the histories of its descendants, as far as ``fetch`` finds them by id."""
     found = [view]
     for one in found:
         found.extend(filter(None, [fetch(each.id) for each in requests(one)]))
@@ -59,17 +60,17 @@ def _export(view: HistoryView, below: list[HistoryView]) -> HistoryView:
 def exported(
     run_id: str, code: Definition, events: Sequence[bytes], times: Sequence[int]
 ) -> HistoryView:
-    """Return a history that was made without a cluster, with its code."""
+    """Build a history view, including its code, from events that were recorded without a cluster."""
     head = run_id, code.name, code.version, code.meaning_hash, 1
     digest = hashlib.sha256(b"".join(events)).hexdigest()
     return HistoryView(*head, [*events], [*times], digest, code.kind, code.source, code.ir)
 
 
 def write_rhx(view: HistoryView) -> bytes:
-    """Return the bytes of an export. That of an encrypted run is encrypted."""
+    """Encode a history as an `.rhx` file. The export of an encrypted run is encrypted."""
     below, has_code = [], set()
     for one in view.below if isinstance(view, Export) else ():
-        # Code is written once for each version.
+        # Write each version's code only once.
         again = (one.name, one.version) in has_code
         below.append(_fields(replace(one, source="", ir=b"") if again else one))
         has_code.add((one.name, one.version))
@@ -83,7 +84,7 @@ def _fields(view: HistoryView) -> list[Any]:
 
 
 def read_rhx(data: bytes) -> HistoryView:
-    """Return the history of an export; `CorruptionError` for anything else."""
+    """Decode an `.rhx` file. Raises `CorruptionError` if the data is not a valid export."""
     try:
         record = unpack_record(data) if b"rhx" in data[:8] else []
     except CorruptionError:
@@ -113,8 +114,8 @@ def _below(records: list[Any]) -> Iterator[HistoryView]:
 
 
 def _upgraded(view: HistoryView) -> HistoryView:
-    """Return an export of commit a8fbda7 as a migrated node would write it."""
-    from raftoral.replay import legacy  # Late: few files need it.
+    """Convert an export from commit a8fbda7 to the form that a migrated node would write."""
+    from raftoral.replay import legacy  # Lazy import: few files need it.
 
     events = [*map(legacy.upgraded, view.events)]
     for data in events:

@@ -1,4 +1,4 @@
-"""What a move or a removal waits for: the runs that a member still owns in a group that it is leaving."""
+"""Reports the runs whose activities delay a replica move or a node removal."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 NAMED_MAX: Final = 10
-"""How many runs are named for one node."""
+"""The maximum number of runs to list per node."""
 
 
 async def serve_busy(engine: Observed) -> Value:
-    """Return the runs with attempts here, in the groups in which this node takes no new work."""
+    """Return the count and first ids of the runs with attempts here, in groups where this node takes no new work."""
     busy = {
         attempt.context.run_id
         for group, executor in engine.executors.items()
@@ -27,7 +27,7 @@ async def serve_busy(engine: Observed) -> Value:
 
 
 async def awaited(engine: Observed) -> list[str]:
-    """Return a sentence for each node whose activities delay a change of members."""
+    """Return a sentence for each node whose activities delay a membership change."""
     routing = engine.services.routing
     topology = routing.topology
     moves = len(management.resting(topology)) < len(management.groups(topology))

@@ -1,7 +1,7 @@
-"""What a person should know of a cluster before it hurts, worked out from what a node sees.
+"""The health checks behind `raftoral doctor`: derives warnings from one node's view of the cluster.
 
-Owns the rules and their words: one function for each kind of warning, from the views of nodes and groups to
-`WarningView`. Reads no clock, no disk and no network.
+Each rule is a pure function from the views of nodes and groups to `WarningView` objects. This module uses no
+clock, disk or network.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _ORDER: Final = ("error", "warning", "note")
 
 
 class Seen(NamedTuple):
-    """What a node sees of its cluster at one moment.
+    """A snapshot of the cluster as one node sees it; the input of every rule.
 
-    ``waiting`` is why it cannot serve requests, ``upgrade`` what is left to do for an upgrade. ``key_reports`` and
-    ``active_keys`` are those of `raftoral.machines.encryption_keys`.
+    ``waiting`` says why the node cannot serve requests, and ``upgrade`` what remains to finish an upgrade.
+    ``key_reports`` and ``active_keys`` come from `raftoral.machines.encryption_keys`.
     """
 
     nodes: list[NodeView]
@@ -44,14 +44,14 @@ class Seen(NamedTuple):
 
 
 def warnings_of(seen: Seen) -> list[WarningView]:
-    """Return all that is wrong, or soon will be, the worst first."""
+    """Run all rules and return their warnings, most severe first."""
     found = [each for rule in _RULES for each in rule(seen)]
     return sorted(found, key=lambda each: _ORDER.index(each.severity))
 
 
-# ------------------------------------------------------------------ nodes that may fail
+# ------------------------------------------------------------------ fault tolerance
 def _majorities(seen: Seen) -> Iterator[WarningView]:
-    """Groups that can decide nothing now; else what this node waits for."""
+    """Warn of groups without a majority or, if there are none, that this node is not ready."""
     lost = [each for each in seen.groups if each.members and _spare(seen, each) < 0]
     if lost:
         missing = _silent(seen, {node for group in lost for node in group.members})
@@ -86,7 +86,7 @@ def _silent_nodes(seen: Seen) -> Iterator[WarningView]:
 
 
 def _spares(seen: Seen) -> Iterator[WarningView]:
-    """Groups that the loss of one more node would stop."""
+    """Warn of groups that would lose their majority if one more node failed."""
     stay = [each for each in seen.nodes if not each.leaving]
     if len(stay) in (1, 2) and all(each.alive for each in stay):
         yield WarningView(
@@ -102,7 +102,7 @@ def _spares(seen: Seen) -> Iterator[WarningView]:
     if tight := [each for each in seen.groups if _spare(seen, each) == 0]:
         silent = _silent(seen, {node for group in tight for node in group.members})
         if silent and all(each.stopped for each in silent):
-            return  # They are just being restarted.
+            return  # They were stopped deliberately and are probably restarting.
         yield WarningView(
             "no_spare",
             "warning",
@@ -115,7 +115,7 @@ def _spares(seen: Seen) -> Iterator[WarningView]:
 
 
 def _replicas(seen: Seen) -> Iterator[WarningView]:
-    """More replicas than the nodes can hold; `_spares` covers the usual three."""
+    """Warn if there are too few voting nodes for five replicas. `_spares` covers the default of three."""
     held = min((len(each.meant) for each in seen.groups if not each.id), default=seen.replicas)
     if seen.replicas > 3 and held < seen.replicas:
         yield WarningView(
@@ -127,10 +127,11 @@ def _replicas(seen: Seen) -> Iterator[WarningView]:
 
 
 def survives(seen: Seen, voters: Mapping[int, list[int]]) -> int:
-    """Return how many more nodes may fail now without stopping any group; -1 if one has stopped.
+    """Return how many more nodes can fail without stopping any group; -1 if a group has already stopped.
 
-    ``voters`` are those that the leaders report: a node that is entering a group knows none, or old ones. Without
-    a leader's report the group's view counts, and 0 if that is not a member's.
+    ``voters`` holds the voters that each leader reports, because a node that is joining a group has no voter list
+    or a stale one. Without a leader's report, the group's view is used; a view that is not from a member yields
+    at most 0.
     """
 
     def spare(group: GroupView) -> int:
@@ -198,7 +199,7 @@ def _certificates(seen: Seen) -> Iterator[WarningView]:
             "Make a new authority with `raftoral certs init --dir NEW`, issue each node a certificate from it, "
             "and start all nodes again together",
         )
-        return  # Those of the nodes end with it.
+        return  # The nodes' certificates become invalid with the CA's.
     for node in seen.nodes:
         if 0 < node.certificate_until < soon:
             yield WarningView(
@@ -236,7 +237,7 @@ _MERGE: Final = (
 
 
 def _keys(seen: Seen) -> Iterator[WarningView]:
-    """Active keys that a node lacks, and new keys that wait for a node."""
+    """Warn of active keys that a node lacks, and of new keys that a node has not reported yet."""
     reports = {int(node): report for node, report in seen.key_reports.items()}
     everywhere = (
         encryption_keys.shared(reports.values()) if len(reports) == len(seen.nodes) else set()
@@ -271,7 +272,7 @@ def _key_names(ids: Sequence[bytes]) -> str:
     return f"key {' and key '.join(each.hex() for each in ids)}"
 
 
-# ------------------------------------------------------------------ what is in the groups
+# ------------------------------------------------------------------ replicas, runs and queues
 def _differences(seen: Seen) -> Iterator[WarningView]:
     for group in seen.groups:
         if group.difference:
@@ -331,7 +332,7 @@ _RULES: Final = (
 )
 
 
-# ------------------------------------------------------------------ words
+# ------------------------------------------------------------------ formatting
 def _name(node: NodeView) -> str:
     return f"node {node.id} ({node.name})" if node.name else f"node {node.id}"
 
@@ -341,7 +342,7 @@ def _names(nodes: Sequence[NodeView]) -> str:
 
 
 def _groups(groups: Sequence[GroupView]) -> str:
-    """Return the names of groups; there may be many, and the first ones are enough."""
+    """Format a list of groups, abbreviating a long one."""
     if len(groups) == 1:
         return f"group {groups[0].id}"
     more = f" and {len(groups) - 5} more" if len(groups) > 6 else ""
@@ -349,11 +350,11 @@ def _groups(groups: Sequence[GroupView]) -> str:
     return f"groups {', '.join(str(each.id) for each in shown)}{more}"
 
 
-# ------------------------------------------------------------------ the log
+# ------------------------------------------------------------------ logging
 class LoggedWarnings:
-    """Which warnings a log has: each is written once when it begins, and once when it is over.
+    """Tracks warnings so that each is logged once when it appears and once when it is resolved.
 
-    One that is gone at the next look is not written: a node that restarts is silent for a moment.
+    A warning must appear in two consecutive checks to be logged, because a restarting node is briefly unresponsive.
     """
 
     def __init__(self) -> None:
@@ -361,7 +362,7 @@ class LoggedWarnings:
         self._written: dict[_Key, WarningView] = {}
 
     def look(self, warnings: Iterable[WarningView]) -> tuple[list[WarningView], list[WarningView]]:
-        """Return which of them to write as begun, and which earlier ones as over."""
+        """Record the current warnings. Return the ones to log as new, and the logged ones that are resolved."""
         now = {_key(each): each for each in warnings}
         begun = {k: v for k, v in now.items() if k in self._before and k not in self._written}
         over = [self._written.pop(key) for key in [*self._written] if key not in now]
@@ -374,5 +375,5 @@ _Key = tuple[str, int | None, int | None]
 
 
 def _key(warning: WarningView) -> _Key:
-    """Return what makes two warnings the same: not their texts, which hold numbers that change."""
+    """Return a warning's identity. It excludes the text, which contains changing numbers."""
     return warning.code, warning.node, warning.group

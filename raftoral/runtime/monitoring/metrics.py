@@ -1,9 +1,11 @@
-"""The metrics of one node in the text format of Prometheus. The only module that imports prometheus-client.
+"""Renders a node's metrics in the Prometheus text format. The only module that imports prometheus-client.
 
-Each fact comes from one node: runs from the leader of their group, queues from that of group 0, and steps from the
-owner. So the sum over all nodes is that of the cluster. Without a majority, a node still gives what it knows itself.
+Each fact is reported by exactly one node: runs by their group's leader, queues by the leader of group 0, and
+steps by the owner. The sum over all nodes is therefore the cluster's total. Without a majority, a node still
+reports its local metrics.
 
-A labelled counter is exported as 0 as soon as its labels are known, because `rate` misses the first sample of a series.
+A labelled counter is exported as 0 as soon as its labels are known, because `rate` misses the first sample of a
+series.
 """
 
 from __future__ import annotations
@@ -33,11 +35,11 @@ if TYPE_CHECKING:
 
 ASK_S: Final = 2.0
 WARNINGS_S: Final = 4.0
-"""Longer than one silent node is waited for, so that the responses of the others count."""
+"""Longer than the timeout for one unresponsive node, so that the other nodes' responses are still used."""
 
 
 async def metrics_of(engine: Observed) -> str:
-    """Return the page."""
+    """Return the text of the ``/metrics`` page."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     warnings, shared = await asyncio.gather(all_warnings(engine, WARNINGS_S), _of_cluster(engine))
@@ -56,7 +58,7 @@ class _Collected(Collector):
 
 
 def _by_name(engine: Observed) -> Iterator[Metric]:
-    """Yield what is counted for each deployed workflow and each registered activity."""
+    """Yield the metrics that are labelled by deployed workflow or registered activity."""
     tally = engine.tally
     workflows = catalog.names(engine.host.groups[MANAGEMENT].state)
     activities = engine.loader.activity_names()
@@ -161,7 +163,7 @@ async def _of_cluster(engine: Observed) -> list[Metric]:
 
 
 def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
-    """``head`` is the name, and then the labels."""
+    """Build a counter or gauge. ``head`` is the metric's name followed by its labels, separated by spaces."""
     name, *labels = f"raftoral_{head}".split()
     family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
         name, text, labels=labels

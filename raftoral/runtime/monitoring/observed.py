@@ -1,4 +1,4 @@
-"""What status and metrics read of a running node. The engine provides it."""
+"""Protocols for the parts of a running engine that status and metrics read."""
 
 # ruff: noqa: D102
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class ObservedServices(Protocol):
-    """The services that are read."""
+    """The services that monitoring reads."""
 
     routing: Routing
     conditions: NodeReports
@@ -37,7 +37,7 @@ class ObservedServices(Protocol):
 
 
 class Observed(Protocol):
-    """The members of `raftoral.runtime.engine.Engine` that are read; it describes them."""
+    """The members of `raftoral.runtime.engine.Engine` that monitoring reads. They are documented there."""
 
     config: NodeConfig
     host: Host

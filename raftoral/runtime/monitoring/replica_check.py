@@ -1,11 +1,11 @@
-"""Compares the states of a group's members, so that a difference is an alarm and not a riddle.
+"""Periodically compares the state of a group's replicas, and raises an alarm if they differ.
 
-Every five minutes the leader of a group holds new proposals back for a moment. Members that have applied all
-by then keep their state at that entry, make a digest of it without haste, and the leader compares. The rule it
-keeps: no member waits for one that lags; that one is compared another time.
+Every five minutes, a group's leader briefly holds back new proposals. Members that have applied the whole log by
+then take a snapshot at that entry and hash it in the background, and the leader compares the digests. No member
+waits for a lagging member, which is compared in a later round instead.
 
-Members can differ if a disk gave back other bytes than it was given, if one was set back, or if two releases
-apply a command differently. Nothing is mended here, since a program cannot know who is right.
+Replicas can differ if a disk returned corrupted data, if a disk was rolled back, or if two releases apply a
+command differently. Nothing is repaired here, because a program cannot tell which replica is right.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ log = logging.getLogger("raftoral.state")
 
 EVERY_S: Final = 300.0
 FIRST_S: Final = 30.0
-"""How soon a new leader compares."""
+"""The delay before a new leader's first comparison."""
 
 HOLD_S: Final = 0.1
 DIGEST_S: Final = 600.0
-"""How long a member may take for the digest of a large state."""
+"""How long a member may take to hash a large state."""
 
 
 class ReplicaChecker:
-    """The comparisons of the groups that this node leads, and what is known of all its groups."""
+    """Compares the replicas of the groups that this node leads, and records the results for all its groups."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
         self.differences: dict[GroupId, str] = {}
-        """What differs in which group, in words."""
+        """A description of the difference in each group whose replicas differ."""
         self._routing = routing
         self._host = host
         self._due: dict[GroupId, float] = {}
@@ -47,7 +47,7 @@ class ReplicaChecker:
         routing.serve("state.compared", self._compared)
 
     def tick(self) -> None:
-        """Begin the next comparison that is due; one at a time."""
+        """Start the next comparison that is due. Only one runs at a time."""
         loop = asyncio.get_running_loop()
         now, led = loop.time(), self._host.reigning
         if self._due.keys() != led:
@@ -60,14 +60,15 @@ class ReplicaChecker:
                 self._busy = loop.create_task(self._compare_quietly(group))
 
     def close(self) -> None:
-        """Stop what is under way."""
+        """Cancel the comparison in flight."""
         if self._busy is not None:
             self._busy.cancel()
 
     async def compare(self, group: GroupId) -> int:
-        """Compare the members of a group that this node leads, and tell them what came of it.
+        """Compare the members of a group that this node leads, and notify them of the result.
 
-        Returns how many of them were there in time. Raises `Unavailable` if one is lost meanwhile.
+        Returns the number of members that took their snapshot in time. Raises `Unavailable` if a member is lost
+        during the comparison.
         """
         call, node = self._routing.call, self._routing.node
         member = self._host.groups[group]
@@ -89,7 +90,7 @@ class ReplicaChecker:
                 task.cancel()
             elif task.exception() is None:
                 names[each] = task.result()
-        # Last: this raises if the node leads no longer, and every task must have been collected by then.
+        # Do this last: it raises if the node has lost leadership, and every task must be collected before that.
         member.hold(0)
         self._host.schedule()
         digests = await asyncio.gather(
@@ -118,7 +119,7 @@ class ReplicaChecker:
 
 
 def _difference(found: dict[NodeId, bytes], index: int) -> str:
-    """Return what to say of digests; nothing if they are equal."""
+    """Describe how the digests differ; return an empty string if they are equal."""
     sides: dict[bytes, list[NodeId]] = {}
     for node, digest in found.items():
         sides.setdefault(digest, []).append(node)

@@ -1,4 +1,4 @@
-"""What a node can say of the cluster from where it stands."""
+"""Builds the views of the cluster, its nodes and its groups, as one node sees them."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 AFAR_S: Final = 2.0
-"""How long other nodes are asked for their groups; what they do not say is seen from afar."""
+"""How long to wait for peers to report their groups. Groups without a report are shown from group 0's data."""
 
 _NOTHING: Final[Mapping[NodeId, list[str]]] = {}
 
 
 class Groups(NamedTuple):
-    """All groups, and how many live runs each node owns in those that a member tells of."""
+    """The views of all groups, and each node's number of owned live runs in the groups that were reported."""
 
     views: list[GroupView]
     owned: Counter[NodeId]
 
 
 async def groups_of_all(engine: Observed) -> Groups:
-    """Return the groups that are here, and of the others what their members say."""
+    """Return all groups: local ones from this node's replicas, the others as their members report them."""
     routing = engine.services.routing
     here = groups_here(engine)
     views, owned = {GroupId(each.id): each for each in here.views}, here.owned
@@ -54,19 +54,19 @@ async def groups_of_all(engine: Observed) -> Groups:
         return await routing.call(node, "group.show", [to_wire(groups)])
 
     far = [each for each, view in views.items() if not view.member]
-    # While nodes are lost, the rest of the picture matters most.
+    # Ignore errors: the rest of the status matters most when nodes are down.
     with suppress(RaftoralError, TimeoutError):
         async with asyncio.timeout(AFAR_S):
             found = await routing.ask_nodes(ask, filter(routing.reachable_members, far))
             for told, owners in chain.from_iterable(cast("list[Any]", found)):
-                view = GroupView(*told[: len(fields(GroupView))])  # A newer release may say more.
+                view = GroupView(*told[: len(fields(GroupView))])  # A newer release may add fields.
                 views[GroupId(view.id)] = replace(view, member=False)
                 owned.update(dict(owners))
     return Groups([*views.values()], owned)
 
 
 async def serve_groups(engine: Observed, groups: int | list[int]) -> Value:
-    """Tell another node of some groups that are here."""
+    """Report the views and owner counts of some local groups to a peer."""
     asked, meant = from_wire(groups), _meant(engine)
     engine.services.routing.check_here(asked)
     told: list[Value] = []
@@ -79,7 +79,7 @@ async def serve_groups(engine: Observed, groups: int | list[int]) -> Value:
 
 
 async def serve_lag(engine: Observed) -> Value:
-    """Return group, member and how many committed entries it lacks, for the groups that this node leads."""
+    """Return [group, member, committed entries that it lacks] for the groups that this node leads."""
     led = [each.view() for each in engine.host.groups.values() if each.raw.is_leader]
     return [
         [view.group, node, max(0, view.commit - match)]
@@ -95,7 +95,7 @@ async def serve_voters(engine: Observed) -> Value:
 
 
 def groups_here(engine: Observed) -> Groups:
-    """Return all groups as this node sees them; it takes a look at every live run here."""
+    """Return all groups as this node sees them. This visits every local live run."""
     owned = sum((each.owners() for each in engine.executors.values()), Counter[NodeId]())
     return Groups(_views_here(engine), owned)
 
@@ -107,9 +107,10 @@ def _views_here(engine: Observed) -> list[GroupView]:
 def node_views(
     engine: Observed, owned: Counter[NodeId], gaps: Mapping[NodeId, list[str]] = _NOTHING
 ) -> list[NodeView]:
-    """Return every node of the cluster; ``owned`` is how many runs each of them owns.
+    """Return a view of every node of the cluster.
 
-    ``gaps`` says which Python workflows they have no code for, or other code.
+    ``owned`` counts the runs that each node owns. ``gaps`` lists the Python workflows whose code is missing or
+    different on each node.
     """
     host = engine.host
     conditions = engine.services.conditions.known
@@ -154,7 +155,7 @@ def node_views(
 
 
 def _members_of_groups(reader: Reader) -> dict[GroupId, set[NodeId]]:
-    """Return the members of each execution group: as it reported them, or as intended."""
+    """Return the members of each execution group: the reported ones and the intended ones."""
     found = {}
     for group, meant in management.groups(reader).items():
         told = management.placed(reader, group)
@@ -198,14 +199,14 @@ def _count(found: Iterable[object]) -> int:
 
 
 def wrong_clock_ms(host: Host, node: NodeId) -> int:
-    """Return by how much a node's clock is ahead of the median, if it may not lead for that; else 0."""
+    """Return how far a node's clock is ahead of the median if that bars it from leading; otherwise 0."""
     if host.can_lead(node):
         return 0
     return host.peer_clocks.off_by(None if node == host.node else node)
 
 
 def waiting_for(engine: Observed) -> str:
-    """Return what keeps this node from serving requests, with the nodes that it needs; else nothing."""
+    """Return why this node cannot serve requests, naming any missing nodes; an empty string if it can."""
     host = engine.host
     known = {each.id: each for each in management.nodes(host.groups[MANAGEMENT].state)}
     for group, here in host.groups.items():
@@ -227,7 +228,7 @@ def waiting_for(engine: Observed) -> str:
 
 
 def _plan(engine: Observed, reader: Reader) -> str:
-    """Return what the planner would do next, given what this node knows."""
+    """Describe the planner's next move, based on this node's view."""
     if not supports(management.cluster_format(reader), MoveMember.tag):
         return "nothing moves before the end of the upgrade; see `raftoral upgrade`"
     stay = management.staying(reader)
@@ -260,12 +261,12 @@ def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _
 
 
 def warnings_now(engine: Observed) -> list[WarningView]:
-    """Return what is wrong with the cluster, or soon will be, as this node sees it; cheap to ask."""
+    """Return the cluster's warnings from local data only, which is cheap."""
     return warnings_of(_seen(engine, Groups(_views_here(engine), Counter())))
 
 
 def _here_only(engine: Observed) -> list[WarningView]:
-    """Return what only this node knows: from its start, and of runs that it cannot go on with."""
+    """Return the warnings that only this node has: those from startup, and those about runs stuck here."""
     stuck = [
         WarningView("run_stuck", "warning", f"run {run} stops on this node: {why}", run=run)
         for executor in engine.executors.values()
@@ -276,7 +277,7 @@ def _here_only(engine: Observed) -> list[WarningView]:
 
 
 async def all_warnings(engine: Observed, timeout_s: float) -> list[WarningView]:
-    """Return the warnings of `cluster_view`. What other nodes do not report in time is left out."""
+    """Return the warnings of `cluster_view`, omitting whatever peers do not report within ``timeout_s``."""
     groups, gaps = Groups(_views_here(engine), Counter()), _NOTHING
 
     async def ask_groups() -> None:
@@ -310,7 +311,7 @@ def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
 
 
 async def cluster_view(engine: Observed) -> ClusterView:
-    """Return the cluster as a whole."""
+    """Return the view of the whole cluster."""
     reader = engine.host.groups[MANAGEMENT].state
     groups, gaps, lags, voters, delays = await asyncio.gather(
         groups_of_all(engine),

@@ -1,6 +1,6 @@
-"""Everything that can be asked of a cluster, declared once as data: a module for each feature.
+"""Declarations of all operations that a cluster offers, as data, with one module per feature.
 
-Declarations do no I/O and import no service. `raftoral.runtime.handlers` executes them on a node, and the HTTP
+Declarations do no I/O and import no service. `raftoral.runtime.handlers` executes them on a node. The HTTP
 routes, OpenAPI, gRPC, scopes and the audit log are derived from them.
 """
 

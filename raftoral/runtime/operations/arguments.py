@@ -1,7 +1,7 @@
-"""The types of the operations' arguments: what each accepts, and its form on the wire.
+"""The types of operation arguments: their validation and their wire format.
 
-A check returns the normal form of an argument, or raises `ValueError` or `UsageError` with the rest of a
-sentence that starts with the argument's name. What depends on the cluster's state is left to the handlers.
+A check returns the normalized argument, or raises `ValueError` or `UsageError` with a message that continues a
+sentence starting with the argument's name. Checks that depend on the cluster's state belong in the handlers.
 """
 
 import math
@@ -20,9 +20,9 @@ from raftoral.values import EPOCH, INT_MAX, format_span, millis_of, span_of
 
 ID_LENGTH_MAX: Final = 200
 NAME_LENGTH_MAX: Final = 1_000
-"""The longest name in a path: that of a child run."""
+"""The maximum length of a name in a path. The ids of child runs are the longest."""
 QUERY_BYTES_MAX: Final = 12_000
-"""How large the attributes of a search may be; they have to fit into a URL."""
+"""The maximum size of a search's ``attributes``, which are sent in a URL."""
 
 
 def _same(value: Any) -> Any:
@@ -30,10 +30,10 @@ def _same(value: Any) -> Any:
 
 
 class Kind(NamedTuple):
-    """One type of argument.
+    """The type of an argument.
 
-    ``check`` takes what a Python caller gives. ``write`` turns its result into the JSON type ``wire``, and
-    ``read`` turns that back and checks it; by default ``check`` does so too.
+    ``check`` validates and normalizes a Python caller's value. ``write`` converts the result to the JSON type
+    ``wire``. ``read`` converts it back and validates it; it defaults to ``check``.
     """
 
     check: Callable[[Any], Any]
@@ -43,7 +43,7 @@ class Kind(NamedTuple):
 
 
 def checked(name: str, check: Callable[[Any], Any], value: object) -> Any:
-    """Return what ``check`` makes of an argument; `InvalidInput` with its ``name`` if it is invalid."""
+    """Return ``check(value)``. Raises `InvalidInput` with the argument's ``name`` if the value is invalid."""
     try:
         return check(value)
     except ValueError as error:
@@ -56,12 +56,12 @@ def checked(name: str, check: Callable[[Any], Any], value: object) -> Any:
 
 
 def expected(what: str, value: object) -> ValueError:
-    """Return the error of a check that got ``value``."""
+    """Return the error for a check that expected ``what`` and received ``value``."""
     return ValueError(f"must be {what}, not {value!r:.60}")
 
 
 def instance_of(kind: Any, what: str) -> Callable[[Any], Any]:
-    """Return a check that accepts the instances of a class as they are."""
+    """Return a check that accepts instances of a class unchanged."""
 
     def check(value: object) -> object:
         if not isinstance(value, kind):
@@ -73,7 +73,7 @@ def instance_of(kind: Any, what: str) -> Callable[[Any], Any]:
 
 # ------------------------------------------------------------------ strings
 def text(value: object) -> str:
-    """Check a string. What is stored as one is accepted too, such as a UUID or the member of an enum."""
+    """Check a string. Values that are stored as strings, such as UUIDs and enum members, are accepted too."""
     plain = to_plain(value)
     if not isinstance(plain, str):
         raise expected("a string", value)
@@ -86,7 +86,7 @@ def text(value: object) -> str:
 
 
 def short(most: int) -> Callable[[Any], str]:
-    """Return a check for a string of at most so many characters."""
+    """Return a check for a string with a maximum length."""
 
     def check(value: object) -> str:
         if len(found := text(value)) > most:
@@ -97,7 +97,7 @@ def short(most: int) -> Callable[[Any], str]:
 
 
 def name(value: object) -> str:
-    """Check a name that can be one segment of a path."""
+    """Check a name that can be one segment of a URL path."""
     found = text(value)
     if found in ("", ".", "..") or len(found) > NAME_LENGTH_MAX or not found.isprintable():
         raise expected(f"1 to {NAME_LENGTH_MAX:,} printable characters other than . and ..", value)
@@ -105,7 +105,7 @@ def name(value: object) -> str:
 
 
 def key(value: object) -> str:
-    """Check a name that the caller chooses."""
+    """Check an id or name that the caller chooses: short, and without a slash."""
     found = text(value)
     if "/" in found or not 0 < len(found) <= ID_LENGTH_MAX:
         raise expected(f"1 to {ID_LENGTH_MAX} characters without '/'", value)
@@ -127,7 +127,7 @@ def _request(value: object) -> str:
 
 
 def one_of(*known: str) -> Kind:
-    """Return the type of an argument that is one of some words."""
+    """Return the type of an argument that must be one of the given strings."""
 
     def check(value: object) -> str:
         if (found := text(value)) not in known:
@@ -138,7 +138,7 @@ def one_of(*known: str) -> Kind:
 
 
 def list_of(item: Kind) -> Kind:
-    """Return the type of a list, for which any iterable but a string will do."""
+    """Return the type of a list argument. It accepts any iterable except a string, bytes or a mapping."""
 
     def each(convert: Callable[[Any], Any]) -> Callable[[Any], list[Any]]:
         def check(values: object) -> list[Any]:
@@ -167,7 +167,7 @@ def whole(least: int = 0, most: int = INT_MAX) -> Kind:
 
 
 def digits(value: str) -> int:
-    """Read an integer of a path or a query."""
+    """Parse an integer from a URL path or query."""
     if not (value.isascii() and value.isdecimal()) or len(value) > len(str(INT_MAX)):
         raise expected("a whole number", value)
     return int(value)
@@ -180,7 +180,7 @@ def _flag(value: object) -> bool:
 
 
 def seconds(value: object) -> float:
-    """Check a timeout. None is no limit, and one that has expired still allows for one look."""
+    """Check a timeout in seconds. None means no limit; an expired timeout still allows one poll."""
     if value is None:
         return math.inf
     if not isinstance(value, int | float) or value != value:
@@ -199,7 +199,7 @@ def _time(value: object) -> datetime:
 
 
 def _calendar_time(value: object) -> datetime:
-    """Check a time that a calendar computes with, which overflows near the ends of `datetime`."""
+    """Check a time for calendar arithmetic, which overflows near the limits of `datetime`."""
     if (found := _time(value)) < EPOCH or found.year > 9_000:
         raise expected("a time from 1970 to 9000", value)
     return found
@@ -208,26 +208,28 @@ def _calendar_time(value: object) -> datetime:
 def _duration(value: Any) -> timedelta:
     if (millis := millis_of(as_span(value))) < 0:
         raise ValueError("must not be negative")
-    return as_span(format_span(span_of(millis)))  # The text has a limit.
+    return as_span(
+        format_span(span_of(millis))
+    )  # The round trip enforces the limit of the string form.
 
 
 # ------------------------------------------------------------------ the application's values
 def _value(value: object) -> object:
-    """Every value of the application passes here, on every path, and continues in its stored form."""
+    """Validate an application value and return its stored form. Every transport passes values through here."""
     stored = EXACT_VALUES.data(value)
     pack_value(stored)
     return stored
 
 
 def _plain(value: object) -> object:
-    """Return a value that is only shown or searched for, as plain data."""
+    """Convert a value that is only displayed or searched for to plain data."""
     plain = EARLIER_VALUES.data(value)
     pack_value(plain)
     return plain
 
 
 def arguments_of(given: object) -> object:
-    """Return an input as a collection of arguments: a single number, string or the like goes into a list."""
+    """Return an input as a dict or list of arguments. A single value, such as a number, is wrapped in a list."""
     if isinstance(given, dict | list | tuple):
         return given
     if given is None:
@@ -254,7 +256,7 @@ def _attributes(value: object) -> dict[str, Any]:
 
 
 def _write_attributes(cells: dict[str, Any]) -> str:
-    """Write JSON, which every release reads, unless that would change a value: then packed bytes in base64."""
+    """Encode as JSON, which every release reads; if that is lossy or long, as packed bytes in base64."""
     packed, json = pack_message(cells, INT_MAX), to_json(cells)
     is_exact = pack_message(from_json(json), INT_MAX) == packed
     return json.decode() if is_exact and len(json) < 1_000 else b64encode(packed, b"-_").decode()
@@ -276,22 +278,22 @@ TEXT: Final = Kind(text)
 NUMBER: Final = whole()
 REQUEST: Final = Kind(_request)
 MAIL_ID: Final = Kind(key)
-"""These two are generated if they are left out, so that a call can be sent again."""
+"""These two are generated if omitted, so that a call can be resent safely."""
 ACTOR: Final = Kind(lambda value: text(value))
-"""Who makes a change; a server puts the caller's own name in front."""
+"""The caller who makes a change. A server prefixes it with the authenticated caller's name."""
 AUTHOR: Final = Kind(lambda value: text(value))
-"""The same, but the caller's own name replaces it."""
+"""Like `ACTOR`, but the authenticated caller's name replaces it."""
 FILTER: Final = Kind(short(2_000))
 ATTRIBUTES: Final = Kind(_attributes, str, _write_attributes, _read_attributes)
-"""These two need the scope ``values`` if they name a cell."""
+"""These two require the scope ``values`` if they refer to a checkpoint."""
 
 DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_flag, bool)}
 
 
 class Wire(NamedTuple):
-    """The name of a field in a request, if it is not that of the Python argument.
+    """The name of a field in a request, if it differs from the name of the Python argument.
 
-    Earlier releases reject unknown fields but ignore an unknown ``header``. Without a name it is not sent.
+    Earlier releases reject unknown fields but ignore an unknown ``header``. A field with an empty name is not sent.
     """
 
     name: str
@@ -307,7 +309,7 @@ Actor: TypeAlias = Annotated[str, ACTOR]
 Author: TypeAlias = Annotated[str, AUTHOR]
 Filter: TypeAlias = Annotated[str, FILTER]
 Attributes: TypeAlias = Annotated[Mapping[str, Any] | None, ATTRIBUTES]
-Version: TypeAlias = Annotated[int, whole(0, 2**32 - 1)]  # It has four bytes in keys.
+Version: TypeAlias = Annotated[int, whole(0, 2**32 - 1)]  # Stored as four bytes in keys.
 Limit: TypeAlias = Annotated[int, whole(1, 1_000)]
 Time: TypeAlias = Annotated[datetime, Kind(_time, str, datetime.isoformat)]
 CalendarTime: TypeAlias = Annotated[datetime, Kind(_calendar_time, str, datetime.isoformat)]

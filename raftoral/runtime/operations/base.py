@@ -1,4 +1,4 @@
-"""What an operation is: checked arguments, a route, a scope, and the way from and to a request."""
+"""Base classes of operations: validated arguments, a route, a scope, and conversion to and from requests."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Field(NamedTuple):
     place: str
 
     def take(self, label: str, check: Callable[[Any], Any], value: Any) -> Any:
-        """Return the checked value. None stands for a default that is empty."""
+        """Validate a value and return it. None selects the default, if the default is empty or False."""
         if value is REQUIRED and self.default is REQUIRED:
             raise InvalidInput(f"{label} is missing")
         if value is REQUIRED or (
@@ -64,7 +64,7 @@ class Field(NamedTuple):
         return checked(label, check, value)
 
     def read(self, value: Any) -> Any:
-        """Return the checked value of what a request has. In a path, a query or a header all are strings."""
+        """Parse and validate a value from a request. Values in a path, query or header arrive as strings."""
         if isinstance(value, str) and self.place != "body":
             if self.kind.wire is bool:
                 value = value not in ("", "0", "false")
@@ -76,7 +76,7 @@ class Field(NamedTuple):
 
 
 class Request(NamedTuple):
-    """An operation as it is sent: the segments for its route, and what it has in the other places."""
+    """An operation in wire form: the path segments for its route, and its query, body and header fields."""
 
     path: list[str]
     query: dict[str, Any]
@@ -86,7 +86,7 @@ class Request(NamedTuple):
 
 @dataclass
 class Spec:
-    """What the class of an operation declares. A caller needs all ``scopes``."""
+    """The declaration of an operation class. A caller needs all of its ``scopes``."""
 
     kind: type[Call]
     method: str
@@ -98,7 +98,7 @@ class Spec:
 
     @cached_property
     def fields(self) -> tuple[Field, ...]:
-        """The arguments, in their order. It is also that of the protobuf fields, so new ones go last."""
+        """The arguments, in order. Protobuf fields are numbered in this order, so add new arguments last."""
         hints: dict[str, Any] = {}
         for each in reversed(self.kind.__mro__):
             if each not in (Call, Stream):
@@ -108,7 +108,7 @@ class Spec:
 
     @cached_property
     def ids(self) -> list[str]:
-        """The fields that are generated if the caller leaves them out."""
+        """The fields that are generated if the caller omits them."""
         kinds = arguments.REQUEST, arguments.MAIL_ID
         return [each.name for each in self.fields if each.kind in kinds]
 
@@ -127,28 +127,29 @@ class Spec:
         )
 
     def at(self, place: str) -> list[Field]:
-        """Return the fields that a request has in one place."""
+        """Return the fields that are sent in one ``place`` of a request."""
         return [each for each in self.fields if each.place == place]
 
     def path_of(self, segments: Sequence[str]) -> str:
-        """Return the route with these segments in it."""
+        """Return the route with its placeholders replaced by ``segments``."""
         return re.sub(r"{\w+}", "{}", self.path).format(*segments)
 
 
 @dataclass_transform(frozen_default=True, eq_default=False)
 class Call:
-    """The common part of `Operation` and `Stream`. Constructing one checks its arguments.
+    """The base class of `Operation` and `Stream`. The constructor validates the arguments.
 
-    A subclass declares ``route`` and ``scope``, and its fields as a dataclass does; the first fields fill the
-    route's placeholders. The class name is the name in OpenAPI and gRPC, and the docstring is the description.
-    ``response`` is the JSON object that holds the result in its first field, unless the result is one itself.
+    A subclass declares ``route`` and ``scope``, and its fields as in a dataclass; the first fields fill the
+    route's placeholders. OpenAPI and gRPC use the class name as the operation's name and the docstring as its
+    description. ``response`` is the JSON object whose first field holds the result, unless the result is itself
+    an object.
 
-    These are no dataclasses, because compiling the methods of sixty would slow down every command.
+    These are not dataclasses, because compiling the methods of sixty classes would slow down every CLI command.
     """
 
     spec: ClassVar[Spec]
     exact: ClassVar[bool] = True
-    """Whether a client asks for the response as packed values, rather than as JSON."""
+    """Whether a client requests the response as packed values rather than as JSON."""
     slow: ClassVar[bool] = False
     """Whether the response may take a minute longer than others."""
 
@@ -176,18 +177,18 @@ class Call:
         return f"<{type(self).__name__}>"  # Its fields may be secrets.
 
     def replace(self, **changes: Any) -> Self:
-        """Return a copy with other values, which are not checked."""
+        """Return a copy with some values replaced, without validating them."""
         other = object.__new__(type(self))
         vars(other).update(vars(self), **changes)
         return other
 
     def with_ids(self, unique: Callable[[], str]) -> Self:
-        """Return this with the ids that were left out, so that it takes effect once however often it is sent."""
+        """Return this call with any omitted ids generated, so that resending it has no further effect."""
         missing = {name: unique() for name in self.spec.ids if not vars(self)[name]}
         return self.replace(**missing) if missing else self
 
     def to_request(self) -> Request:
-        """Return what is sent. Defaults are left out, since a node of an earlier release rejects new fields."""
+        """Convert to a request. Defaults are omitted, because nodes of earlier releases reject new fields."""
         request = Request([], {}, {}, {})
         for each in self.spec.fields:
             value = vars(self)[each.name]
@@ -201,7 +202,7 @@ class Call:
 
     @classmethod
     def from_request(cls, request: Request) -> Self:
-        """Return the operation of a request; `InvalidInput` for a field that is unknown, missing or invalid."""
+        """Build the operation from a request. Raises `InvalidInput` for an unknown, missing or invalid field."""
         spec = cls.spec
         for noun, place in ("query parameter", "query"), ("field", "body"):
             known = [each.wire for each in spec.at(place)]
@@ -219,44 +220,44 @@ class Call:
 
 
 class Operation(Call, Generic[R]):
-    """A call with one result. Irregular ones override the methods below."""
+    """A call with one result. Operations with special needs override the hooks below."""
 
     @classmethod
     def handled_by(cls, handler: Callable[[Self], Awaitable[R]]) -> tuple[type, Any]:
-        """Return an entry of the table of handlers; the type checker compares the types."""
+        """Return an entry for the handler table. The type checker verifies the handler's signature."""
         return cls, handler
 
     def intercepted(self) -> tuple[str, str, str] | None:
-        """Return the kind, the run and the name that interceptors are given, if they see this call."""
+        """Return the kind, run id and name to pass to interceptors, or None if this call is not intercepted."""
         return None
 
     # -------------------------------------------------------------- on a server
     async def respond(self, perform: Perform) -> Any:
-        """Execute this, and return the response."""
+        """Execute this operation and return the response."""
         return self.response_of(await perform(self))
 
     def response_of(self, result: R) -> Any:
-        """Return the response for a result."""
+        """Wrap a result in its response."""
         kind = self.spec.response
         if kind is responses.Accepted:
             return kind()
         return kind(result) if kind.__module__ == responses.__name__ else result
 
     def subject(self, response: Any) -> str:
-        """Return what the audit log adds to the path."""
+        """Return the text that the audit log appends to the path."""
         return ""
 
     # -------------------------------------------------------------- on a client
     async def repeatable(self, perform: Perform) -> Self | None:
-        """Return this in a form that is safe to send again; None if there is nothing to do."""
+        """Return this operation in a form that is safe to resend, or None if there is nothing to do."""
         return self
 
     def is_final(self, response: Any) -> bool:
-        """Return whether a long poll is over. Else it is repeated until the field ``timeout`` has expired."""
+        """Return whether a long poll is finished. If not, it repeats until the ``timeout`` field expires."""
         return True
 
     def result_of(self, response: Any) -> R:
-        """Return the result in a response."""
+        """Extract the result from a response."""
         if isinstance(response, responses.Accepted):
             response = None
         elif type(response).__module__ == responses.__name__:
@@ -271,7 +272,7 @@ class Stream(Call, Generic[R]):
 
     @classmethod
     def handled_by(cls, handler: Callable[[Self], AsyncGenerator[R]]) -> tuple[type, Any]:
-        """Return an entry of the table of handlers; the type checker compares the types."""
+        """Return an entry for the handler table. The type checker verifies the handler's signature."""
         return cls, handler
 
     def resumed(self, last_id: str) -> Self:
@@ -279,11 +280,11 @@ class Stream(Call, Generic[R]):
         return self
 
     def events_of(self, item: R) -> Iterator[tuple[Any, str]]:
-        """Yield the body and the id of each event that stands for an item."""
+        """Yield the body and id of each server-sent event that encodes ``item``."""
         yield item, ""
 
     async def items_of(self, bodies: AsyncIterator[Any]) -> AsyncGenerator[R]:
-        """Yield the items that such bodies stand for."""
+        """Decode event bodies into items; the inverse of `events_of`."""
         async for body in bodies:
             yield body
 
@@ -292,24 +293,24 @@ class Perform(Protocol):
     """Executes an operation."""
 
     def __call__(self, op: Operation[R], /) -> Awaitable[R]:
-        """Return the result."""
+        """Execute an operation and return its result."""
         ...
 
 
 class Transport(Protocol):
-    """Takes operations to where they are executed."""
+    """Delivers operations to the node that executes them."""
 
     async def call(self, op: Operation[R]) -> R:
-        """Return the result."""
+        """Execute an operation and return its result."""
         ...
 
     def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
-        """Yield the results."""
+        """Execute a streaming operation and yield its results."""
         ...
 
 
 def declared_in(*modules: ModuleType) -> tuple[type[Call], ...]:
-    """Return the operations of some modules, in the order of their declarations."""
+    """Return the operations that ``modules`` declare, in declaration order."""
     return tuple(
         each
         for module in modules

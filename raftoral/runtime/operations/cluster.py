@@ -34,7 +34,7 @@ def _matching(pattern: str, what: str) -> Kind:
     def check(value: object) -> str:
         found = arguments.text(value)
         if not (re.fullmatch(pattern, found) and found.isprintable()):
-            raise ValueError(f"must be {what}")  # Not quoted: it may be a token, given by mistake.
+            raise ValueError(f"must be {what}")  # Do not quote the value: it may be a token.
         return found
 
     return Kind(check)
@@ -47,13 +47,13 @@ def _lifetime(value: object) -> object:
 
 
 def _token_id(value: object) -> str:
-    """A token itself is not sent: paths are logged."""
+    """Return a token's id, given the id or the token. The token must not be sent, because paths are logged."""
     found = arguments.name(value)
     return digest_of(found)[:12] if found.startswith("rft_") else found
 
 
 class Status(Operation[ClusterView], route="GET /v1/status", scope="read"):
-    """Show the state of the cluster, as this node knows it."""
+    """Show the state of the cluster, as this node sees it."""
 
 
 class Nodes(
@@ -63,9 +63,9 @@ class Nodes(
 
 
 class RemoveNode(Operation[None], route="POST /v1/nodes/{node}/remove", scope="admin"):
-    """Remove a node permanently, by number or name. The list of nodes shows the progress.
+    """Permanently remove a node, given by id or name. The list of nodes shows the progress.
 
-    `grace` is how long its running activities have to end, such as `10m`; an hour by default.
+    `grace` is how long its running activities have to finish, such as `10m`; one hour by default.
     """
 
     node: Annotated[int | str, Kind(_node)]
@@ -81,14 +81,14 @@ class SetReplicas(Operation[None], route="PUT /v1/replicas", scope="admin"):
 class Queues(
     Operation[list[QueueView]], route="GET /v1/queues", scope="read", response=responses.Queues
 ):
-    """List the queues, by name, with how many calls run and wait."""
+    """List the queues, sorted by name, with the numbers of running and waiting calls."""
 
 
 class PutQueue(Operation[None], route="PUT /v1/queues/{queue}", scope="operate"):
-    """Set the limits of a queue, at once and on all nodes.
+    """Set the limits of a queue, immediately and on all nodes.
 
-    null is no limit, and `per` is the period of the rate, such as `1m`. Changes with the same `request` take
-    effect once.
+    null means no limit. `per` is the period of the rate, such as `1m`. Requests with the same `request` id take
+    effect only once.
     """
 
     queue: NewId
@@ -100,20 +100,20 @@ class PutQueue(Operation[None], route="PUT /v1/queues/{queue}", scope="operate")
 
 
 class FinishUpgrade(Operation[None], route="POST /v1/upgrade/finish", scope="admin"):
-    """Enable what the newest release brought, once all nodes run it. No node can go back after that."""
+    """Enable the features of the newest release, once all nodes run it. No node can be downgraded afterwards."""
 
 
 class Backup(Stream[bytes], route="POST /v1/backup", scope="admin values"):
-    """Back up the whole cluster as it is now. The file has all secrets of the runs."""
+    """Back up the current state of the whole cluster. The file contains all data of the runs, including secrets."""
 
 
 class Metrics(Operation[str], route="GET /metrics", scope="read"):
-    """Return the metrics of this node, for Prometheus."""
+    """Return this node's metrics in the Prometheus text format."""
 
 
 # ------------------------------------------------------------------ access
 class AddToken(Operation[TokenView], route="POST /v1/tokens", scope="admin", body="TokenRequest"):
-    """Add a token. `digest` is the SHA-256, in hexadecimal digits, of a long random string, which is the token."""
+    """Add a token. The token is a long random string, and `digest` is its SHA-256 in hexadecimal."""
 
     digest: Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256, as 64 hexadecimal digits")]
     scopes: Annotated[Any, Kind(_scopes, list[str])]

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def _class() -> "type[stored.Definition]":
-    from raftoral.registry.definition import Definition  # Late: most commands do without it.
+    from raftoral.registry.definition import Definition  # Lazy import: the CLI rarely needs it.
 
     return Definition
 
@@ -77,10 +77,10 @@ class _Deployment(Operation[list[DefinitionView]]):
 class Deploy(
     _Deployment, route="POST /v1/definitions", scope="operate", response=responses.Definitions
 ):
-    """Deploy every workflow of a `.rwf` source. Error messages show `path` as the name of its file.
+    """Deploy every workflow in a `.rwf` source. Error messages show `path` as its file name.
 
-    With `percent`, new versions take that share of the new runs. The cluster rolls one back if more than
-    `max_failed` percent of its runs fail, once `min_runs` (20) have ended.
+    With `percent`, new versions receive only that share of new runs. The cluster rolls a version back if more
+    than `max_failed` percent of its runs fail or are parked, once `min_runs` (default: 20) have an outcome.
     """
 
     what: Annotated[str, Wire("source")]
@@ -93,10 +93,10 @@ class Deploy(
 class Amend(
     _Deployment, route="POST /v1/definitions/amend", scope="operate", response=responses.Definitions
 ):
-    """Replace the code of a deployed version; check it against the histories of its runs first.
+    """Replace the code of a deployed version. Check the new code against the histories of its runs first.
 
-    `definition` is in base64, and `instead_of` is the meaning hash of the code that it replaces. `signature`
-    (hexadecimal) is needed where nodes have a `deploy_key`.
+    `definition` is in base64, and `instead_of` is the meaning hash of the code to replace. `signature`
+    (hexadecimal) is required if the nodes have a `deploy_key`.
     """
 
     definition: Annotated[Any, _DEFINITION]
@@ -107,11 +107,12 @@ class Amend(
 class DeployAll(
     _Deployment, route="POST /v1/definitions/all", scope="operate", response=responses.Definitions
 ):
-    """Deploy several workflows (in base64), all or none.
+    """Deploy several workflows (in base64) atomically.
 
-    `checked_against` is empty, or has for each the meaning hash of the version that new runs took when it was
-    checked. `by`, `note` and what the `checks` found for each are kept. `signature` (hexadecimal) is needed where
-    nodes have a `deploy_key`. `percent`, `max_failed` and `min_runs` are as for a single source.
+    `checked_against` is empty, or holds for each workflow the meaning hash of the version that new runs used when
+    it was checked. `by`, `note` and each workflow's entry in `checks` are stored. `signature` (hexadecimal) is
+    required if the nodes have a `deploy_key`. `percent`, `max_failed` and `min_runs` work as when deploying a
+    single source.
     """
 
     definitions: Annotated[Any, list_of(_DEFINITION)]
@@ -131,7 +132,7 @@ class Missing(
     scope="operate",
     response=responses.Missing,
 ):
-    """Ask all nodes whether they could run workflows (in base64) that are not deployed yet."""
+    """Check on every node whether it could run the given workflows (in base64), before deploying them."""
 
     definitions: Annotated[Any, list_of(_DEFINITION)]
 
@@ -157,7 +158,7 @@ class Definition(
     scope="read",
     response=responses.StoredDefinition,
 ):
-    """Show a version with its source; `newest` is the one that new runs take."""
+    """Show a version with its source. `newest` selects the version that new runs use."""
 
     name: Name
     version: VersionOrNewest = None
@@ -174,7 +175,7 @@ class Definition(
 class Describe(
     Operation[WorkflowView], route="GET /v1/definitions/{name}/{version}/description", scope="read"
 ):
-    """Describe a version: its source, errors, JSON schemas and picture."""
+    """Describe a version: its source, errors, JSON schemas and diagram."""
 
     name: Name
     version: VersionOrNewest = None
@@ -187,9 +188,9 @@ class SetVersion(
     scope="operate",
     body="VersionRequest",
 ):
-    """Make a version `active`, `retiring` or `removed`. `percent` of the new runs take an active one.
+    """Make a version `active`, `retiring` or `removed`. An active version receives `percent` of new runs.
 
-    With a share, the cluster rolls it back if more than `max_failed` percent of at least `min_runs` runs fail.
+    The cluster rolls back a version with a share if more than `max_failed` percent of at least `min_runs` runs fail.
     """
 
     name: Name
@@ -205,9 +206,10 @@ class SetVersion(
 class CompareVersions(
     Operation[ComparisonView], route="GET /v1/definitions/{name}/{version}/comparison", scope="read"
 ):
-    """Compare a version with the one before, by the runs that started since its share was set.
+    """Compare a version with the previous one, over the runs started since its share was set.
 
-    `newest` is the newest version that is active or was rolled back. `max_failed` and `min_runs` replace its own limit.
+    `newest` selects the newest version that is active or was rolled back. `max_failed` and `min_runs` override
+    its failure limit.
     """
 
     name: Name

@@ -1,4 +1,4 @@
-"""The JSON objects of responses that are no views: most wrap a result in their first field."""
+"""Response objects other than views. Most of them wrap a result in their first field."""
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -20,20 +20,20 @@ K = TypeVar("K")
 
 @dataclass_transform(field_specifiers=(field,))
 def _response(kind: type[K]) -> type[K]:
-    """Make a dataclass that inherits `__eq__` and `__repr__`: every command would compile them otherwise."""
+    """Create a dataclass that inherits `__eq__` and `__repr__`. Compiling them would slow down every CLI command."""
     return dataclass(eq=False, repr=False)(kind)
 
 
 @_response
 class Missing(SimpleNamespace):
-    """For each definition and node, why the node could not run it; an empty text if it could."""
+    """For each definition and node, the reason that the node cannot run it; an empty string if it can."""
 
     missing: Public[list[dict[str, str]]]
 
 
 @_response
 class StoredDefinition(SimpleNamespace):
-    """A deployed version: its source, and all that is stored of it (base64)."""
+    """A deployed version: its source and its complete stored form (base64)."""
 
     name: Public[str]
     version: Public[int]
@@ -44,7 +44,7 @@ class StoredDefinition(SimpleNamespace):
 
 @_response
 class Queues(SimpleNamespace):
-    """The queues of the cluster, by name."""
+    """The queues of the cluster, sorted by name."""
 
     queues: Public[list[QueueView]]
 
@@ -58,14 +58,14 @@ class Definitions(SimpleNamespace):
 
 @_response
 class Counts(SimpleNamespace):
-    """Numbers of runs, the largest first."""
+    """Counts of runs, largest first."""
 
     counts: Public[list[CountView]]
 
 
 @_response
 class Runs(SimpleNamespace):
-    """Runs, newest first. Send ``after`` to get the next page; null means that this is the last."""
+    """Runs, newest first. Send ``after`` to fetch the next page; it is null on the last page."""
 
     runs: Public[list[RunView]]
     after: Public[str | None] = None
@@ -73,28 +73,28 @@ class Runs(SimpleNamespace):
 
 @_response
 class Schedules(SimpleNamespace):
-    """All schedules, by id."""
+    """All schedules, sorted by id."""
 
     schedules: Public[list[ScheduleView]]
 
 
 @_response
 class StartedRuns(SimpleNamespace):
-    """The ids of the runs that were started, or existed already."""
+    """The ids of the runs that were started or already existed."""
 
     runs: Public[list[str]]
 
 
 @_response
 class RetryResult(SimpleNamespace):
-    """The new generation of the run; it is running now."""
+    """The new generation of the run, which is now running."""
 
     generation: Public[int]
 
 
 @_response
 class UpdateResult(SimpleNamespace):
-    """The run's answer to an update. If it has not ``answered`` yet, send the same id again."""
+    """The run's response to an update. If ``answered`` is false, resend the update with the same id."""
 
     answered: Public[bool]
     value: Secret[Any] = None
@@ -109,16 +109,16 @@ class Nodes(SimpleNamespace):
 
 @_response
 class Accepted(SimpleNamespace):
-    """All is well: the cluster has stored the request, or the process runs."""
+    """Success: the cluster has stored the request or, for a liveness probe, the process is running."""
 
     ok: Public[bool] = True
 
 
 @_response
 class Health(SimpleNamespace):
-    """Whether this node can serve requests; ``reason`` says what it waits for, if it cannot.
+    """Whether this node can serve requests. If it cannot, ``reason`` says what it is waiting for.
 
-    ``node`` is 0 while the node has no number yet.
+    ``node`` is 0 until the node has an id.
     """
 
     ok: Public[bool]
@@ -159,7 +159,7 @@ class QueryResult(SimpleNamespace):
 class History(SimpleNamespace):
     """The events of a run, and the workflow version that it uses (``ir`` is in base64).
 
-    ``sha256`` is the digest of the stored bytes of all events, in their order.
+    ``sha256`` is the digest of the stored bytes of all events, in order.
     """
 
     run_id: Public[str]
@@ -177,10 +177,11 @@ class History(SimpleNamespace):
 
 @_response
 class ErrorDetails(SimpleNamespace):
-    """An error: a code that never changes, and a message that says what to do.
+    """An error: a stable code, and a message that says what to do.
 
-    An error of a workflow's own has a ``name``, and may have ``details``, the number of ``attempts``, ``where`` it
-    was raised and its ``traceback``. ``quoted`` is the part of the message that comes from a run, ``explanation`` the rest.
+    An error raised by a workflow has a ``name``, and may have ``details``, the number of ``attempts``, ``where``
+    it was raised and its ``traceback``. ``quoted`` is the part of the message that comes from a run, and
+    ``explanation`` is the rest.
     """
 
     code: Public[str]
@@ -196,20 +197,20 @@ class ErrorDetails(SimpleNamespace):
 
 @_response
 class ErrorResponse(SimpleNamespace):
-    """The body of every answer that reports an error."""
+    """The body of every error response."""
 
     error: Public[ErrorDetails]
 
 
 @_response
 class Tokens(SimpleNamespace):
-    """All tokens, the oldest first."""
+    """All tokens, oldest first."""
 
     tokens: Public[list[TokenView]]
 
 
 @_response
 class Revoked(SimpleNamespace):
-    """The nodes that have not confirmed it yet."""
+    """The nodes that have not confirmed the revocation yet."""
 
     unconfirmed: Public[list[int]]

@@ -53,10 +53,10 @@ MailName = Annotated[str, Kind(lambda value: arguments.name(arguments.key(value)
 class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView):
     """Start a run. `policy` says what happens if a run with this id exists.
 
-    `input` is an object of the workflow's parameters, or a list in their order. `policy` is `join`, `reject` or
-    `retry_failed`. Starts with the same `request` start one run. With `wait_ms` the response comes when the run
-    has ended, or after that time. In a `queue` the run waits for its turn; `key` is what the queue counts by, and
-    `priority` is from 1, which goes first, to 9.
+    `input` is an object of the workflow's parameters, or a list of them in order. `policy` is `join`, `reject` or
+    `retry_failed`. Requests with the same `request` id start only one run. With `wait_ms`, the response is sent
+    when the run ends or that time has passed. With `queue`, the run waits until the queue admits it; `key`
+    selects the per-key limit, and `priority` ranges from 1 (first) to 9.
     """
 
     workflow: Annotated[Name, Wire("name")]
@@ -69,14 +69,14 @@ class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView
     queue: QueueName = None
     key: Annotated[Any, Kind(_queue_key)] = ""
     priority: Annotated[int, whole(1, PRIORITY_LAST)] = PRIORITY
-    # The input is the plain form of one object, and not the arguments themselves.
+    # Whether the input is one object in plain form, rather than the collection of arguments.
     single: Annotated[bool, Wire("raftoral-single-input", header=True)] = False
-    # The caller's own workflow, which must be what is deployed; from another process `VERSION:MEANING_HASH`.
+    # The caller's own workflow, which must match the deployed code. Remote callers send `VERSION:MEANING_HASH`.
     code: Annotated[Any, Kind(lambda value: value), Wire("")] = None
     code_hash: Annotated[str, Wire("raftoral-code", header=True)] = ""
-    # The limits that the caller's `Queue` declares, as `Limits` writes them.
+    # The limits that the caller's `Queue` declares, in the string form of `Limits`.
     queue_limits: Annotated[str, Wire("raftoral-queue-limits", header=True)] = ""
-    # How long to wait until the run has ended or is parked. A header, since release 0.3 rejects new fields.
+    # How long to wait for the run to end or be parked. A header, because release 0.3 rejects new fields.
     result_ms: Annotated[int, Wire("raftoral-result-ms", header=True)] = 0
 
     def with_ids(self, unique: Callable[[], str]) -> Self:
@@ -102,8 +102,9 @@ class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView
 class List(Operation[list[RunView]], route="GET /v1/runs", scope="read", response=responses.Runs):
     """List runs, newest first.
 
-    after is that of the previous response, or the id of the run that the page follows. attributes is a JSON object that maps the path of a
-    searchable cell to its value. where is a filter such as `error == "Timeout" or age > 2h`.
+    `after` is the `after` of the previous response, or the id of the last run of the previous page. `attributes`
+    is a JSON object that maps the paths of searchable checkpoints to required values. `where` is a filter such as
+    `error == "Timeout" or age > 2h`.
     """
 
     status: Annotated[str | None, one_of(*get_args(views.Status))] = None
@@ -126,7 +127,7 @@ class Count(
     scope="read",
     response=responses.Counts,
 ):
-    """Count runs by status, workflow, version or step (by=status,workflow). where is a filter."""
+    """Count runs by status, workflow, version or step (`by=status,workflow`). `where` is a filter."""
 
     by: Annotated[Any, Kind(_dimensions, str, ",".join)] = ()
     where: Filter = ""
@@ -134,7 +135,7 @@ class Count(
 
 
 class Attention(Operation[views.AttentionView], route="GET /v1/attention", scope="read"):
-    """List what needs a person, one row for each cause."""
+    """List the runs that need attention, grouped by cause."""
 
     slow = True
 
@@ -142,7 +143,7 @@ class Attention(Operation[views.AttentionView], route="GET /v1/attention", scope
 class Changes(
     Stream[list[RunView]], route="GET /v1/changes", scope="read", response=responses.Runs
 ):
-    """Stream the newest runs that match a filter (event `runs`): now, and at most once a second if they change."""
+    """Stream the newest runs that match a filter (event `runs`): now, then after changes, at most once a second."""
 
     where: Filter = ""
     limit: Limit = 50
@@ -158,9 +159,10 @@ class Changes(
 
 
 class Stops(Operation[views.ReplayView], route="GET /v1/runs/{id}/stops", scope="read"):
-    """Replay a run: its places and values after the events first to last.
+    """Replay a run, and return its code positions and values after each event from `first` to `last`.
 
-    They count from 1, and are at most 200; the default is the newest. whole=1 does not shorten the values of the first.
+    Events are counted from 1, and at most 200 can be requested; the default is only the newest. With `whole=1`,
+    the values at the first stop are returned at greater length.
     """
 
     id: RunId
@@ -173,8 +175,8 @@ class Stops(Operation[views.ReplayView], route="GET /v1/runs/{id}/stops", scope=
 class Show(Operation[RunView], route="GET /v1/runs/{id}", scope="read"):
     """Show a run.
 
-    With wait_ms the response comes when the run has ended (or_parked=1: or is parked), or after that time.
-    local=1 reads this node's own copy, which may be old.
+    With `wait_ms`, the response is sent when the run ends (with `or_parked=1`, also when it is parked) or that
+    time has passed. `local=1` reads this node's replica, which may be stale.
     """
 
     id: RunId
@@ -187,7 +189,7 @@ class Show(Operation[RunView], route="GET /v1/runs/{id}", scope="read"):
 
 
 class Watch(Stream[RunView], route="GET /v1/runs/{id}/watch", scope="read"):
-    """Stream the state of a run (event `run`), now and after each change, until the run has ended."""
+    """Stream the state of a run (event `run`), now and after each change, until the run ends."""
 
     id: RunId
     wait_ms: int | None = None
@@ -202,14 +204,14 @@ class History(
 ):
     """Return the history of a run.
 
-    local=1 reads this node's own copy, which may be old. generation selects an earlier one, if the run was
-    started again or retried.
+    `local=1` reads this node's replica, which may be stale. `generation` selects an earlier generation of a run
+    that was restarted or retried.
     """
 
     id: RunId
     local: bool = False
     generation: int | None = None
-    exact = False  # It may have more items than a packed list can, and its events are exact in JSON too.
+    exact = False  # A history can exceed the item limit of a packed list, and JSON preserves its events too.
 
     def response_of(self, result: HistoryView) -> responses.History:
         events = _events(0, result.times, result.events)
@@ -248,7 +250,7 @@ def _events(first: int, times: list[int], events: list[bytes]) -> list[_Event]:
 
 
 def _event(position: int, at: int, data: bytes) -> _Event:
-    # Late, because clients do without them.
+    # Lazy imports: clients do not need them.
     from raftoral.replay.describe import describe
     from raftoral.replay.history import decode
 
@@ -266,9 +268,9 @@ def _stored(event: responses.HistoryEvent) -> bytes:
 class Follow(
     Stream[Steps], route="GET /v1/runs/{id}/events", scope="read", response=responses.StreamedEvent
 ):
-    """Stream the history of a run (event `step`) until the run has ended.
+    """Stream the history of a run (event `step`) until the run ends.
 
-    Last-Event-ID, or generation and position, say where to start.
+    The header `Last-Event-ID`, or `generation` and `position`, say where to start.
     """
 
     id: RunId
@@ -305,7 +307,7 @@ class Query(
     scope="read values",
     response=responses.QueryResult,
 ):
-    """Run a query on the state of a run. consistent=1 includes every change before the request."""
+    """Run a query on the state of a run. With `consistent=1`, it sees every change made before the request."""
 
     run_id: RunId
     query: Name
@@ -314,7 +316,7 @@ class Query(
 
 # ------------------------------------------------------------------ sending
 class Signal(Operation[None], route="POST /v1/runs/{id}/signals/{name}", scope="act"):
-    """Send a signal to a run. A signal that is sent again with the same id is ignored."""
+    """Send a signal to a run. Signals with the same `id` are delivered only once."""
 
     run_id: RunId
     signal: MailName
@@ -332,7 +334,7 @@ class Update(
     scope="act",
     response=responses.UpdateResult,
 ):
-    """Send an update to a run and wait for its result, for at most `wait_ms`. The run handles the same id once."""
+    """Send an update to a run and wait up to `wait_ms` for its result. The same `id` is handled only once."""
 
     run_id: RunId
     update: MailName
@@ -364,7 +366,7 @@ class Update(
 
 # ------------------------------------------------------------------ controlling
 class Change(Operation[None]):
-    """The `reason` is recorded. Changes with the same `request` take effect once."""
+    """The `reason` is recorded. Requests with the same `request` id take effect only once."""
 
     id: RunId
     reason: Reason = ""
@@ -379,13 +381,14 @@ class Cancel(Change, route="POST /v1/runs/{id}/cancel", scope="operate", body="R
 class Terminate(
     Change, route="POST /v1/runs/{id}/terminate", scope="operate", body="ReasonRequest"
 ):
-    """Terminate a run at once, without cleaning up."""
+    """Terminate a run immediately, without cleaning up."""
 
 
 class Skip(Operation[None], route="POST /v1/runs/{id}/skip", scope="operate"):
     """Skip a compensation that cannot succeed. The run continues as if it had completed.
 
-    `step` is its path, such as `undo/payment`. Changes with the same `request` take effect once.
+    `step` is the compensation's path, such as `undo/payment`. Requests with the same `request` id take effect
+    only once.
     """
 
     id: RunId
@@ -400,9 +403,9 @@ class Pause(Change, route="POST /v1/runs/{id}/pause", scope="operate", body="Rea
 
 
 class Migrate(Operation[None], route="POST /v1/runs/{id}/migrate", scope="operate"):
-    """Migrate a live run to another version, if its history replays on it.
+    """Migrate a live run to another version, if that version can replay its history.
 
-    `other_undo` accepts that completed steps would be compensated differently.
+    `other_undo` allows the migration even if completed steps would be compensated differently.
     """
 
     run_id: RunId
@@ -411,7 +414,7 @@ class Migrate(Operation[None], route="POST /v1/runs/{id}/migrate", scope="operat
 
 
 class Resume(Operation[None], route="POST /v1/runs/{id}/resume", scope="act"):
-    """Resume a paused run. Changes with the same `request` take effect once."""
+    """Resume a paused run. Requests with the same `request` id take effect only once."""
 
     id: RunId
     request: RequestId = None
@@ -423,8 +426,8 @@ class Retry(
 ):
     """Retry a run that did not complete, from the step that failed.
 
-    `generation` is the one that failed; with it, sending the request again changes nothing. With `new_keys`
-    every step that is attempted again gets a new idempotency key.
+    Pass the `generation` that failed to make the request idempotent. With `new_keys`, every retried step receives
+    a new idempotency key.
     """
 
     id: RunId
@@ -439,7 +442,7 @@ class Retry(
 
 
 class Fork(Operation[str], route="POST /v1/runs/{id}/fork", scope="operate", response=RunView):
-    """Start a new run with the first `position` events of this one, on the same or another version."""
+    """Start a new run from the first `position` events of this run, on the same or another version."""
 
     id: RunId
     position: Annotated[int, whole(1)]

@@ -52,11 +52,11 @@ class ListSchedules(
     scope="read",
     response=responses.Schedules,
 ):
-    """List the schedules, by id."""
+    """List the schedules, sorted by id."""
 
 
 class DropSchedule(Operation[None], route="DELETE /v1/schedules/{id}", scope="operate"):
-    """Delete a schedule, if it still has this revision. Its runs continue."""
+    """Delete a schedule; with `revision`, only if it still has that revision. Its runs continue."""
 
     id: NewId
     revision: int | None = None
@@ -84,7 +84,7 @@ class PauseSchedule(
 class ResumeSchedule(
     Operation[None], route="POST /v1/schedules/{id}/resume", scope="operate", body="ResumeRequest"
 ):
-    """Resume a paused schedule, from now on."""
+    """Resume a paused schedule from the current time."""
 
     id: NewId
     request: RequestId = None
@@ -98,7 +98,7 @@ class TriggerSchedule(
     response=responses.StartedRuns,
     body="TriggerRequest",
 ):
-    """Start a run of a schedule now. `at` is the time in its id; the same time starts one run only."""
+    """Start a run of a schedule now. `at` is the time in the run's id; the same time starts only one run."""
 
     id: NewId
     at: CalendarTime | None = None
@@ -120,7 +120,7 @@ class BackfillSchedule(
     response=responses.StartedRuns,
     body="BackfillRequest",
 ):
-    """Start the runs that a schedule has from start to end, both included; at most 1,000."""
+    """Start the runs that a schedule would have started from `start` to `end`, inclusive; at most 1,000."""
 
     id: NewId
     start: CalendarTime

@@ -1,9 +1,9 @@
-"""When a schedule is due: at the times of a cron expression, or at every interval; the only cronsim.
+"""Computes when a schedule is due, from a cron expression or an interval. The only module that uses cronsim.
 
-Owns nothing. Only a group's leader asks, and the answer goes into the log, because the rules
-of time zones differ between nodes and change with time.
+`apply` never calls this. The computed times are written to the log instead, because time zone rules differ
+between nodes and change over time.
 
-Source: the cron of Debian, also for the hours that a change of the clock skips or repeats.
+The behaviour follows Debian's cron, including for the hours that a clock change skips or repeats.
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ _NICKNAMES: Final = {
 class Calendar:
     """The times of one schedule: ``Calendar("0 9 * * MON-FRI", "Europe/Berlin")``.
 
-    ``when`` is a cron expression of five fields (or six, the first being seconds), one of
-    ``@hourly``, ``@daily``, ``@weekly``, ``@monthly`` and ``@yearly``, or ``every 15m``, counted from
-    1970 in UTC, with ``every 1h offset 5m`` five minutes later. `UsageError` for anything else.
+    ``when`` is a cron expression with five fields (or six, with seconds first); one of ``@hourly``, ``@daily``,
+    ``@weekly``, ``@monthly`` and ``@yearly``; or an interval such as ``every 15m``, counted from 1970 in UTC.
+    ``every 1h offset 5m`` shifts the interval by five minutes. Anything else raises `UsageError`.
 
-    A time that a change of the clock skips comes as soon as the clock goes on; one that comes twice
-    comes the first time. An expression whose minute or hour starts with ``*`` matches whatever the clock shows:
-    nothing in a skipped hour, and twice in a repeated one.
+    A time that a clock change skips fires right after the change, and a repeated time fires only at its first
+    occurrence. But an expression whose minute or hour starts with ``*`` follows the wall clock: it never fires in
+    a skipped hour, and fires twice in a repeated one.
     """
 
     def __init__(self, when: str, zone: str = "UTC") -> None:
@@ -81,7 +81,7 @@ class Calendar:
             ) from None
 
     def check_new(self) -> None:
-        """Raise `UsageError` for what only a schedule that is stored already may say."""
+        """Raise `UsageError` for syntax that is accepted only in schedules that are already stored."""
         if self._every and _MONTHS.search(self._cron):
             raise UsageError(
                 f"{self._cron!r} is ambiguous: write m for minutes, or for months '@monthly' or a cron "
@@ -93,18 +93,18 @@ class Calendar:
         return self._cron.capitalize() if self._every else CronSim(self._cron, EPOCH).explain()
 
     def after(self, moment: Millis) -> Millis | None:
-        """Return the first time after ``moment`` (milliseconds since 1970); None if there is none."""
+        """Return the first time after a timestamp (milliseconds since 1970), or None if there is none."""
         return next(self._times(moment), None)
 
     def between(self, start: Millis, end: Millis, limit: int) -> list[Millis]:
-        """Return the times from ``start`` to ``end``, both included, the first ``limit`` of them."""
+        """Return the first ``limit`` times from ``start`` to ``end``, inclusive."""
         times = takewhile(lambda time: time <= end, self._times(Millis(start - 1)))
         return list(islice(times, limit))
 
     def newest(self, end: Millis, count: int) -> Millis:
-        """Return a moment from which on about ``count`` times come until ``end``; 0 if fewer do.
+        """Return the timestamp at which about the last ``count`` times up to ``end`` start; 0 if there are fewer.
 
-        Backwards, a change of the clock may be counted otherwise than forwards.
+        The count is approximate, because a backward search may treat a clock change differently from a forward one.
         """
         if self._every is not None:
             return Millis(max(0, end - self._every[0] * count + 1))
@@ -115,7 +115,7 @@ class Calendar:
         return Millis(0)
 
     def _times(self, moment: Millis) -> Iterator[Millis]:
-        """Yield the times after ``moment``, up to the last one that can be stored."""
+        """Yield the times after a timestamp, up to the last time that can be stored."""
         times = self._intervals(moment) if self._every is not None else self._marks(moment)
         return takewhile(lambda time: time <= DUE_MAX, times)
 
@@ -126,21 +126,24 @@ class Calendar:
         return map(Millis, count(first, span))
 
     def _marks(self, moment: Millis) -> Iterator[Millis]:
-        with suppress(OverflowError):  # the year 10000
+        with suppress(OverflowError):  # Reached the year 10000.
             for found in self._matches(moment // 1000 * 1000):
                 if found > moment:
                     yield (moment := Millis(found))
 
     def _matches(self, second: int) -> Iterator[int]:
-        """Yield the matching times in order, from ``second`` or a little before, perhaps one twice.
+        """Yield the matching times in order, starting at ``second`` or slightly earlier. Duplicates are possible.
 
-        cronsim only gets wall times: its own handling of zones differs by the number of fields, and drops `fold`.
+        cronsim receives only naive wall times: its own time zone handling depends on the number of fields, and
+        drops `fold`.
         """
         *_, minute, hour = self._cron.split()[:-3]
         is_fixed = not (minute.startswith("*") or hour.startswith("*"))
         start = self._wall(second)
         first, again = self._readings(start)
-        if second == first < again:  # The clock is about to show earlier times once more.
+        if (
+            second == first < again
+        ):  # The clock is about to be set back, so earlier wall times will recur.
             start -= timedelta(milliseconds=again - first)
         repeated: deque[int] = deque()
         for wall in CronSim(self._cron, start):
@@ -151,22 +154,22 @@ class Calendar:
                 yield first
                 if first < again and not is_fixed:
                     repeated.append(again)
-            elif is_fixed:  # Skipped: the clock jumps over it between its two readings.
+            elif is_fixed:  # A skipped time: find the clock change between its two readings.
                 seconds = range(again, first + 1, 1000)
                 yield seconds[bisect_left(seconds, wall, key=self._wall)]
 
     def _wall(self, moment: int) -> datetime:
-        """Return what the clock of the zone shows at a moment."""
+        """Convert a timestamp to the naive wall time in the schedule's zone."""
         return instant_of(moment).astimezone(self._zone).replace(tzinfo=None, fold=0)
 
     def _readings(self, wall: datetime) -> tuple[int, int]:
-        """Return a wall time by the offsets before and after a change of the clock (PEP 495)."""
+        """Return a wall time's two timestamps, under the offsets before and after a clock change (PEP 495)."""
         before, after = (wall.replace(tzinfo=self._zone, fold=fold) for fold in (0, 1))
         return millis_since_epoch(before), millis_since_epoch(after)
 
 
 def warning_of(when: str, zone: str) -> str:
-    """Return how the times of a valid schedule differ from what it seems to say; empty if they do not."""
+    """Return a warning if a valid schedule's times differ from what it appears to say; otherwise an empty string."""
     if not when.strip().lower().startswith("every"):
         fields = when.split()
         for field, (unit, size) in zip(fields[::-1], _FIELD_SIZES[::-1], strict=False):
@@ -198,7 +201,7 @@ def _zone_of(name: str) -> tzinfo:
 
 
 def _every(text: str) -> tuple[int, int]:
-    """Return span and offset in milliseconds."""
+    """Parse an interval, and return its length and offset in milliseconds."""
     matched = _EVERY.fullmatch(text.lower())
     if matched is None:
         raise UsageError(f"{text!r} is not a schedule; write 'every 15m' or 'every 1h offset 5m'")

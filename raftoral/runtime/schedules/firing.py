@@ -1,10 +1,10 @@
-"""Lets schedules fire, for each group that this node leads.
+"""Fires the schedules of the groups that this node leads.
 
-Owns no schedule and no time: both stand in the group's state, so another leader goes on where this
-one stopped. It looks at what is due, works out the time after that, and proposes both; the group
-takes each time once. The rule it keeps: after a standstill the missed times within the schedule's
-window, the newest 1,000 of them, are proposed in order; what came before is passed over in one step,
-and counted, however long the standstill was.
+Schedules and their due times are in the group's state, so a new leader continues where the old one stopped. The
+leader finds each due time, computes the following one, and proposes both; the group accepts each time only once.
+
+After downtime, the newest 1,000 missed times within the schedule's catch-up window are proposed in order. All
+earlier ones are skipped and counted in one command, however long the downtime was.
 """
 
 from __future__ import annotations
@@ -30,45 +30,45 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.schedules")
 
 MANY_MAX: Final = 256
-"""How many times go into one entry."""
+"""The maximum number of commands in one log entry."""
 
 LOOK_S: Final = 1.0
-"""How soon the group's clock is looked at again, at the latest: it may jump."""
+"""The longest sleep before the group's clock is read again, because it may jump."""
 
 PAUSE_S: Final = 0.2
-"""How soon it is tried again after times were not taken."""
+"""The delay before retrying after the group rejected a command."""
 
 
 class ScheduleRunner:
-    """The schedules of the groups that this node leads; all methods belong to the node's loop."""
+    """Runs one firing loop for each group that this node leads. Call all methods on the node's loop."""
 
     def __init__(self, routing: Routing, now: Callable[[GroupId], Millis]) -> None:
-        """``now`` returns the clock of a group, as well as this node knows it."""
+        """``now`` returns this node's estimate of a group's clock."""
         self._routing = routing
         self._now = now
         self._led: dict[GroupId, _Clockwork] = {}
 
     def leads(self, group: GroupId, leads: bool) -> None:
-        """Begin or stop to let the schedules of a group fire."""
+        """Start or stop firing the schedules of a group."""
         if leads:
             self._led[group] = _Clockwork(group, self._routing, self._now)
         elif group in self._led:
             self._led.pop(group).close()
 
     def changed(self, group: GroupId) -> None:
-        """Look again at when the schedules of a group are due."""
+        """Recheck when the schedules of a group are due."""
         if group in self._led:
             self._led[group].changed()
 
     def close(self) -> None:
-        """Stop."""
+        """Stop all firing loops."""
         for each in self._led.values():
             each.close()
         self._led.clear()
 
 
 class _Clockwork:
-    """The schedules of one group."""
+    """The task that fires the schedules of one group."""
 
     def __init__(self, group: GroupId, routing: Routing, now: Callable[[GroupId], Millis]) -> None:
         self._group = group
@@ -76,15 +76,15 @@ class _Clockwork:
         self._now = now
         self._changed = asyncio.Event()
         self._unread: set[tuple[str, int]] = set()
-        """Schedules (and revisions) whose times cannot be read here; each is reported once."""
+        """The (schedule, revision) pairs whose calendar this node cannot parse. Each is logged once."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def changed(self) -> None:
-        """Look again."""
+        """Wake the task to recheck the due times."""
         self._changed.set()
 
     def close(self) -> None:
-        """Stop."""
+        """Cancel the task."""
         self._task.cancel()
 
     async def _run(self) -> None:
@@ -102,7 +102,7 @@ class _Clockwork:
                     await self._changed.wait()
 
     async def _fire(self) -> float | None:
-        """Propose what is due; return for how many seconds there is nothing to do. None: until a change."""
+        """Propose the due times. Return the seconds to sleep, or None to sleep until a schedule changes."""
         if commands := self._due():
             self._routing.check_room(self._group)
             result = await self._routing.propose(self._group, Many(commands).encode())
@@ -117,7 +117,7 @@ class _Clockwork:
         return pause
 
     def _due(self) -> list[bytes]:
-        """Return the commands for times that have come, at most 256."""
+        """Return the commands for the times that are due, at most `MANY_MAX`."""
         state, now = self._routing.state(self._group), self._now(self._group)
         commands: list[bytes] = []
         for due, schedule in schedules.by_due(state):
@@ -152,13 +152,13 @@ class _Clockwork:
 
 
 def _newest(calendar: Calendar, due: Millis, now: Millis) -> Millis:
-    """Return from when on missed times are made up for, counted from the newest."""
+    """Return the timestamp from which missed times are caught up, so that only the newest ones fire."""
     missed = calendar.between(due, now, schedules.MISSED_MAX + 1)
     return calendar.newest(now, schedules.MISSED_MAX) if len(missed) > schedules.MISSED_MAX else due
 
 
 def _passed_over(known: Schedule, calendar: Calendar, due: Millis, first: Millis) -> Fired:
-    """Return the command that leaves out the times from ``due`` until before ``first``."""
+    """Return the command that skips the times from ``due`` up to, but not including, ``first``."""
     next_at = calendar.after(Millis(first - 1)) or Millis(0)
     last = min(first - 1, known.plan.end_at or first)
     missed = calendar.between(due, Millis(last), schedules.MISSED_MAX)

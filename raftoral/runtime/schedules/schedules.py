@@ -1,8 +1,8 @@
-"""Schedules, on any node: stored, shown, changed; and their times, worked out from the calendar.
+"""Handles requests to create, show, change, trigger and backfill schedules, on any node.
 
-Owns the requests. The node that gets a request works out the next time, once, and sends it to the
-schedule's group; what the group has recorded holds (`raftoral.machines.schedules`). The leader of
-the group fires schedules: `raftoral.runtime.schedules.firing`.
+The node that receives a request computes the next due time once and proposes it to the schedule's group, whose
+record is authoritative (`raftoral.machines.schedules`). The group's leader fires the schedules: see
+`raftoral.runtime.schedules.firing`.
 """
 
 from __future__ import annotations
@@ -55,21 +55,21 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.schedules")
 
 PAGE_MAX: Final = 100
-"""How many schedules travel in one message."""
+"""The maximum number of schedules in one peer message."""
 
 RECENT: Final = 7
 
 TRIES_MAX: Final = 5
-"""How often a change is tried on a schedule that others change too."""
+"""How often a change is attempted when it conflicts with concurrent changes."""
 
 SKEW_MS: Final = 2_000
-"""How far the clock of a caller may be ahead of the cluster's when it names the present."""
+"""How far ahead of the cluster's clock a caller's idea of "now" may be."""
 
 _TIME: Final = re.compile(r"[0-9-]+T[0-9:.]+Z")
 
 
 class Schedules:
-    """The schedules as one node can show and change them."""
+    """One node's operations on schedules."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class Schedules:
         now: Callable[[], Millis],
         unique: Callable[[], str],
     ) -> None:
-        """``now`` is the cluster's clock, as well as this node knows it; ``unique`` makes ids."""
+        """``now`` returns this node's estimate of the cluster's clock; ``unique`` generates ids."""
         self._routing = routing
         self._starts = starts
         self._lookup = lookup
@@ -90,9 +90,9 @@ class Schedules:
         routing.serve("schedule.live", self._serve_live)
         routing.serve("schedule.list", self._serve_list)
 
-    # -------------------------------------------------------------- looking
+    # -------------------------------------------------------------- reading
     async def show(self, schedule: str) -> ScheduleView:
-        """Return a schedule as it stands; `UnknownSchedule` if there is none."""
+        """Return the current state of a schedule. Raises `UnknownSchedule`."""
         group = self._routing.group_of(runs.check_run_id(schedule))
         if not self._routing.is_here(group):
             return _view_of(await self._routing.ask(group, "schedule.show", [schedule]))
@@ -117,7 +117,7 @@ class Schedules:
         return (await self.show(schedule)).plain()
 
     async def all(self) -> list[ScheduleView]:
-        """Return the schedules of all groups, by id."""
+        """Return the schedules of all groups, sorted by id."""
         found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
         views = [await self._opened(view) for view in chain.from_iterable(found)]
         views.sort(key=lambda view: view.id)
@@ -135,7 +135,7 @@ class Schedules:
         return [RecentView(*each) for each in sorted(chain.from_iterable(found))[-RECENT:]]
 
     async def _serve_recent(self, groups: list[GroupId], schedule: str) -> Value:
-        """The id of a schedule's run ends with its time, so the last ids are the newest runs."""
+        """Return a schedule's newest runs. Their ids end with the scheduled time, so the last ids are the newest."""
         self._routing.check_here(groups)
         state = self._routing.state
         ids = merge(*(runs.last_ids(state(each), f"{schedule}@") for each in groups), reverse=True)
@@ -166,9 +166,9 @@ class Schedules:
 
     # -------------------------------------------------------------- changing
     async def put(self, schedule: str, spec: SpecView) -> ScheduleView:
-        """Store a schedule, in place of the one that has this id; return it as it stands then.
+        """Create or replace a schedule, and return its new state.
 
-        Its workflow has to be deployed and the input has to fit it, as it is now.
+        The workflow must be deployed, and the input must be valid for its current definition.
         """
         runs.check_run_id(schedule)
         self._routing.check_room(self._routing.group_of(schedule))
@@ -191,12 +191,12 @@ class Schedules:
         )
 
     def _tracks(self, spec: SpecView) -> bool:
-        """Return whether a schedule has to know all its live runs, and its group can."""
+        """Return whether a schedule must track all its live runs, and the cluster's format allows that."""
         is_upgraded = self._routing.supports("reportend")
         return is_upgraded and spec.overlap != schedules.ALLOW
 
     async def _live(self, schedule: str) -> list[str]:
-        """Return the newest live runs with ids of a schedule, which need not exist."""
+        """Return the ids of a schedule's newest live runs. The schedule itself need not exist."""
 
         async def ask(node: NodeId, groups: list[GroupId]) -> Any:
             if node == self._routing.node:
@@ -228,7 +228,7 @@ class Schedules:
             return None
 
     async def _stored(self, spec: SpecView) -> Spec:
-        """Return what is stored of a schedule, checked as far as it can be today."""
+        """Validate a spec against the currently deployed workflow, and return its stored form."""
         encryption = self._routing.encryption
         if encryption.is_on:
             await encryption.agreed()
@@ -256,24 +256,24 @@ class Schedules:
         )
 
     def _next(self, spec: Spec) -> Millis:
-        """Return the first time from now, and from the schedule's start, on; 0 if there is none."""
+        """Return the first time that is after now and not before the schedule's start; 0 if there is none."""
         behind = max(self._now(), spec.start_at - 1)
         return Calendar(spec.when, spec.zone).after(Millis(behind)) or Millis(0)
 
     async def pause(self, schedule: str, reason: str, request: str | None = None) -> None:
-        """Stop a schedule from firing; the same ``request`` does so once."""
+        """Pause a schedule. Takes effect only once per ``request`` id."""
         await self._say(schedule, PauseSchedule(schedule, reason, request or self._unique()))
 
     async def resume(self, schedule: str, request: str | None = None) -> None:
-        """Let a paused schedule fire again, from now on; the same ``request`` does so once."""
+        """Resume a paused schedule from the current time. Takes effect only once per ``request`` id."""
         view = await self.show(schedule)
         next_at = self._next(await self._stored(view.spec))
         await self._say(schedule, ResumeSchedule(schedule, next_at, request or self._unique()))
 
     async def drop(self, schedule: str, revision: int | None = None) -> None:
-        """Remove a schedule; one that is not there is fine.
+        """Delete a schedule, if it exists.
 
-        `ScheduleConflict` if it is not at ``revision`` any more; None is the one that it is at now.
+        Raises `ScheduleConflict` if it is no longer at ``revision``; None means its current revision.
         """
         if revision is None:
             known = await self._known(schedule)
@@ -283,7 +283,7 @@ class Schedules:
         await self._say(schedule, DropSchedule(schedule, Index(revision)))
 
     async def trigger(self, schedule: str, at: int | None) -> RunId:
-        """Start a run now, also beside others; return its id. The same moment ``at`` is one run."""
+        """Start a run now, regardless of overlap, and return its id. The same ``at`` starts only one run."""
         moment = Millis(at) if at is not None else self._now()
         if moment < 0:
             raise UsageError("the moment that names a run is not before 1970")
@@ -293,7 +293,7 @@ class Schedules:
         return (await self._appeared(schedule, [moment]))[0]
 
     async def _check_unused(self, schedule: str, moment: Millis) -> None:
-        """Refuse a moment ahead that the schedule needs for a run of its own; wait for one that is near."""
+        """Refuse a future time at which the schedule itself is due. If it is within `SKEW_MS`, wait for it instead."""
         spec = (await self.show(schedule)).spec
         if not Calendar(spec.when, spec.zone).between(moment, moment, 1):
             return
@@ -305,10 +305,10 @@ class Schedules:
         await asyncio.sleep(ahead / 1_000)
 
     async def backfill(self, schedule: str, start: int, end: int) -> list[RunId]:
-        """Start a run for each time of a schedule from ``start`` to ``end``; return their ids.
+        """Start a run for each of a schedule's times from ``start`` to ``end``, and return their ids.
 
-        Times whose runs there were already start none. Those that have not come are left to the schedule.
-        `LimitExceeded` above 1,000.
+        Times that already have a run start no new one. Future times are left to the schedule. Raises
+        `LimitExceeded` for more than 1,000 times.
         """
         if start > self._now() + SKEW_MS:
             raise UsageError(
@@ -330,7 +330,7 @@ class Schedules:
         return await self._appeared(schedule, await self._start(schedule, times))
 
     async def _appeared(self, schedule: str, times: list[Millis]) -> list[RunId]:
-        """Return the runs of some times once they are there: starts travel from one group to another."""
+        """Wait until the runs for ``times`` exist, and return their ids. Their starts travel between groups."""
         found = [schedules.run_id_of(schedule, at) for at in times]
         for run_id in found:
             if not await self._lookup.appeared(run_id, self._routing.timeout_s):
@@ -343,7 +343,7 @@ class Schedules:
     async def _start(
         self, schedule: str, times: Callable[[ScheduleView], list[Millis]]
     ) -> list[Millis]:
-        """Start the runs of some times; a run's id is its time, so doing it twice starts none twice."""
+        """Start the runs for some times. Idempotent, because a run's id contains its time."""
         self._routing.check_room(self._routing.group_of(schedule))
         for _ in range(TRIES_MAX):
             view = await self.show(schedule)

@@ -1,7 +1,7 @@
-"""How many runs there are, and which of them need a person. No run is read for a count, unless there is a filter.
+"""Counts runs, and finds the ones that need attention. Counting reads no runs unless there is a filter.
 
-Groups count what they store: status, version, and why a run has stopped. Only a replay knows at which step a live run
-stands, so each owner counts that in memory.
+Groups keep counters for what they store: status, version, and why a run stopped. The current step of a live run
+is known only from replaying it, so each owner counts steps in memory.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ SLICE: Final = 100
 CAUSES_MAX: Final = 100
 EXAMPLES: Final = 5
 KINDS: Final = ("failed", "parked", "failing", "waits", "paused")
-"""What needs a person, the most urgent first."""
+"""The kinds of cause that need attention, most urgent first."""
 
 
 class Counts:
-    """The counts of one node; all methods belong to the node's loop."""
+    """One node's counting service. Call all methods on the node's loop."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class Counts:
         routing.serve("run.waits", self._own_stands)
 
     async def count(self, by: list[str], where: str) -> list[CountView]:
-        """Return the counts of the whole cluster, the largest first; see `Node.count`."""
+        """Return the counts of the whole cluster, largest first; see `Node.count`."""
         if "step" in by and {*by} <= {"step", "workflow", "version"} and not where:
             rows = [
                 ("", at.workflow, at.step, at.version, at.line, number)
@@ -85,7 +85,7 @@ class Counts:
         return [CountView(number, *key) for key, number in ordered if number]
 
     async def attention(self) -> AttentionView:
-        """Return what needs a person; see `Node.attention`."""
+        """Return the causes that need attention; see `Node.attention`."""
         stands, silent = await self._stands()
         rows: list[Any] = [
             [[at.need, at.workflow, at.version, at.name, at.error], *rest]
@@ -97,7 +97,7 @@ class Counts:
         return AttentionView(causes, len(found) > CAUSES_MAX, silent)
 
     async def _view(self, cause: Cause, number: int, oldest: list[Any]) -> CauseView:
-        """Return a cause with what its oldest run says."""
+        """Build the view of a cause, with the message and due time of its oldest run."""
         kind, workflow, version, step, detail = cause
         error = detail if kind in ("failed", "failing") else ""
         equal = {
@@ -110,7 +110,9 @@ class Counts:
         where = " and ".join(f"{name} == {literal(value)}" for name, value in equal.items())
         ids = [run_id for _, run_id in oldest]
         view = CauseView(kind, workflow, version, step, error, number, ids, oldest[0][0], where)
-        with suppress(UnknownRun, ResultExpired, Unavailable):  # The row is of use without it.
+        with suppress(
+            UnknownRun, ResultExpired, Unavailable
+        ):  # The row is useful without these details.
             run = await self._lookup.glance(ids[0])
             steps = [each.message for each in run.standing if each.name == step]
             message = run.error.message if run.error else run.reason or "".join(steps[:1])
@@ -119,7 +121,7 @@ class Counts:
         await asyncio.sleep(0)
         return view
 
-    # -------------------------------------------------------------- what groups store
+    # -------------------------------------------------------------- counters stored by groups
     async def _of_all(
         self, method: str, here: Callable[[list[GroupId]], Awaitable[list[Any]]]
     ) -> list[Any]:
@@ -132,17 +134,17 @@ class Counts:
         return [*chain.from_iterable(await self._routing.ask_nodes(ask, self._routing.groups()))]
 
     async def _counted(self, group: GroupId) -> None:
-        """Return once a group that is here has counted all its runs."""
-        await asyncio.sleep(0.001 * (group % 4 == 0))  # Commits go on between two groups.
+        """Wait until a local group has counted all its runs, proposing further batches as needed."""
+        await asyncio.sleep(0.001 * (group % 4 == 0))  # Let commits proceed between groups.
         self._routing.check_here([group])
         while self._routing.state(group).get(counters.CURSOR) != counters.ALL:
             await self._routing.propose(group, CountRuns(SLICE).encode())
             self._routing.check_here([group])
 
     async def of_groups(self, groups: list[GroupId]) -> list[Any]:
-        """Return status, workflow, version and number of runs for some groups that are here.
+        """Return [status, workflow, version, count] rows for some local groups.
 
-        Until the upgrade to this release is finished, only the status is known.
+        Until the upgrade from release 0.2 is finished, only the status is available.
         """
         found: Counter[tuple[str, str, int]] = Counter()
         for group in groups:
@@ -198,9 +200,9 @@ class Counts:
             after = cursor_of(page[-1])
         return [[*key, number] for key, number in found.items()]
 
-    # -------------------------------------------------------------- what owners know
+    # -------------------------------------------------------------- step counts kept by owners
     async def _stands(self) -> tuple[list[tuple[StepCountKey, int, list[Any]]], list[int]]:
-        """Return what the nodes have counted, and which of them are silent."""
+        """Return the step counts of all nodes, and the ids of the nodes that did not respond."""
         check_upgraded(self._routing, "counting by step")
         answers = await self._routing.ask_all("run.waits", self._own_stands, [])
         rows = chain.from_iterable(answers.values())
@@ -245,13 +247,13 @@ class Counts:
 
 
 def _queue_of(state: Reader, oldest: list[Any]) -> str:
-    """Return the queue that the paused runs of one cause wait in, if any: the first stands for all."""
+    """Return the queue that a cause's paused runs are waiting in, if any. Only the oldest run is checked."""
     first = (runs.find(state, RunId(each)) for _, each in oldest[:1])
     return next((run.queue[1] for run in first if run and queued_runs.waits(run)), "")
 
 
 def _merged(rows: list[Any]) -> list[Any]:
-    """Return rows of cause, number and oldest runs with each cause once, the most urgent first."""
+    """Merge [cause, count, oldest runs] rows that have the same cause, and sort them by urgency."""
     found: dict[Cause, list[Any]] = {}
     for cause, number, oldest in rows:
         row = found.setdefault(Cause(*cause), [[*cause], 0, []])

@@ -1,4 +1,4 @@
-"""A leader has its group keep owners and counts, as soon as all nodes run a release that does."""
+"""Enables run counters and owner records in each group, once the cluster's format supports them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class CountEnabler:
-    """The groups that this node leads and that may not keep them yet."""
+    """Enables counters and owner records in the groups that this node leads."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
         self._routing = routing
@@ -23,11 +23,11 @@ class CountEnabler:
         self._due: set[GroupId] = set()
 
     def leads(self, group: GroupId, leads: bool) -> None:
-        """This node leads a group, or no longer."""
+        """Called when this node starts or stops leading a group."""
         (self._due.add if leads else self._due.discard)(group)
 
     def tick(self) -> None:
-        """Propose it. A new group is empty, so it has counted all its runs at once."""
+        """Propose enabling them where they are still off. In a new, empty group this completes the count."""
         if not self._due or not self._routing.supports("count"):
             return
         command = Many([KeepOwners().encode(), CountRuns(100).encode()]).encode()
@@ -38,4 +38,4 @@ class CountEnabler:
                 self._host.submit(group, command, self._routing.timeout_s, again)
 
     def _answered(self, group: GroupId, _answer: object) -> None:
-        self._due.add(group)  # The state says whether it has worked.
+        self._due.add(group)  # The next tick checks the state to see whether it worked.

@@ -1,7 +1,7 @@
-"""The filter of lists, counts and bulk commands: ``status == "failed" and (error == "Timeout" or age > 2h)``.
+"""Parses and evaluates run filters: ``status == "failed" and (error == "Timeout" or age > 2h)``.
 
-It is an expression of the `.rwf` language, so amounts, spans and texts are written as there. Only comparisons of a
-field with literals are taken, joined by `and`, `or` and `not`.
+Lists, counts and bulk commands use them. A filter is a `.rwf` expression, so amounts, durations and strings use
+that syntax. It may only compare fields with literals, combined with `and`, `or` and `not`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import RunView
 
 Test: TypeAlias = "Callable[[RunView, int], bool]"
-"""Whether a run is wanted, at a time in milliseconds since 1970."""
+"""A predicate on a run and the current time, in milliseconds since 1970."""
 
 LENGTH_MAX: Final = 2_000
 DEPTH_MAX: Final = 100
@@ -60,7 +60,7 @@ _OPPOSITES: Final = {"<": ">=", "<=": ">", ">": "<=", ">=": "<"}
 
 
 class Condition(NamedTuple):
-    """A field is ``in`` some values, or is compared by order with one. Times are in milliseconds."""
+    """A field is ``in`` a list of values, or is less or greater than one value. Times are in milliseconds."""
 
     field: str
     sign: str
@@ -68,13 +68,13 @@ class Condition(NamedTuple):
 
 
 class Where:
-    """A checked filter; `InvalidInput` says what is wrong with its text."""
+    """A parsed and validated filter. The constructor raises `InvalidInput` for an invalid one."""
 
     def __init__(self, text: str) -> None:
         self.cells: set[str] = set()
-        """The cells that it reads."""
+        """The checkpoints that the filter reads."""
         self.ranged: set[str] = set()
-        """Those of them that it compares by order."""
+        """The checkpoints that it compares with ``<``, ``<=``, ``>`` or ``>=``."""
         self.reads_step = False
         if len(text) > LENGTH_MAX:
             raise InvalidInput(f"a filter has at most {LENGTH_MAX:,} characters")
@@ -85,14 +85,15 @@ class Where:
             raise _wrong(diagnostics.all()[0].message)
         self.fits = self._test(tree, 0)
         self.alternatives = _alternatives(tree)
-        """Each wanted run meets all conditions of one of these; an index can find it by them."""
+        """Every matching run meets all conditions of at least one alternative. Used to choose indexes."""
 
     def _test(self, node: ast.Expr, depth: int) -> Test:
         match node:
             case _ if depth > DEPTH_MAX:
                 raise _wrong("it is nested too deeply")
             case ast.Unary(_, "not", operand):
-                # As in SQL, a run without the cell does not fit. Else a misspelt name would select all runs.
+                # As in SQL, a run without the checkpoint never matches. Otherwise a misspelt name would select
+                # all runs.
                 before, self.cells = self.cells, set()
                 inner, needed = self._test(operand, depth + 1), self.cells
                 self.cells = before | needed
@@ -134,7 +135,7 @@ where_of: Final = lru_cache(64)(Where)
 
 
 def _alternatives(node: ast.Expr, *, negated: bool = False) -> list[list[Condition]]:
-    """Return a checked filter in disjunctive normal form, less the conditions that no index can use."""
+    """Convert a validated filter to disjunctive normal form, dropping conditions that no index can use."""
     match node:
         case ast.Unary(_, "not", operand):
             return _alternatives(operand, negated=not negated)
@@ -200,7 +201,7 @@ def _typed(name: str, value: Any) -> Any:
 
 
 def instant_in(text: str) -> int | None:
-    """Return the milliseconds since 1970 of a text that is a time."""
+    """Parse an ISO 8601 string to milliseconds since 1970; return None if it is not a time."""
     with suppress(ValueError, OverflowError):
         at = datetime.fromisoformat(text)
         return millis_since_epoch(at if at.tzinfo else at.replace(tzinfo=UTC))
@@ -208,7 +209,7 @@ def instant_in(text: str) -> int | None:
 
 
 def _holds(sign: str, value: Any, wanted: Any) -> bool:
-    """Compare; a value of another type, or in another currency, fits nothing."""
+    """Evaluate a comparison. Values of different types or currencies never match."""
     if isinstance(value, Money) and isinstance(wanted, Money):
         return value.currency == wanted.currency and _OPERATORS[sign](value.amount, wanted.amount)
     try:

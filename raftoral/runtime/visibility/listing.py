@@ -1,8 +1,8 @@
-"""Lists runs of all groups, merged by when they started, page by page.
+"""Lists the runs of all groups page by page, merged by start time.
 
-Owns the merging. A list shows what the answering members have applied: it does not wait for a read
-barrier of every group. Each node is asked once, for all groups that it is to answer for. A page goes on
-behind the last run seen, over all groups.
+A list reflects what the responding members have applied; it does not wait for a read barrier in every group. Each
+node receives one request that covers all groups assigned to it. The next page continues after the last run seen,
+across all groups.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 
 LIST_MAX: Final = 1_000
 LIST_SLICE: Final = 10
-"""How many runs are looked at before the loop gets its turn again."""
+"""The number of runs to examine before yielding to the event loop."""
 
 PAGE_BYTES_MAX: Final = 256 * 1024
 
 
 class Listing:
-    """The lists of one node."""
+    """One node's service for listing runs."""
 
     def __init__(self, routing: Routing, lookup: Lookup, now: Callable[[], Millis]) -> None:
         self._now = now
@@ -51,7 +51,7 @@ class Listing:
         routing.serve("run.list", self._serve_list)
 
     async def page(self, wanted: Filter, limit: int, after: str | None) -> list[RunView]:
-        """Return up to ``limit`` runs of all groups, the one started last first."""
+        """Return up to ``limit`` runs of all groups, newest first."""
         if wanted.where:
             check_upgraded(self._routing, "a filter")
         behind = None
@@ -67,7 +67,7 @@ class Listing:
         return sorted(chain.from_iterable(pages), key=_place, reverse=True)[:limit]
 
     async def changes(self, where: str, limit: int) -> AsyncGenerator[list[RunView]]:
-        """Yield the first page now, and whenever it is another one a second later."""
+        """Yield the first page now, then poll and yield it again whenever it has changed."""
         last, clock = None, asyncio.get_running_loop().time
         while True:
             began = clock()
@@ -80,7 +80,7 @@ class Listing:
     async def _newest(
         self, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
     ) -> list[RunView]:
-        """Return the newest runs of some groups that are here."""
+        """Return the newest matching runs of some local groups."""
         encryption = self._routing.encryption
         where = _where(wanted)
         if (
@@ -108,11 +108,12 @@ class Listing:
         limit: int,
         behind: Place | None,
     ) -> list[RunView]:
-        """Return those of them whose cells are stored as they are ``wanted``."""
+        """Return the newest matching runs, comparing the filter's checkpoint values with their stored bytes."""
         self._routing.check_here(groups)
         now = self._now()
         states = {group: self._routing.state(group) for group in groups}
-        # A short list is for people, who do not notice pauses in which commits go first. Long ones are for programs.
+        # Short lists are read by people, who do not notice pauses that let commits go first. Long lists are read
+        # by programs.
         wake = not where and limit <= 100
         pause, each = (0.001, 4) if wake else (0, LIST_SLICE)
         runs = await self._candidates(
@@ -136,12 +137,12 @@ class Listing:
                 if len(found) == limit:
                     break
             if seen % each == 0:
-                await asyncio.sleep(pause)  # A long list must not hold up heartbeats.
+                await asyncio.sleep(pause)  # A long list must not delay heartbeats.
                 self._routing.check_here(groups)
         return found
 
     def _sources(self, wanted: Filter, where: Where | None, now: Millis) -> Sequence[Range | RunId]:
-        """Return the ranges of indexes, and the single runs, among which all wanted runs are."""
+        """Return index ranges and single run ids that together cover all matching runs."""
         if where is None or wanted.cells:
             return [wanted.range()]
         from raftoral.runtime.visibility.planning import sources
@@ -159,7 +160,7 @@ class Listing:
         pause: float,
         each: int,
     ) -> Iterator[tuple[GroupId, Run]]:
-        """Return the runs of all sources in the order of a list, each once. Pauses after ``each`` seeks."""
+        """Merge the runs of all sources in list order, without duplicates. Pauses regularly between seeks."""
         scans: list[Iterable[tuple[GroupId, Run]]] = []
         seeks = 0
         for source in sources:
@@ -177,7 +178,7 @@ class Listing:
     async def _newest_of(
         self, node: NodeId, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
     ) -> list[RunView]:
-        """Return the newest runs of some groups that another node has."""
+        """Fetch the newest matching runs of some groups from a peer."""
         found: list[RunView] = []
         while len(found) < limit:
             marker: Value = None if behind is None else [*behind]
@@ -197,7 +198,7 @@ class Listing:
         limit: int,
         behind: list[Any] | None,
     ) -> Value:
-        """Answer with as many views as fit one message, and whether there are more."""
+        """Return as many views as one message can hold, and whether there are more."""
         place = None if behind is None else Place(*behind)
         page: list[Value] = []
         size = 0
@@ -211,7 +212,7 @@ class Listing:
 
 
 def check_upgraded(routing: Routing, what: str) -> None:
-    """Raise `UsageError` while nodes of release 0.2, which do not know ``what``, may be in the cluster."""
+    """Raise `UsageError` while the cluster may have nodes of release 0.2, which do not support ``what``."""
     if not routing.supports("filters"):
         raise UsageError(f"{what} needs the end of the upgrade: `raftoral upgrade --finish`")
 
@@ -232,7 +233,7 @@ def _place(view: RunView) -> Place:
 
 
 def _plain(wanted: Filter) -> Value:
-    """Return a filter as a map, without an empty ``where``: release 0.2 does not know that field."""
+    """Convert a filter to a map. An empty ``where`` is omitted, because release 0.2 rejects that field."""
     return {
         name: getattr(wanted, name) for name in Filter.__slots__ if name != "where" or wanted.where
     }
@@ -241,6 +242,6 @@ def _plain(wanted: Filter) -> Value:
 def _where(wanted: Filter) -> Where | None:
     if not wanted.where:
         return None
-    from raftoral.runtime.visibility.filters import where_of  # Late: it loads the parser.
+    from raftoral.runtime.visibility.filters import where_of  # Lazy import: it loads the parser.
 
     return where_of(wanted.where)

@@ -1,9 +1,10 @@
-"""Shows runs, on any node: one as it stands, or once it has ended.
+"""Reads a single run from any node: its current state, its changes, or its final state.
 
-Owns the reading of one run. A group that this node is a member of is read here; otherwise a member
-is asked. The rule it keeps: a caller that asks for one run gets nothing older than what any caller
-got before. A run that has completed here has completed; any other is looked at again behind a read
-barrier. What is asked for as ``local`` is what the answering member has applied.
+A node reads its own replica if it is a member of the run's group, and otherwise calls a member.
+
+Invariant: a read never returns an older state than any earlier read did. Completion is final, so a run that has
+completed in the local replica is returned directly; any other run is read again after a read barrier. A ``local``
+read skips the barrier and returns what the responding member has applied.
 """
 
 from __future__ import annotations
@@ -65,23 +66,23 @@ if TYPE_CHECKING:
 
 
 FIRST_CELLS_S: Final = 2.0
-"""How long a query waits for a run that has just begun again: its owner may be lost."""
+"""How long a query waits for the checkpoints of a new generation. Bounded, because the owner may be down."""
 
 ATTEMPTS_SHOWN: Final = 20
 ERROR_SHOWN: Final = 500
-"""How many steps that are being attempted a run is shown with, and how much of the failure of each."""
+"""The limits of a run's view: the number of attempts, and the characters of each error."""
 
 REPLAYED_FOR_LIST: Final = 200
-"""The longest history that is replayed only to say in a list where its run stands."""
+"""The longest history that is replayed only to show the run's current steps in a list."""
 
 ENDLESS: Final = 100_000
-"""So many attempts mean: until it succeeds."""
+"""A retry policy with at least this many attempts is shown as unlimited."""
 
 _KINDS: Final = {ActivityEnded: "compute", ChildEnded: "call", CallbackEnded: "callback"}
 
 
 class Lookup:
-    """The runs as one node can show them."""
+    """One node's service for reading single runs."""
 
     def __init__(
         self,
@@ -89,7 +90,7 @@ class Lookup:
         subscriptions: Subscriptions,
         executors: Mapping[GroupId, Executor],
     ) -> None:
-        """``executors`` may be asked what a run here waits for."""
+        """``executors`` supply the steps that local runs are waiting for."""
         self._routing = routing
         self._subscriptions = subscriptions
         self._executors = executors
@@ -98,9 +99,10 @@ class Lookup:
         routing.serve("run.plain", self.plain_input)
 
     async def show(self, run_id: str, *, local: bool = False, or_copy: bool = False) -> RunView:
-        """Return the run as it stands; ``local`` as this member has applied it, if it is one.
+        """Return the current state of a run; with ``local``, the state that a member has applied.
 
-        With ``or_copy``, a group without a majority is no error: a member shows its copy, and marks it.
+        With ``or_copy``, a group without a majority is not an error: a member returns its replica's state, marked
+        as unconfirmed.
         """
         chosen = runs.check_known_id(run_id)
         group = self._routing.group_of(chosen)
@@ -117,7 +119,7 @@ class Lookup:
             if run.encrypted and run.live and not local:
                 await self._executors[group].decrypted(chosen)
                 self._routing.check_here([group])
-            # First, because it replays a run that this member does not follow yet.
+            # Call this first: it replays the run if this member is not following it yet.
             attempts = [] if local else self._attempts(group, run)
             view = self.view(group, run)
             if unconfirmed or attempts:
@@ -125,12 +127,12 @@ class Lookup:
             if run.live or not local:
                 view = self.explained(view, run, whole=not local)
             return await self._routing.encryption.view(view) if run.encrypted else view
-        # Nodes of older releases take one argument.
+        # Nodes of older releases accept only one argument.
         asked: list[Value] = [run_id, True] if or_copy else [run_id]
         return run_of(await self._routing.ask(group, "run.show", asked))
 
     async def glance(self, run_id: RunId) -> RunView:
-        """Return a run as a list shows it: with the steps that it stands at, and perhaps a little old."""
+        """Return a run as a list shows it: with its pending steps, and possibly slightly stale."""
         group = self._routing.group_of(run_id)
         if not self._routing.is_here(group):
             return await self.show(run_id)
@@ -143,7 +145,7 @@ class Lookup:
         return plain_run(await self.show(run_id, or_copy=or_copy), newest=newest)
 
     def rules_of(self, group: GroupId, run: runs.Run) -> Rules:
-        """Return the rules of a run of a group that is here."""
+        """Return the `Rules` that a run in a local group was started with."""
         started = decode(runs.event(self._routing.state(group), run, Position(0)))
         return rules_of(cast("RunStarted", started).rules)
 
@@ -155,43 +157,42 @@ class Lookup:
         return self.rules_of(group, await self.find(group, chosen)).number
 
     async def plain_input(self, run_id: RunId) -> bytes:
-        """Return the digest of the input of a run that is not encrypted; empty for one that is."""
+        """Return the digest of a run's input, or empty bytes if the run is encrypted."""
         group = self._routing.group_of(run_id)
         if not self._routing.is_here(group):
             return cast("bytes", await self._routing.ask(group, "run.plain", [run_id]))
         run = await self.find(group, run_id)
         if not run.encrypted:
-            run = await self.find_latest(group, run_id)  # An encrypted one may have replaced it.
+            run = await self.find_latest(group, run_id)  # An encrypted run may have replaced it.
         return b"" if run.encrypted else run.input_hash
 
     async def wait(self, run_id: str, timeout: float | None, *, or_parked: bool = False) -> RunView:
-        """Return the run once it has ended, or as it stands after ``timeout`` seconds.
+        """Wait up to ``timeout`` seconds for a run to end, and return its state.
 
-        With ``or_parked`` also once it cannot go on by itself. A run that only lacks a member that is
-        up is still waited for.
+        With ``or_parked``, also return when the run is parked, unless it is parked only because no member is up.
         """
         chosen = runs.check_known_id(run_id)
         group = self._routing.group_of(chosen)
 
         async def ended() -> RunView | None:
-            # Notices of a group that is here are those of this very copy of it.
+            # Notifications for a local group come from this same replica, so reading it is enough.
             is_here = self._routing.is_here(group)
             if is_here and (await self.find(group, chosen)).status == runs.RUNNING:
                 return None
             view = await self.show(run_id, local=True)
             parked = or_parked and view.blocked
             if parked or (view.ended and view.status != runs.COMPLETED):
-                view = await self.show(run_id)  # It may have been retried meanwhile.
+                view = await self.show(run_id)  # Confirm: it may have been retried since.
             return view if view.ended or (parked and view.status == runs.PARKED) else None
 
         found = await self._subscriptions.until(Topic(group, chosen, STANDING), ended, timeout)
         view = found if found is not None else await self.show(run_id, or_copy=True)
         if view.ended and view.reason:
-            raise CodecFailed(view.reason)  # Nobody may take "encrypted" for its result.
+            raise CodecFailed(view.reason)  # Never return the "encrypted" placeholder as a result.
         return view
 
     async def appeared(self, run_id: RunId, timeout: float) -> bool:
-        """Return whether a requested run appears within so many seconds."""
+        """Wait up to ``timeout`` seconds for a requested run to exist, and return whether it does."""
 
         async def there() -> bool | None:
             try:
@@ -206,7 +207,7 @@ class Lookup:
         return bool(await self._subscriptions.until(topic, there, timeout))
 
     async def first_cells(self, group: GroupId, run_id: RunId) -> None:
-        """Wait a moment until a run that began again has set its first cells; of a group here."""
+        """Wait briefly until a new generation of a run in a local group has set its first checkpoints."""
 
         async def there() -> bool | None:
             run = runs.find(self._routing.state(group), run_id)
@@ -215,14 +216,14 @@ class Lookup:
         await self._subscriptions.until(Topic(group, run_id, STEPS), there, FIRST_CELLS_S)
 
     async def watch(self, run_id: str) -> AsyncGenerator[RunView]:
-        """Yield the run now, and after each change of its status, owner or reason, until it has ended."""
+        """Yield a run's state now, and after each change of status, owner or reason, until it ends."""
         view: RunView | None = None
         while view is None or not view.ended:
             view = await self.next_standing(run_id, view)
             yield view
 
     async def next_standing(self, run_id: str, last: RunView | None) -> RunView:
-        """Return the run once its status, owner or reason is another than in ``last``."""
+        """Wait until a run's status, owner, generation or reason differs from ``last``, and return its state."""
         chosen = runs.check_known_id(run_id)
         group = self._routing.group_of(chosen)
 
@@ -234,17 +235,17 @@ class Lookup:
         assert found is not None, "there is no limit of time"
         return found
 
-    # -------------------------------------------------------------- one run of a group that is here
+    # -------------------------------------------------------------- runs in local groups
     async def find(self, group: GroupId, run_id: RunId) -> runs.Run:
-        """Return the run as it stands here; what is not here is looked for behind a barrier."""
+        """Return the run from the local replica. If it is not there, look again after a read barrier."""
         run = runs.find(self._routing.state(group), run_id)
         return run if run is not None else await self._find_behind_barrier(group, run_id)
 
     async def find_latest(self, group: GroupId, run_id: RunId) -> runs.Run:
-        """Return the run, no older than any caller has seen it before."""
+        """Return the run in a state at least as new as any that a caller has seen."""
         run = runs.find(self._routing.state(group), run_id)
         if run is not None and run.status == runs.COMPLETED:
-            return run  # the last that happens to it
+            return run  # Completion is final.
         return await self._find_behind_barrier(group, run_id)
 
     async def _find_behind_barrier(self, group: GroupId, run_id: RunId) -> runs.Run:
@@ -256,7 +257,7 @@ class Lookup:
         return run
 
     def view(self, group: GroupId, run: runs.Run) -> RunView:
-        """Return a run of a group that is here as users see it, once `Encryption.view` has opened it."""
+        """Build the view of a run in a local group. Encrypted values stay sealed; `Encryption.view` decrypts them."""
         result: Value = None
         error: ErrorView | None = None
         if not run.live:
@@ -299,11 +300,11 @@ class Lookup:
     def explained(
         self, view: RunView, run: runs.Run, *, wake: bool = False, whole: bool = False
     ) -> RunView:
-        """Return a view with why the run is where it is; if it is to be ``whole``, with owners and actions too."""
+        """Add the pending steps and the queue to a view; with ``whole``, also its owners and actions."""
         if run.status == runs.COMPLETED and not whole:
             return view
         if not self._routing.supports("run_actors"):
-            return view  # A node of release 0.2 could not read it.
+            return view  # A node of release 0.2 could not read these fields.
         group = GroupId(view.group)
         state = self._routing.state(group)
         return replace(
@@ -317,7 +318,7 @@ class Lookup:
         )
 
     async def replayed(self, group: GroupId, run_id: RunId) -> None:
-        """Return once this node knows the steps of a live run, however long its history is."""
+        """Wait until this node has replayed a live run, however long its history is."""
         await self._executors[group].decrypted(run_id)
 
     def declares(self, name: str, version: int, error: str) -> bool:
@@ -326,7 +327,7 @@ class Lookup:
         return definition is not None and error in declared_errors(definition)
 
     def standing(self, group: GroupId, run: runs.Run, *, wake: bool = False) -> list[StandingView]:
-        """Return the steps that a run waits for, as far as that is known here; or the one that it failed by."""
+        """Return the steps that a run is waiting for, as far as replayed here, or the step that failed it."""
         state, executor = self._routing.state(group), self._executors[group]
         if not run.live:
             error, event = counters.failure(state, run) if run.status == runs.FAILED else ("", None)
@@ -358,7 +359,7 @@ class Lookup:
         return found
 
     def _attempts(self, group: GroupId, run: runs.Run) -> list[AttemptView]:
-        """Return the steps of a run that are being attempted, on any node."""
+        """Return the steps of a run that are being attempted, whichever node owns it."""
         executor = self._executors[group]
         attempted = executor.attempted(run.id) if run.live else []
         now = executor.now()

@@ -1,6 +1,7 @@
-"""Chooses the indexes that a filter is answered from.
+"""Chooses the index ranges to scan for a filter.
 
-A plan may hold runs that are not wanted, since each is tested afterwards. It must never lack a wanted one.
+A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a
+matching run.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.filters import Where
 
 FACETS_MAX: Final = 2_000
-"""The values of a cell are looked up in its index if they have at most so many stored forms."""
+"""A checkpoint's index is used only if the requested values have at most this many stored forms."""
 
 _NEVER: Final = 2**63
 _WITH_ERROR: Final = frozenset(runs.ENDED) - {runs.COMPLETED}
@@ -30,7 +31,7 @@ _WITH_STEP: Final = frozenset((*runs.LIVE, runs.FAILED))
 
 
 def sources(wanted: Filter, where: Where, now: int, sealer: Sealer | None) -> list[Range | RunId]:
-    """Return ranges and single runs that hold all wanted runs; ``sealer`` is that of an encrypted cluster."""
+    """Return index ranges and run ids that cover all matching runs. Pass ``sealer`` in an encrypted cluster."""
     given = [
         Condition(field, sign, [value])
         for field, sign, value in (
@@ -52,7 +53,7 @@ def sources(wanted: Filter, where: Where, now: int, sealer: Sealer | None) -> li
 def _narrowest(
     conditions: list[Condition], now: int, sealer: Sealer | None
 ) -> list[Range] | list[RunId]:
-    """Return the sources of the runs that meet all conditions."""
+    """Return the narrowest sources that cover the runs that meet all ``conditions``."""
     if (ids := _among(conditions, "id")) is not None:
         return [RunId(each) for each in sorted(ids)]
     first, behind = _period(conditions, now)
@@ -63,13 +64,13 @@ def _narrowest(
 
 
 def _among(conditions: list[Condition], field: str) -> set[str] | None:
-    """Return the texts that a field may be; None for any."""
+    """Return the strings that a field may equal, or None if it is unconstrained."""
     sets = [{*each.values} for each in conditions if each[:2] == (field, "in")]
     return set.intersection(*sets) if sets else None
 
 
 def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
-    """Return the first millisecond in which a wanted run may have started, and the one behind the last."""
+    """Return the half-open range of start times, in milliseconds, that a matching run can have."""
     first, behind = 0, _NEVER
     for field, sign, values in conditions:
         if field not in ("started", "age") or not values:
@@ -83,7 +84,7 @@ def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
 
 
 def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
-    """Return the facets of a cell, else of rare statuses, else of workflows, in the order of `Filter.facet`."""
+    """Return the facets to scan. Like `Filter.facet`, prefers a checkpoint, then rare statuses, then workflows."""
     of_cells = [
         _cell_facets(field.removeprefix(CELL), values, sealer)
         for field, sign, values in conditions
@@ -105,7 +106,7 @@ def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
 
 
 def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:
-    """Return the facets of the runs whose cell equals one of the values; None if the index cannot tell."""
+    """Return the facets of the runs whose checkpoint equals one of ``values``; None if the index is unusable."""
     if sealer is not None and path in sealer.plain_cells:
         sealer = None
     try:
@@ -116,15 +117,15 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
         ]
     except (RaftoralError, ArithmeticError):
         return None
-    # Runs from before the cluster was encrypted have plain cells.
+    # Runs from before encryption was enabled have unencrypted checkpoints.
     sealed = [] if sealer is None else map(sealer.bare, packed)
     return [search.facet(path, data) for data in (*packed, *sealed)]
 
 
 def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
-    """Return all stored values that equal a literal, since an index knows only bytes.
+    """Return every stored value that equals a literal, because an index compares only bytes.
 
-    Raises `InvalidInput` if there is no such list.
+    Raises `InvalidInput` if they cannot be enumerated.
     """
     match value:
         case bool():
@@ -145,7 +146,7 @@ def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
 
 
 def _decimals(number: Decimal) -> list[Decimal]:
-    """Return a number with each count of trailing zeros that can be stored."""
+    """Return a number with every count of trailing zeros that can be stored."""
     sign, digits, exponent = number.as_tuple()
     significant = "".join(map(str, digits)).rstrip("0")
     if not significant or len(significant) > EXACT.prec:
