@@ -23,9 +23,9 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-def with_arguments(doc: str | None, twin: type) -> str | None:
-    """Return a blocking class's docstring with the argument list of its async ``twin`` appended."""
-    return doc and doc.rstrip() + "".join((twin.__doc__ or "").partition("\n\n    - ")[1:])
+def with_arguments(doc: str | None, async_class: type) -> str | None:
+    """Return a blocking class's docstring with the argument list of its async ``async_class`` appended."""
+    return doc and doc.rstrip() + "".join((async_class.__doc__ or "").partition("\n\n    - ")[1:])
 
 
 def blocking(
@@ -35,40 +35,40 @@ def blocking(
 
     @functools.wraps(method)
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        work: Coroutine[Any, Any, T] = getattr(self.node, method.__name__)(*args, **kwargs)
-        return self._wait(work)
+        coroutine: Coroutine[Any, Any, T] = getattr(self.node, method.__name__)(*args, **kwargs)
+        return self._wait(coroutine)
 
     return call
 
 
-def iterating(
+def blocking_iterator(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Any, P], Iterator[T]]:
     """Wrap a method of `Calls` that returns an async iterator in a method that returns a blocking iterator."""
 
     @functools.wraps(method)
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        async def opened() -> AsyncIterator[T]:
+        async def open_iterator() -> AsyncIterator[T]:
             items: AsyncIterator[T] = getattr(self.node, method.__name__)(*args, **kwargs)
             return items
 
-        return _each(self, self._wait(opened()))
+        return _iterate(self, self._wait(open_iterator()))
 
     return call
 
 
-def _each(node: BlockingCalls, items: AsyncIterator[T]) -> Iterator[T]:
-    async def following() -> T:
+def _iterate(node: BlockingCalls, items: AsyncIterator[T]) -> Iterator[T]:
+    async def next_item() -> T:
         return await anext(items)
 
     while True:
         try:
-            yield node._wait(following())  # noqa: SLF001  # same module
+            yield node._wait(next_item())  # noqa: SLF001  # same module
         except StopAsyncIteration:
             return
 
 
-def _starting(
+def _blocking_start(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, Run[Any]]],
 ) -> Callable[Concatenate[Any, P], BlockingRun[Any]]:
     """Like `blocking`, for a method that returns a `Run`: the wrapper returns a `BlockingRun`."""
@@ -81,7 +81,7 @@ def _starting(
     return call
 
 
-def _of_run(
+def _blocking_run_method(
     method: Callable[Concatenate[Run[R], P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingRun[R], P], T]:
     """Wrap an async method of `Run` in a blocking one."""
@@ -99,8 +99,8 @@ class BlockingCalls(ABC):
     node: Calls
 
     @abstractmethod
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine ``work`` to completion and return its result."""
+    def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run the coroutine ``coroutine`` to completion and return its result."""
 
     # -------------------------------------------------------------- runs
     @overload
@@ -153,8 +153,8 @@ class BlockingCalls(ABC):
     def run(self, workflow: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: D102
         return self._wait(self.node.run(workflow, *args, **kwargs))
 
-    start_run = _starting(Calls.start_run)
-    fork = _starting(Calls.fork)
+    start_run = _blocking_start(Calls.start_run)
+    fork = _blocking_start(Calls.fork)
     amend = blocking(Calls.amend)
     deploy_all = blocking(Calls.deploy_all)
     missing = blocking(Calls.missing)
@@ -162,14 +162,14 @@ class BlockingCalls(ABC):
     definition = blocking(Calls.definition)
     set_version = blocking(Calls.set_version)
     compare_versions = blocking(Calls.compare_versions)
-    backup = iterating(Calls.backup)
+    backup = blocking_iterator(Calls.backup)
     deploy = blocking(Calls.deploy)
     definitions = blocking(Calls.definitions)
     show = blocking(Calls.show)
     wait = blocking(Calls.wait)
-    watch = iterating(Calls.watch)
+    watch = blocking_iterator(Calls.watch)
     history = blocking(Calls.history)
-    follow = iterating(Calls.follow)
+    follow = blocking_iterator(Calls.follow)
     query = blocking(Calls.query)
     signal = blocking(Calls.signal)
     update = blocking(Calls.update)
@@ -203,7 +203,7 @@ class BlockingCalls(ABC):
     revoke_token = blocking(Calls.revoke_token)
     revoke_certificate = blocking(Calls.revoke_certificate)
     attention = blocking(Calls.attention)
-    changes = iterating(Calls.changes)
+    changes = blocking_iterator(Calls.changes)
     stops = blocking(Calls.stops)
     describe = blocking(Calls.describe)
     count = blocking(Calls.count)
@@ -220,18 +220,18 @@ class BlockingRun(Generic[R]):
         self._node = node
         self._run = run
 
-    result = _of_run(Run[R].result)
-    status = _of_run(Run[R].status)
-    history = _of_run(Run[R].history)
-    signal = _of_run(Run[R].signal)
-    update = _of_run(Run[R].update)
-    query = _of_run(Run[R].query)
-    cancel = _of_run(Run[R].cancel)
-    terminate = _of_run(Run[R].terminate)
-    skip = _of_run(Run[R].skip)
-    pause = _of_run(Run[R].pause)
-    resume = _of_run(Run[R].resume)
-    retry = _of_run(Run[R].retry)
+    result = _blocking_run_method(Run[R].result)
+    status = _blocking_run_method(Run[R].status)
+    history = _blocking_run_method(Run[R].history)
+    signal = _blocking_run_method(Run[R].signal)
+    update = _blocking_run_method(Run[R].update)
+    query = _blocking_run_method(Run[R].query)
+    cancel = _blocking_run_method(Run[R].cancel)
+    terminate = _blocking_run_method(Run[R].terminate)
+    skip = _blocking_run_method(Run[R].skip)
+    pause = _blocking_run_method(Run[R].pause)
+    resume = _blocking_run_method(Run[R].resume)
+    retry = _blocking_run_method(Run[R].retry)
 
     def watch(self) -> Iterator[RunView]:
         """Yield the run's current state, then its state after each change, until the run ends."""

@@ -96,5 +96,7 @@ def pinned_callers(views: Sequence[DefinitionView], name: str) -> Iterator[str]:
         for called in caller.calls:
             if caller.name == name or (share := shares.get(called, 100)) == 100:
                 continue
-            how = f"always calls {called}, whatever its share" if share else f"still calls {called}"
-            yield f"{caller.name}@{caller.version} {how}: deploy a new version of it to change that"
+            relation = (
+                f"always calls {called}, whatever its share" if share else f"still calls {called}"
+            )
+            yield f"{caller.name}@{caller.version} {relation}: deploy a new version of it to change that"

@@ -131,8 +131,8 @@ class NodeConfig(IgnoredOptions):
         host, port = split_address(self.listen)
         if port:
             return self
-        shown = f"[{host}]" if ":" in host else host
-        return replace(self, listen=f"{shown}:{address.rpartition(':')[2]}")
+        bracketed = f"[{host}]" if ":" in host else host
+        return replace(self, listen=f"{bracketed}:{address.rpartition(':')[2]}")
 
     def checked(self) -> NodeConfig:
         """Validate this configuration and return it. Raises `UsageError`, which says what to change."""
@@ -143,7 +143,7 @@ class NodeConfig(IgnoredOptions):
         if self.replicas is not None:
             check_replicas(self.replicas)
         if self.expect is not None:
-            self._check_founding(self.expect)
+            self._check_bootstrap(self.expect)
         if min(self.retention, self.id_retention) <= timedelta(0):
             raise UsageError("--retention and --id-retention must be longer than 0")
         if self.dev and self.join:
@@ -189,7 +189,7 @@ class NodeConfig(IgnoredOptions):
                     f"an origin is written like https://ops.example.com, not {origin!r}"
                 )
 
-    def _check_founding(self, expect: int) -> None:
+    def _check_bootstrap(self, expect: int) -> None:
         if expect < 1 or not self.join:
             raise UsageError(
                 "--expect is the number of nodes that found a cluster, 1 or more, and needs --join with "

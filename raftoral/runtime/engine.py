@@ -42,7 +42,7 @@ from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.cluster.registration import deploy_all, settle_in, until_copied
 from raftoral.runtime.cluster.seeds import Seeds
 from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
-from raftoral.runtime.environment import Environment, real_parts
+from raftoral.runtime.environment import Environment, real_environment
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
 from raftoral.runtime.execution.threads import is_exiting
@@ -50,8 +50,8 @@ from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.monitoring.handovers import serve_busy
 from raftoral.runtime.monitoring.health import LoggedWarnings
 from raftoral.runtime.monitoring.state import (
+    all_groups,
     cluster_view,
-    groups_of_all,
     node_views,
     serve_groups,
     serve_lag,
@@ -81,14 +81,14 @@ log = logging.getLogger("raftoral.node")
 
 MANAGE_EVERY_S: Final = 0.1
 EXECUTORS_EVERY_S: Final = 0.25
-SEEK_EVERY_S: Final = 1.0
+POLL_SEEDS_EVERY_S: Final = 1.0
 WARN_EVERY_S: Final = 5.0
-GIVE_BACK_EVERY_S: Final = 60.0
+TRIM_MEMORY_EVERY_S: Final = 60.0
 """How often free memory is returned to the system, which takes a few milliseconds."""
-LEAVES_WITHIN_S: Final = 3.0
+LEAVE_TIMEOUT_S: Final = 3.0
 """How long a stopping in-memory node tries to remove itself from the cluster."""
 
-SAY_WAITING_S: Final = 1.0
+LOG_WAITING_EVERY_S: Final = 1.0
 """How often a starting node checks whether its reason for waiting has changed, to log it."""
 
 
@@ -105,16 +105,16 @@ class Engine:
         config: NodeConfig,
         registry: Registry,
         application: asyncio.AbstractEventLoop,
-        parts: Environment | None = None,
+        environment: Environment | None = None,
         claim: Claim | None = None,
     ) -> None:
-        """Create the components. ``parts`` supplies the clock, network and disk; None selects the real ones.
+        """Create the components. ``environment`` supplies the clock, network and disk; None selects the real ones.
 
         ``claim`` is the lock on the data folder, if this process already holds it.
         """
         self.warnings: list[WarningView] = []
         """Warnings raised during startup. Other nodes cannot see them."""
-        self.config, self._tls = self._certified(config.checked())
+        self.config, self._tls = self._load_certificates(config.checked())
         codec = (
             KeyRing(config.encryption) if isinstance(config.encryption, str) else config.encryption
         )
@@ -124,36 +124,36 @@ class Engine:
         self.loader = Loader(registry)
         self.executors: dict[GroupId, Executor] = {}
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        self._parts = parts or real_parts(self.config, self._tls, claim)
-        self._watchdog = self._parts.watchdog
+        self._environment = environment or real_environment(self.config, self._tls, claim)
+        self._watchdog = self._environment.watchdog
         self._attempts = Attempts(
             registry, application, config.activity_threads, config.activity_processes
         )
-        self.tally = self._attempts.tally
+        self.counters = self._attempts.tally
         self.lanes = lanes()
         """Admission queues for requests that are about to enter this loop; used from the callers' threads."""
-        self.incarnation = self._parts.unique()
+        self.incarnation = self._environment.unique()
         self.is_settled = False
         """Whether this node is registered in group 0 and running: startup has finished and shutdown has not started."""
-        self.asking = "this node opens its data"
+        self.phase = "this node opens its data"
         """Describes the current phase of startup or shutdown, for log lines and errors."""
-        self._stops = False
+        self._is_stopping = False
         """Whether a graceful stop has started."""
-        self._is_new = False
+        self._is_bootstrapping = False
         """Whether the cluster is still bootstrapping, and may have too few replicas to acknowledge writes."""
-        self._starting: asyncio.Task[Any] | None = None
-        self._winding_down: asyncio.Task[Any] | None = None
+        self._start_task: asyncio.Task[Any] | None = None
+        self._wind_down_task: asyncio.Task[Any] | None = None
         self._store: NodeStore | None = None
-        self._retires = False
+        self._is_removed_from_cluster = False
         """Whether this node's own log records its removal, so that its data can be deleted."""
         self._manager: Manager | None = None
         self._names: Names | None = None
         self._background: list[asyncio.Task[None]] = []
-        self.transport = self._parts.transport
-        self._admission = JoinHandler(self.transport)
-        self._told = LoggedWarnings()
+        self.transport = self._environment.transport
+        self._join_handler = JoinHandler(self.transport)
+        self._logged_warnings = LoggedWarnings()
 
-    def _certified(self, config: NodeConfig) -> tuple[NodeConfig, Tls | None]:
+    def _load_certificates(self, config: NodeConfig) -> tuple[NodeConfig, Tls | None]:
         """Load the certificates, if configured, and take the node's name from its certificate."""
         if config.tls is None:
             return config, None
@@ -178,7 +178,7 @@ class Engine:
 
     def wall(self) -> Millis:
         """Return this machine's wall-clock time."""
-        return self._parts.clock.wall()
+        return self._environment.clock.wall()
 
     @property
     def cluster(self) -> str:
@@ -192,58 +192,62 @@ class Engine:
         Raises `UsageError`, `CorruptionError` or `StorageFailed`, or `NodeStopped` if `stop` is called during
         startup. The caller must call `stop` in every case. Groups already serve requests before this returns.
         """
-        self._starting = asyncio.current_task()
-        said = asyncio.create_task(self._say_waiting())
+        self._start_task = asyncio.current_task()
+        log_task = asyncio.create_task(self._log_waiting())
         try:
             # Bind the port first, so that nothing is written if it is in use.
             await self.transport.start()
             self.config = self.config.bound_to(self.transport.address)
             self._seeds = Seeds(self.transport, self.config)
-            opening = self._parts.open_folder
-            store = await opening(self._ask_for) if opening else self._parts.open_store()
+            open_folder = self._environment.open_folder
+            store = (
+                await open_folder(self._set_phase)
+                if open_folder
+                else self._environment.open_store()
+            )
             self._store = store
             self._watchdog.start()
-            membership = await self._membership(store)
+            membership = await self._load_or_join(store)
             self._wire(store, membership)
             # Node ids are never reused, so a node with an id above `expect` joins a cluster that has finished
             # bootstrapping, however few of its nodes remain.
-            founders = self.config.expect or 0
-            self._is_new = membership.is_new and membership.identity.node <= founders
-            await self._or_failure(self._settle_in(membership.identity))
-            self.is_settled, self._is_new = True, False
+            expected = self.config.expect or 0
+            self._is_bootstrapping = membership.is_new and membership.identity.node <= expected
+            await self._run_unless_failed(self._register(membership.identity))
+            self.is_settled, self._is_bootstrapping = True, False
         except asyncio.CancelledError:
-            if self._starting is None:
+            if self._start_task is None:
                 raise NodeStopped("this node was stopped while it started") from None
             raise
         finally:
-            self._starting = None
-            said.cancel()
+            self._start_task = None
+            log_task.cancel()
 
-    async def _say_waiting(self) -> None:
+    async def _log_waiting(self) -> None:
         """Log what startup is waiting for, whenever that changes."""
-        said = ""
+        logged = ""
         while True:
-            await asyncio.sleep(SAY_WAITING_S)
-            if (why := self.waiting) != said:
-                log.warning("this node waits: %s", why)
-                said = why
+            await asyncio.sleep(LOG_WAITING_EVERY_S)
+            if (reason := self.waiting) != logged:
+                log.warning("this node waits: %s", reason)
+                logged = reason
 
     @property
     def waiting(self) -> str:
         """What this node is waiting for before it can serve requests; empty if it is ready."""
-        return waiting_for(self) if hasattr(self, "services") else self.asking
+        return waiting_for(self) if hasattr(self, "services") else self.phase
 
     def check_open(self) -> None:
         """Raise `Unavailable` if startup has not progressed far enough to handle requests."""
-        if not hasattr(self, "services") or self._is_new:
-            raise Unavailable(f"this node is starting: {self.asking}")
+        if not hasattr(self, "services") or self._is_bootstrapping:
+            raise Unavailable(f"this node is starting: {self.phase}")
 
-    async def _or_failure(self, work: Coroutine[Any, Any, None]) -> None:
+    async def _run_unless_failed(self, work: Coroutine[Any, Any, None]) -> None:
         """Await ``work``. If this node fails first, cancel ``work`` and raise the failure."""
         task = asyncio.ensure_future(work)
-        either: set[asyncio.Future[Any]] = {task, self.failed}
+        futures: set[asyncio.Future[Any]] = {task, self.failed}
         try:
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         finally:
             if not task.done():
                 task.cancel()
@@ -252,11 +256,11 @@ class Engine:
             raise UsageError(str(failure)) if isinstance(failure, NodeRemoved) else failure
         await task
 
-    async def _membership(self, store: NodeStore) -> Membership:
+    async def _load_or_join(self, store: NodeStore) -> Membership:
         identity = store.identity()
         if identity is not None:
             if store.is_retired:
-                raise UsageError(_removed(identity))
+                raise UsageError(_removed_message(identity))
             if self.config.tls is not None and identity.name != self.config.name:
                 raise UsageError(
                     f"the data folder {self.config.data} is that of node {identity.name!r}, but the "
@@ -274,12 +278,12 @@ class Engine:
             # Joining again with the stored nonce returns the same id, and the peers' addresses.
         if self.config.join:
             return await joining.join(
-                store, self.transport, self.config, self._seeds, self._ask_for
+                store, self.transport, self.config, self._seeds, self._set_phase
             )
         return joining.found(store, self.config)
 
-    def _ask_for(self, what: str) -> None:
-        self.asking = what
+    def _set_phase(self, phase: str) -> None:
+        self.phase = phase
 
     def _wire(self, store: NodeStore, membership: Membership) -> None:
         identity = membership.identity
@@ -289,25 +293,25 @@ class Engine:
             identity.node,
             store,
             self.transport,
-            self._parts.clock,
-            self._parts.chance,
+            self._environment.clock,
+            self._environment.random_below,
             HostConfig(
                 tick_ms=config.tick_ms,
                 heartbeat_ticks=config.heartbeat_ticks,
                 election_ticks=config.election_ticks,
             ),
         )
-        self.host.on_applied = self._applied
+        self.host.on_applied = self._on_applied
         self.host.around_reports = self._attempts.together
-        self.host.on_snapshot = self._replaced
+        self.host.on_snapshot = self._on_state_replaced
         self.host.on_failure = self._fail
         self.host.add_group(MANAGEMENT, Management())
         if management.is_gone(self.host.groups[MANAGEMENT].state, identity.node):
-            self._retires = True
-            raise UsageError(_removed(identity))
+            self._is_removed_from_cluster = True
+            raise UsageError(_removed_message(identity))
         self.transport.is_removed = self._is_removed
-        self.transport.on_expelled = self._expelled
-        self.transport.has_stopped = lambda node: self.services.conditions.has_stopped(node)
+        self.transport.on_expelled = self._on_removed
+        self.transport.has_stopped = lambda node: self.services.node_reports.has_stopped(node)
         self._names = Names(self.host, self.transport, membership.names)
         self.services = Services(
             config,
@@ -316,7 +320,7 @@ class Engine:
             self.loader,
             self._watchdog,
             self.executors,
-            self._parts.unique,
+            self._environment.unique,
             self.condition,
             self.wall,
         )
@@ -328,7 +332,7 @@ class Engine:
         self.services.routing.serve("group.voters", partial(serve_voters, self))
         self.services.routing.serve("node.busy", partial(serve_busy, self))
         self.host.on_peer_lost = self.services.peer_lost
-        self.host.on_leadership = self._leads
+        self.host.on_leadership = self._on_leadership
         self.host.members_of = self._members_of
         for group in store.groups():
             if group != MANAGEMENT:
@@ -343,31 +347,31 @@ class Engine:
                 member.raw.campaign()  # The only voter need not wait for an election timeout.
         self._manager = Manager(identity.node, self.incarnation, config, self.host, self)
         self._manager.stopped = store.last_stopped()
-        self._admission.open(self.host)
+        self._join_handler.open(self.host)
         self._every(MANAGE_EVERY_S, self._manager.tick)
         self._every(EXECUTORS_EVERY_S, self._tick_executors)
         self._background.append(asyncio.get_running_loop().create_task(self._keys.keep_reporting()))
         self._every(WARN_EVERY_S, self._log_warnings)
         if self._tls is not None:
-            self._take_revoked()
-            self._every(SEEK_EVERY_S, partial(_renew, self._tls))
-        self._every(GIVE_BACK_EVERY_S, self._parts.give_back)
-        self._background.append(asyncio.get_running_loop().create_task(self._seek()))
+            self._load_revoked_certificates()
+            self._every(POLL_SEEDS_EVERY_S, partial(_renew_certificate, self._tls))
+        self._every(TRIM_MEMORY_EVERY_S, self._environment.trim_memory)
+        self._background.append(asyncio.get_running_loop().create_task(self._poll_seeds()))
 
-    async def _seek(self) -> None:
+    async def _poll_seeds(self) -> None:
         """Poll the seeds for peer addresses while group 0 has no known leader: all peers may have moved."""
         while self.config.join:
             if not self.host.groups[MANAGEMENT].leader:
                 await self._seeds.ask()
-            await asyncio.sleep(SEEK_EVERY_S)
+            await asyncio.sleep(POLL_SEEDS_EVERY_S)
 
     def condition(self) -> Condition:
         """Return this node's report for its peers: disk space, certificate expiry, and whether it is stopping."""
-        room, tls = self._parts.room(), self._tls
+        disk_space, tls = self._environment.disk_space(), self._tls
         if tls is None:
-            return Condition(room, stops=self._stops)
+            return Condition(disk_space, stops=self._is_stopping)
         until, authority_until = map(millis_since_epoch, (tls.until, tls.authority_until))
-        return Condition(room, until, authority_until, self._stops)
+        return Condition(disk_space, until, authority_until, self._is_stopping)
 
     def _members_of(self, group: GroupId) -> list[NodeId]:
         """Return the nodes that may lead ``group``, which this node need not host."""
@@ -378,14 +382,16 @@ class Engine:
 
     def _is_removed(self, node: NodeId) -> bool:
         """Return whether ``node`` has been removed and has had time to learn of its removal."""
-        zero = self.host.groups[MANAGEMENT]
-        return management.is_gone(zero.state, node) and node not in zero.raw.conf.members()
+        group_zero = self.host.groups[MANAGEMENT]
+        return (
+            management.is_gone(group_zero.state, node) and node not in group_zero.raw.conf.members()
+        )
 
-    async def _settle_in(self, me: Identity) -> None:
-        self.asking = "the cluster does not know yet that it is here"
-        await settle_in(self.host, me, self.config, len(self.executors))
-        if self._is_new:
-            await until_copied(self.host, cast("int", self.config.expect), self._ask_for)
+    async def _register(self, identity: Identity) -> None:
+        self.phase = "the cluster does not know yet that it is here"
+        await settle_in(self.host, identity, self.config, len(self.executors))
+        if self._is_bootstrapping:
+            await until_copied(self.host, cast("int", self.config.expect), self._set_phase)
         if self.services.routing.encryption.is_on:
             try:
                 await self.services.routing.encryption.agreed()
@@ -394,10 +400,10 @@ class Engine:
             await self._keys.report()
         for queue in self.loader.queues():
             self.services.permits.declare(queue)
-        own = self.loader.python_definitions()
+        definitions = self.loader.python_definitions()
         self.warnings += [
-            WarningView("not_deployed", "warning", why)
-            for why in await deploy_all(own, self.services.definitions)
+            WarningView("not_deployed", "warning", reason)
+            for reason in await deploy_all(definitions, self.services.definitions)
         ]
 
     # -------------------------------------------------------------- calls from the application
@@ -408,7 +414,7 @@ class Engine:
     async def nodes(self) -> list[NodeView]:
         """Return the nodes of the cluster."""
         gaps = await self.services.versions.gaps()
-        return node_views(self, (await groups_of_all(self)).owned, gaps)
+        return node_views(self, (await all_groups(self)).owned, gaps)
 
     async def metrics(self) -> str:
         """Return the metrics of this node."""
@@ -428,21 +434,26 @@ class Engine:
         self.host.add_group(group, Execution())
         port = GroupPort(self, group)
         executor = Executor(
-            self.node, port, self.loader, self._attempts, self._watchdog, self._parts.chance
+            self.node,
+            port,
+            self.loader,
+            self._attempts,
+            self._watchdog,
+            self._environment.random_below,
         )
         self.executors[group] = executor
-        self._share_generators()
+        self._divide_generator_budget()
         executor.load()
 
     def close_group(self, group: GroupId) -> None:
         """Stop hosting an execution group that this node has left, and delete its data."""
         log.debug("this node has left group %d", group)
         self.executors.pop(group).close()
-        self._share_generators()
+        self._divide_generator_budget()
         self.host.remove_group(group, forget=True)
         self.services.replaced(group)
 
-    def _share_generators(self) -> None:
+    def _divide_generator_budget(self) -> None:
         for executor in self.executors.values():
             executor.generators_max = GENERATORS_MAX // len(self.executors)
 
@@ -460,7 +471,7 @@ class Engine:
         assert self._manager is not None, "the application changes after the start"
         if self.config.dev:
             self._manager.stopped = self.incarnation
-            self.incarnation = self._manager.incarnation = self._parts.unique()
+            self.incarnation = self._manager.incarnation = self._environment.unique()
             for executor in self.executors.values():
                 executor.load()
             return
@@ -468,74 +479,74 @@ class Engine:
             executor.replaced(amended)
         self._manager.republish()
 
-    def _applied(self, group: GroupId, _index: Index, events: Sequence[Any]) -> None:
+    def _on_applied(self, group: GroupId, _index: Index, events: Sequence[Any]) -> None:
         if group == MANAGEMENT:
             self.transport.names_changed()
-            self._take_revoked()
+            self._load_revoked_certificates()
             if management.NodeForgotten(self.node) in events:
-                self._look_for_the_end()
+                self._stop_if_removed()
             for executor in self.executors.values():
                 executor.catalog_changed()
             for event in events:
                 if isinstance(event, management.Amended):
-                    asyncio.get_running_loop().call_soon(self._amended, event.definition)
+                    asyncio.get_running_loop().call_soon(self._on_amended, event.definition)
             return
         if events and type(events[0]) is Rewritten:
-            self._replaced(group, _index)
+            self._on_state_replaced(group, _index)
             return
         self.executors[group].applied(events)
         self.services.applied(group, events)
 
-    def _leads(self, group: GroupId, leads: bool) -> None:
-        self.tally.elections += leads
-        self.services.leads(group, leads)
+    def _on_leadership(self, group: GroupId, is_leader: bool) -> None:
+        self.counters.elections += is_leader
+        self.services.leads(group, is_leader)
 
-    def _take_revoked(self) -> None:
+    def _load_revoked_certificates(self) -> None:
         if self._tls is not None:
             self._tls.revoked |= tokens.revoked_certificates(self.host.groups[MANAGEMENT].state)
 
-    def _amended(self, definition: Definition) -> None:
+    def _on_amended(self, definition: Definition) -> None:
         """Switch runs to amended code. Attempts in flight continue if the catalog keeps the old code for them."""
         topology = self.host.groups[MANAGEMENT].state
-        is_kept = definition.kind == "rwf" and supports(
+        keeps_old_code = definition.kind == "rwf" and supports(
             management.cluster_format(topology), "revisions"
         )
-        if not is_kept or any(each.owners()[NOBODY] for each in self.executors.values()):
+        if not keeps_old_code or any(each.owners()[NOBODY] for each in self.executors.values()):
             # Runs without an owner are assigned one only when a node publishes again.
-            self.application_changed("" if is_kept else definition.name)
+            self.application_changed("" if keeps_old_code else definition.name)
         for executor in self.executors.values():
             executor.amended()
 
-    def _replaced(self, group: GroupId, _index: Index) -> None:
+    def _on_state_replaced(self, group: GroupId, _index: Index) -> None:
         """Reload everything derived from a group's state, after a snapshot or a rewrite replaced it."""
         if group == MANAGEMENT:
             self.transport.names_changed()
-            self._take_revoked()
-            self._look_for_the_end()
+            self._load_revoked_certificates()
+            self._stop_if_removed()
             for executor in self.executors.values():
                 executor.amended()  # The snapshot may contain amended definitions.
         if group in self.executors:
             self.executors[group].replaced()
             self.services.replaced(group)
 
-    def _look_for_the_end(self) -> None:
+    def _stop_if_removed(self) -> None:
         """Stop this node after the current drain if the local replica of group 0 records its removal."""
         if management.is_gone(self.host.groups[MANAGEMENT].state, self.node):
-            self._retires = True
-            asyncio.get_running_loop().call_soon(self._expelled)
+            self._is_removed_from_cluster = True
+            asyncio.get_running_loop().call_soon(self._on_removed)
 
-    def _expelled(self) -> None:
+    def _on_removed(self) -> None:
         """Stop all work and fail with `NodeRemoved`: the cluster has removed this node and ignores it."""
         identity = self._store.identity() if self._store is not None else None
         if self.failed.done() or identity is None:
             return
-        log.warning("%s", _removed(identity))
+        log.warning("%s", _removed_message(identity))
         for task in self._background:
             task.cancel()
         for executor in self.executors.values():
             executor.close()
         self.host.stop()
-        self._fail(NodeRemoved(_removed(identity)))
+        self._fail(NodeRemoved(_removed_message(identity)))
 
     def _fail(self, error: BaseException) -> None:
         """Record a fatal error such as a disk failure. The node stops, so it never acknowledges unstored data."""
@@ -545,23 +556,23 @@ class Engine:
             self.failed.set_result(error)
 
     def _tick_executors(self) -> None:
-        leaves = self.node in management.leaving(self.host.groups[MANAGEMENT].state)
+        is_leaving = self.node in management.leaving(self.host.groups[MANAGEMENT].state)
         for executor in self.executors.values():
-            executor.tick(leaves_cluster=leaves)
+            executor.tick(leaves_cluster=is_leaving)
         self.services.tick()
 
     def _log_warnings(self) -> None:
-        """Log new and resolved health warnings. During startup, `_say_waiting` logs instead."""
+        """Log new and resolved health warnings. During startup, `_log_waiting` logs instead."""
         if not self.is_settled:
             return
-        begun, over = self._told.look(warnings_now(self))
+        appeared, resolved = self._logged_warnings.update(warnings_now(self))
         levels = {"error": logging.ERROR, "warning": logging.WARNING, "note": logging.INFO}
-        for each in begun:
+        for each in appeared:
             if self.config.dev and each.severity == "note":
                 continue  # A single node is intentional in development.
-            said = ". ".join(filter(None, (each.text, each.hint)))
-            log.log(levels[each.severity], "%s [%s]", said, each.code)
-        for each in over:
+            message = ". ".join(filter(None, (each.text, each.hint)))
+            log.log(levels[each.severity], "%s [%s]", message, each.code)
+        for each in resolved:
             log.info("this is over: %s [%s]", each.text, each.code)
 
     def _every(self, seconds: float, work: Any) -> None:
@@ -591,19 +602,19 @@ class Engine:
         if not self.is_settled or self.failed.done() or self._manager is None:
             return
         topology = self.host.groups[MANAGEMENT].state
-        is_lone = self.config.in_memory and len([*management.nodes(topology)]) == 1
-        if is_lone and not any(each.under_way() for each in self.executors.values()):
+        is_only_node = self.config.in_memory and len([*management.nodes(topology)]) == 1
+        if is_only_node and not any(each.under_way() for each in self.executors.values()):
             return
-        linger_s = LINGER_S if is_lone or is_exiting() else math.inf
-        self.is_settled, self.asking = False, "it stops, and gives its runs to other nodes"
-        self._stops = True
+        linger_s = LINGER_S if is_only_node or is_exiting() else math.inf
+        self.is_settled, self.phase = False, "it stops, and gives its runs to other nodes"
+        self._is_stopping = True
         grace_s = self.config.stop_grace.total_seconds()
-        self._winding_down = asyncio.current_task()
+        self._wind_down_task = asyncio.current_task()
         try:
             assert self._store is not None
             # Do this first: an activity that ignores its interruption makes the process exit abruptly.
             self._store.mark_stopped(self.incarnation)
-            self.services.conditions.tick()  # So that peers do not mistake the stop for a failure.
+            self.services.node_reports.tick()  # So that peers do not mistake the stop for a failure.
             await wind_down(
                 self._manager,
                 self.host,
@@ -615,24 +626,24 @@ class Engine:
         except StorageFailed as error:
             self._fail(error)
         except asyncio.CancelledError:
-            if self._winding_down is not None:
+            if self._wind_down_task is not None:
                 raise
             # Otherwise `stop` cancelled this task, and the caller should not see that.
         finally:
-            self._winding_down = None
+            self._wind_down_task = None
 
     async def stop(self) -> None:
         """Close all components. Unsettled work is repeated after the next start.
 
-        An in-memory node cannot restart, so it first spends up to `LEAVES_WITHIN_S` leaving the cluster.
+        An in-memory node cannot restart, so it first spends up to `LEAVE_TIMEOUT_S` leaving the cluster.
         """
-        under_way = [each for each in (self._starting, self._winding_down) if each is not None]
-        self._starting = self._winding_down = None
-        for task in under_way:
+        tasks = [each for each in (self._start_task, self._wind_down_task) if each is not None]
+        self._start_task = self._wind_down_task = None
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*under_way, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
         if self.config.in_memory and hasattr(self, "host") and not self.failed.done():
-            await self._take_leave()
+            await self._leave_cluster()
         for task in self._background:
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)
@@ -644,7 +655,7 @@ class Engine:
             executor.close()
         if hasattr(self, "services"):
             await self.services.permits.rest()
-            await self.services.reporting.rest()
+            await self.services.ended_run_reporter.drain()
             self.services.close()
         if hasattr(self, "host"):
             self.host.stop()
@@ -655,18 +666,18 @@ class Engine:
             self.services.routing.encryption.close()
         if self._store is not None:
             try:
-                if self._retires:
+                if self._is_removed_from_cluster:
                     self._store.retire()
             finally:
                 self._store.close()
 
-    async def _take_leave(self) -> None:
+    async def _leave_cluster(self) -> None:
         """Remove this in-memory node from the cluster, unless it may vote. Its peers need no data from it."""
-        zero = self.host.groups[MANAGEMENT]
-        if not zero.leader or self.node in management.may_vote(zero.state):
+        group_zero = self.host.groups[MANAGEMENT]
+        if not group_zero.leader or self.node in management.may_vote(group_zero.state):
             return
         try:
-            async with asyncio.timeout(LEAVES_WITHIN_S):
+            async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await self.services.removal.ask(self.node)
         except (RaftoralError, TimeoutError) as error:
             log.warning("the others will miss this node for a minute, then forget it: %s", error)
@@ -674,14 +685,14 @@ class Engine:
             log.info("this node has no data folder, so it has left the cluster")
 
 
-def _renew(tls: Tls) -> None:
+def _renew_certificate(tls: Tls) -> None:
     try:
         tls.renew(datetime.now(UTC))
     except UsageError as error:
         log.warning("this node goes on with its old certificate: %s", error)
 
 
-def _removed(identity: Identity) -> str:
+def _removed_message(identity: Identity) -> str:
     return (
         f"node {identity.node} ({identity.name}) was removed from cluster {identity.cluster}, which "
         "goes on without it; its data folder is of no more use. To join as a new node, start with "

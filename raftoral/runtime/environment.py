@@ -58,14 +58,14 @@ class Environment:
     """The real or simulated machine that a node runs on. ``unique`` returns a new id on every call."""
 
     clock: Clock
-    chance: Callable[[int], int]
+    random_below: Callable[[int], int]
     unique: Callable[[], str]
     watchdog: Watchdog
     transport: Network
     open_store: Callable[[], NodeStore]
-    room: Callable[[], DiskSpace] = DiskSpace
+    disk_space: Callable[[], DiskSpace] = DiskSpace
     """Measures the disk space."""
-    give_back: Callable[[], object] = bool
+    trim_memory: Callable[[], object] = bool
     """Returns free memory to the operating system."""
     open_folder: Callable[[Callable[[str], None]], Awaitable[NodeStore]] | None = None
     """Used instead of ``open_store`` for a data folder. Opening can be slow, so it takes a progress callback."""
@@ -85,13 +85,15 @@ async def open_folder(path: str, claim: Claim | None, report: Callable[[str], No
         return RocksNodeStore(path, held.copy())
 
 
-def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) -> Environment:
+def real_environment(
+    config: NodeConfig, tls: Tls | None, claim: Claim | None = None
+) -> Environment:
     """Return the environment of this machine: its clock, random source, sockets and disk.
 
     ``claim`` is the lock on the data folder, if this process already holds it.
     """
     clock = SystemClock()
-    chance = random.SystemRandom().randrange
+    random_below = random.SystemRandom().randrange
 
     def open_store() -> NodeStore:
         log.warning("no data folder is set: this node keeps its data in memory only")
@@ -99,25 +101,25 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
 
     return Environment(
         clock,
-        chance,
+        random_below,
         lambda: uuid4().hex[:12],
         Watchdog(STEP_SHARE * config.election_timeout_s),
         TcpTransport(
             Local("", NodeId(0), config.name),
             config.listen,
             wall=clock.wall,
-            chance=chance,
+            chance=random_below,
             tls=tls,
             insecure=config.insecure,
         ),
         open_store,
         DiskSpace if config.data is None else partial(room_of, config.data),
-        _give_back(),
+        _memory_trimmer(),
         None if config.data is None else partial(open_folder, config.data, claim),
     )
 
 
-def _give_back() -> Callable[[], object]:
+def _memory_trimmer() -> Callable[[], object]:
     """Return a function that makes the C library release unused memory to the operating system.
 
     RocksDB and Python fragment the heap of the node's thread: within an hour glibc held 35 MB, of which 10 MB

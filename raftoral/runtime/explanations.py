@@ -13,7 +13,7 @@ from raftoral.replay.text import short
 if TYPE_CHECKING:
     from raftoral.runtime.views import AttentionView, CauseView, RunView, StandingView
 
-FAILING_FROM: Final = 5
+FAILING_FROM_ATTEMPT: Final = 5
 """The attempt number from which a step that is still being retried needs attention."""
 
 
@@ -41,7 +41,7 @@ class Why(NamedTuple):
 def why(run: RunView, now: int) -> Why:
     """Explain the state of a run. ``now`` is in milliseconds since the Unix epoch."""
     if run.ended:
-        return _ended(run, f"{took(now - (run.ended_at or now))} ago")
+        return _explain_ended(run, f"{took(now - (run.ended_at or now))} ago")
     if run.status == "parked" and not run.owner:
         return Why("parked", "No node can run it", run.reason, "It goes on by itself once one can.")
     if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
@@ -58,10 +58,10 @@ def why(run: RunView, now: int) -> Why:
         return Why("paused", "It is paused", run.reason, "No step begins until you resume it.")
     if run.reason or not run.standing:
         return Why("running", "It is running", run.reason or run.waiting_for)
-    return _waiting(run.standing, now)
+    return _explain_waiting(run.standing, now)
 
 
-def _ended(run: RunView, ago: str) -> Why:
+def _explain_ended(run: RunView, ago: str) -> Why:
     if run.error is None:
         result = "" if run.result is None else short(run.result, 200)
         return Why("completed", "It completed", result, f"It ended {ago}.")
@@ -79,12 +79,12 @@ def _ended(run: RunView, ago: str) -> Why:
     return Why("failed", title, _joined(name, message), then)
 
 
-def _waiting(steps: list[StandingView], now: int) -> Why:
-    if answers := awaited(steps):
-        names = " or ".join(dict.fromkeys(each.name for each in answers))
+def _explain_waiting(steps: list[StandingView], now: int) -> Why:
+    if signals := awaited(steps):
+        names = " or ".join(dict.fromkeys(each.name for each in signals))
         due = min((each.due for each in steps if each.due), default=0)
         end = f"Without an answer it stops waiting in {took(due - now)}."
-        then = f"It has waited for {took(now - answers[0].since)}. {end if due else 'There is no time limit.'}"
+        then = f"It has waited for {took(now - signals[0].since)}. {end if due else 'There is no time limit.'}"
         return Why("waits", f"It waits for the signal {names}", "", then)
     step = max(steps, key=lambda each: (each.attempt, each.kind == "call"))
     since = f"The step began {took(now - step.since)} ago."
@@ -100,9 +100,9 @@ def _waiting(steps: list[StandingView], now: int) -> Why:
         "call": f"It waits for a run of {step.name}",
         "sleep": "It sleeps",
     }.get(step.kind, f"It waits for the {step.kind} {step.name}")
-    beside = ", beside other steps" * (sum(each.kind in ("compute", "call") for each in steps) > 1)
+    others = ", beside other steps" * (sum(each.kind in ("compute", "call") for each in steps) > 1)
     end = f" It goes on in {took(step.due - now)} at the latest." * (step.due > now)
-    return Why("running", title + beside, "", since + end)
+    return Why("running", title + others, "", since + end)
 
 
 def main_step(steps: list[StandingView]) -> StandingView:
@@ -118,7 +118,7 @@ def awaited(steps: list[StandingView]) -> list[StandingView]:
 
 def failing(steps: list[StandingView]) -> list[StandingView]:
     """Return the steps that keep failing and are still being retried."""
-    return [each for each in steps if each.error and each.attempt >= FAILING_FROM]
+    return [each for each in steps if each.error and each.attempt >= FAILING_FROM_ATTEMPT]
 
 
 def cause_line(cause: CauseView) -> str:
@@ -128,20 +128,19 @@ def cause_line(cause: CauseView) -> str:
         "failing": f"{cause.step or cause.workflow} keeps failing",
         "waits": f"Waiting for the signal {cause.step}",
     }.get(cause.kind, cause.kind.capitalize())
-    message = re.sub(
-        r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message
-    )  # Drop the directory; the file name is enough.
+    # Drop the directory; the file name is enough.
+    message = re.sub(r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message)
     return _joined(title, cause.error, message)
 
 
-def headline(found: AttentionView) -> str:
+def headline(view: AttentionView) -> str:
     """Return a summary of how many causes need attention."""
-    number = len(found.causes)
-    things = "1 thing needs" if number == 1 else f"{'More than ' * found.more}{number} things need"
+    number = len(view.causes)
+    things = "1 thing needs" if number == 1 else f"{'More than ' * view.more}{number} things need"
     parts = [f"{things} a person"] * bool(number)
-    if found.silent:
+    if view.silent:
         parts.append(
-            f"No answer from node {', '.join(map(str, found.silent))}, so runs may be missing here"
+            f"No answer from node {', '.join(map(str, view.silent))}, so runs may be missing here"
         )
     return ". ".join(parts) or "Nothing needs a person"
 

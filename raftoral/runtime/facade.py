@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-PARAMETERS_KEPT_S: Final = 60.0
+PARAMETER_CACHE_S: Final = 60.0
 """How long the parameter names of a deployed workflow are cached."""
 
 
@@ -78,9 +78,13 @@ class OperationCaller(ABC):
 
     async def _perform(self, op: Operation[R], *, intercept: bool = True) -> R:
         op = op.with_ids(self._unique)
-        if not (intercept and (plugins := self._interceptors()) and (seen := op.intercepted())):
+        if not (
+            intercept
+            and (interceptors := self._interceptors())
+            and (intercepted := op.intercepted())
+        ):
             return await self._transport.call(op)
-        with nested(each.send(Sending(*seen, incoming.get({}))) for each in plugins):
+        with nested(each.send(Sending(*intercepted, incoming.get({}))) for each in interceptors):
             return await self._transport.call(op)
 
     def _stream(self, op: Stream[R]) -> AsyncIterator[R]:
@@ -90,12 +94,12 @@ class OperationCaller(ABC):
 class RunCalls(OperationCaller):
     """The methods of `Node` for runs."""
 
-    async def _bring(self, workflow: Workflow[Any, Any]) -> None:
+    async def _auto_deploy(self, workflow: Workflow[Any, Any]) -> None:
         """Deploy a workflow before starting it, in subclasses that deploy automatically."""
 
     async def _started(self, op: ops.runs.Start) -> Run[Any]:
         if op.code is not None:
-            await self._bring(op.code)
+            await self._auto_deploy(op.code)
         kind = result_kind(op.code)
         return Run(self, await self._perform(op), kind)
 
@@ -106,10 +110,10 @@ class RunCalls(OperationCaller):
         self, op: ops.runs.Start, args: Sequence[object], **options: object
     ) -> None:
         """Warn if an option shadows a workflow parameter of the same name, which then receives no value."""
-        if not (given := [name for name, value in options.items() if value is not None]):
+        if not (passed := [name for name, value in options.items() if value is not None]):
             return
         for name in (await self._parameters(op))[len(args) :]:
-            if name in given:
+            if name in passed:
                 warnings.warn(
                     f"`{name}` is an option of this call, so the parameter `{name}` of workflow "
                     f"{op.workflow} does not get its value. Pass the parameter by position, or use "
@@ -122,7 +126,7 @@ class RunCalls(OperationCaller):
         return Cursors()
 
     @cached_property
-    def _known_parameters(self) -> dict[tuple[str, int | None], tuple[float, Sequence[str]]]:
+    def _parameter_cache(self) -> dict[tuple[str, int | None], tuple[float, Sequence[str]]]:
         return {}
 
     async def _parameters(self, op: ops.runs.Start) -> Sequence[str]:
@@ -131,11 +135,11 @@ class RunCalls(OperationCaller):
             return [*op.code.signature.parameters]
         from raftoral.registry.catalog import parameters_of  # Lazy import: the CLI rarely needs it.
 
-        cache, key, now = self._known_parameters, (op.workflow, op.version), time.monotonic()
+        cache, key, now = self._parameter_cache, (op.workflow, op.version), time.monotonic()
         expires, names = cache.get(key, (now, ()))
         if expires <= now:
             # Set first, so that a burst of starts reads the definition once.
-            cache[key] = now + PARAMETERS_KEPT_S, names
+            cache[key] = now + PARAMETER_CACHE_S, names
             try:
                 names = parameters_of(await self._perform(ops.definitions.Definition(*key)))
             except Forbidden:
@@ -145,7 +149,7 @@ class RunCalls(OperationCaller):
                 if isinstance(error, UnknownDefinition):
                     return ()  # The start raises this itself, unless it joins an existing run.
                 raise
-            cache[key] = now + PARAMETERS_KEPT_S, names
+            cache[key] = now + PARAMETER_CACHE_S, names
         return names
 
     # -------------------------------------------------------------- starting and ending
@@ -189,7 +193,7 @@ class RunCalls(OperationCaller):
         keyword that names an option is always treated as the option. If the workflow has a parameter of that
         name, pass it by position; otherwise this method warns.
         """
-        op = _start(workflow, as_input(args, kwargs), id, version, policy, request)
+        op = _start_operation(workflow, as_input(args, kwargs), id, version, policy, request)
         policy_given = None if policy == "join" else policy
         await self._warn_of_options(
             op, args, id=id, version=version, policy=policy_given, request=request
@@ -228,7 +232,7 @@ class RunCalls(OperationCaller):
         Raises `DefinitionRefused` for a new run if the deployed code of the version differs from ``workflow``. An
         existing run is still joined.
         """
-        op = _start(workflow, input, id, version, policy, request, queue, key, priority)
+        op = _start_operation(workflow, input, id, version, policy, request, queue, key, priority)
         return await self._started(op)
 
     @overload
@@ -264,7 +268,7 @@ class RunCalls(OperationCaller):
         Keywords are options or workflow arguments, as in `start`. Raises the same errors as `Run.result`, and
         `InvalidInput` for invalid arguments.
         """
-        op = _start(workflow, as_input(args, kwargs), id, version)
+        op = _start_operation(workflow, as_input(args, kwargs), id, version)
         checked("timeout", seconds, timeout)
         await self._warn_of_options(op, args, id=id, version=version, timeout=timeout)
         return await self._result(op, timeout)
@@ -315,8 +319,8 @@ class RunCalls(OperationCaller):
         Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects the update,
         `RunEnded` if the run ends before it responds, and `TimeoutError` after ``timeout`` seconds.
         """
-        answer = await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
-        return result_as(answer, returns)
+        response = await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
+        return result_as(response, returns)
 
     async def cancel(
         self, id: str, *, reason: str = "", request: str | None = None, by: str = ""
@@ -502,7 +506,7 @@ class RunCalls(OperationCaller):
                 raise
             # Nodes before 0.4 mistake a cursor for the id of a child.
             page = Page(await self._perform(op.replace(after=place.run_id)))
-        self._cursors.note(filters, page)
+        self._cursors.record(filters, page)
         return page
 
 
@@ -537,7 +541,7 @@ class ScheduleCalls(OperationCaller):
         ``buffer_one``, all together with ``allow``, and only the newest with the other two. At most the newest
         1,000 start, and none that is more than ``catch_up`` late (default: seven days).
         """
-        name, version = _target(workflow, version)
+        name, version = _name_and_version(workflow, version)
         view = await self._perform(
             ops.schedules.PutSchedule(
                 id, name, when, arguments_of(input), version, zone, overlap, start, end, catch_up
@@ -635,7 +639,7 @@ class ClusterCalls(OperationCaller):
                 await self._perform(ops.definitions.DeployAll(first, (), "", "", b"", (), *share))
             return [await self._deploy_python(what)]
         if isinstance(what, Path):
-            what, path = _read(what), str(what)
+            what, path = _read_source(what), str(what)
         return await self._perform(ops.definitions.Deploy(what, path, *share))
 
     async def deploy_all(
@@ -845,13 +849,15 @@ class Calls(RunCalls, ScheduleCalls, ClusterCalls, AccessCalls):
     """All public methods of a node, shared by its own application and by clients."""
 
 
-def _target(workflow: str | Workflow[Any, Any], version: int | None) -> tuple[str, int | None]:
+def _name_and_version(
+    workflow: str | Workflow[Any, Any], version: int | None
+) -> tuple[str, int | None]:
     if isinstance(workflow, Workflow):
         return workflow.name, workflow.version
     return workflow, version
 
 
-def _start(
+def _start_operation(
     workflow: str | Workflow[Any, Any],
     input: Any,
     id: str | None,
@@ -862,20 +868,20 @@ def _start(
     key: str | int = "",
     priority: int = PRIORITY,
 ) -> ops.runs.Start:
-    name, version = _target(workflow, version)
-    given = arguments_of(input)
+    name, version = _name_and_version(workflow, version)
+    arguments = arguments_of(input)
     return ops.runs.Start(
-        *(name, given, id, version, policy, request),
+        *(name, arguments, id, version, policy, request),
         queue=queue,
         key=key,
         priority=priority,
-        single=given is input and not isinstance(input, Mapping | list | tuple),
+        single=arguments is input and not isinstance(input, Mapping | list | tuple),
         code=workflow if isinstance(workflow, Workflow) else None,
         queue_limits=str(queue.limits) if isinstance(queue, Queue) else "",
     )
 
 
-def _read(path: Path) -> str:
+def _read_source(path: Path) -> str:
     try:
         return read_text(path)
     except OSError as error:

@@ -35,7 +35,7 @@ class GroupPort:
         self._group = group
         self._timeout_s = engine.config.request_timeout_s
         self.clock = asyncio.get_running_loop().time
-        self.commits = engine.tally.commits
+        self.commits = engine.counters.commits
 
     @property
     def reader(self) -> Reader:
@@ -43,13 +43,18 @@ class GroupPort:
         return self._host.groups[self._group].state
 
     def submit(
-        self, command: bytes, tell: Callable[[Result | RaftoralError], None], quiet: bool = False
+        self,
+        command: bytes,
+        on_result: Callable[[Result | RaftoralError], None],
+        quiet: bool = False,
     ) -> None:
         """Propose a command to the group, and pass the result or error to the callback."""
         if self._is_full():
-            tell(ProposalDropped("the disks of the group are full; this is tried again"))
+            on_result(ProposalDropped("the disks of the group are full; this is tried again"))
             return
-        self._host.submit(self._group, command, self._timeout_s, _Timed(self, tell), quiet)
+        self._host.submit(
+            self._group, command, self._timeout_s, _TimedCallback(self, on_result), quiet
+        )
 
     def now(self) -> Millis:
         """Return the current time on the group's clock."""
@@ -65,7 +70,7 @@ class GroupPort:
 
     def _is_full(self) -> bool:
         """Return whether the group has stopped writing because its disks are full."""
-        short = self._engine.services.conditions.short
+        short = self._engine.services.node_reports.short
         return self._group in short and short[self._group] is Level.LAST
 
     def published(self) -> bool:
@@ -73,8 +78,8 @@ class GroupPort:
         if self._engine.config.dev and not self._engine.is_settled:
             return False  # Runs would be parked because of code that is about to be replaced.
         # True even if the node has since been marked down: only the owner can hand a run over without losing work.
-        known = runs.members(self.reader).get(self._engine.node)
-        return known is not None and known[0] == self._engine.incarnation
+        member = runs.members(self.reader).get(self._engine.node)
+        return member is not None and member[0] == self._engine.incarnation
 
     def supports(self, feature: str) -> bool:
         """Return whether the cluster's format allows ``feature``; see `raftoral.formats.supports`."""
@@ -82,17 +87,17 @@ class GroupPort:
         return self._host.refusal is None or self._engine.services.routing.supports(feature)
 
     def ask_permit(
-        self, place: Place, since: Millis, told: Callable[[Permit, bool], None]
+        self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
         """Request a queue permit for a call."""
-        return self._engine.services.permits.ask(place, since, told)
+        return self._engine.services.permits.ask(place, since, on_change)
 
     def definition(self, run: Run) -> Definition | None:
         """Return the definition that the run is pinned to, or None if this node's catalog is still behind."""
-        registry = self._host.groups[MANAGEMENT].state
-        found = catalog.revision(registry, run.name, run.version, run.meaning_hash)
-        if found is not None and found.runs(run.meaning_hash):
-            return found
+        topology = self._host.groups[MANAGEMENT].state
+        definition = catalog.revision(topology, run.name, run.version, run.meaning_hash)
+        if definition is not None and definition.runs(run.meaning_hash):
+            return definition
         if self._host.groups[MANAGEMENT].store.applied < run.catalog_index:
             return None
         raise UnknownDefinition(
@@ -102,27 +107,29 @@ class GroupPort:
 
     def newest(self, run: Run) -> tuple[Definition | None, Index]:
         """Return the definition that a new run would use, and the applied index of group 0."""
-        zero = self._host.groups[MANAGEMENT]
-        return catalog.for_new_runs(zero.state, run.name, run.id), zero.store.applied
+        group_zero = self._host.groups[MANAGEMENT]
+        return catalog.for_new_runs(group_zero.state, run.name, run.id), group_zero.store.applied
 
     def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
         """Return the newest revision of the run's own version, and the applied index of group 0."""
-        zero = self._host.groups[MANAGEMENT]
-        return catalog.find(zero.state, run.name, run.version), zero.store.applied
+        group_zero = self._host.groups[MANAGEMENT]
+        return catalog.find(group_zero.state, run.name, run.version), group_zero.store.applied
 
     def sealer(self) -> Sealer:
         """Return the cluster's sealer, which encrypts and decrypts values."""
         return self._engine.services.routing.encryption.sealer()
 
 
-class _Timed:
+class _TimedCallback:
     """A result callback that records commit latency. A closure would add five GC-tracked objects per entry."""
 
-    __slots__ = ("_began", "_port", "_tell")
+    __slots__ = ("_on_result", "_port", "_started_at")
 
-    def __init__(self, port: GroupPort, tell: Callable[[Result | RaftoralError], None]) -> None:
-        self._port, self._tell, self._began = port, tell, port.clock()
+    def __init__(
+        self, port: GroupPort, on_result: Callable[[Result | RaftoralError], None]
+    ) -> None:
+        self._port, self._on_result, self._started_at = port, on_result, port.clock()
 
-    def __call__(self, answer: Result | RaftoralError) -> None:
-        self._port.commits.add(self._port.clock() - self._began)
-        self._tell(answer)
+    def __call__(self, result: Result | RaftoralError) -> None:
+        self._port.commits.add(self._port.clock() - self._started_at)
+        self._on_result(result)

@@ -86,24 +86,24 @@ class Handlers:
 class LocalTransport:
     """The transport of an embedded node: runs operations on the node's loop without serializing them.
 
-    ``running`` returns the engine, or raises if it is not running. ``cross`` runs a coroutine on the engine's
+    ``get_engine`` returns the engine, or raises if it is not running. ``run_on_loop`` runs a coroutine on the engine's
     loop. Operations wait for admission first; with ``may_refuse``, they are refused if their lane is full.
     """
 
     def __init__(
         self,
-        running: Callable[[], Engine],
-        cross: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
+        get_engine: Callable[[], Engine],
+        run_on_loop: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
         *,
         may_refuse: bool = False,
     ) -> None:
         self._may_refuse = may_refuse
-        self._running = running
-        self._cross = cross
+        self._get_engine = get_engine
+        self._run_on_loop = run_on_loop
         self._handlers: Handlers | None = None
 
     def _current(self) -> Handlers:
-        engine, handlers = self._running(), self._handlers
+        engine, handlers = self._get_engine(), self._handlers
         if handlers is None or handlers.engine is not engine:
             handlers = self._handlers = Handlers(engine)
         return handlers
@@ -112,10 +112,10 @@ class LocalTransport:
         """Execute an operation and return its result."""
         handlers = self._current()
         if (lane := lane_of(op)) is None:
-            return cast("R", await self._cross(handlers.call(op)))
+            return cast("R", await self._run_on_loop(handlers.call(op)))
         ticket = await handlers.engine.lanes[lane].admit(may_refuse=self._may_refuse)
         try:
-            return cast("R", await self._cross(self._current().call_admitted(op, ticket)))
+            return cast("R", await self._run_on_loop(self._current().call_admitted(op, ticket)))
         finally:
             ticket.release()
 
@@ -123,24 +123,24 @@ class LocalTransport:
         """Execute a streaming operation and yield its results."""
         items = self._current().stream(op)
 
-        async def following() -> R | None:
+        async def next_item() -> R | None:
             return await anext(items, None)
 
-        while (item := await self._cross(following())) is not None:
+        while (item := await self._run_on_loop(next_item())) is not None:
             try:
                 yield item
             except GeneratorExit:
                 with suppress(NodeStopped):
-                    await self._cross(items.aclose())
+                    await self._run_on_loop(items.aclose())
                 raise
-            self._running()
+            self._get_engine()
 
 
 async def _start(e: Engine, op: runs.Start) -> str:
-    def start(given: object) -> Awaitable[str]:
+    def start(arguments: object) -> Awaitable[str]:
         return e.services.requests.start(
             op.workflow,
-            given,
+            arguments,
             run_id=op.id,
             version=op.version,
             policy=op.policy,
@@ -154,8 +154,8 @@ async def _start(e: Engine, op: runs.Start) -> str:
     if not op.single:
         return await start(op.input)
     # A single object is either the first argument or a map of all arguments. The latter is usual for `.rwf`.
-    found = await e.services.definitions.find(op.workflow, op.version, op.id or "")
-    first, second = (op.input, [op.input]) if found.kind == "rwf" else ([op.input], op.input)
+    definition = await e.services.definitions.find(op.workflow, op.version, op.id or "")
+    first, second = (op.input, [op.input]) if definition.kind == "rwf" else ([op.input], op.input)
     try:
         return await start(first)
     except InvalidInput:
@@ -166,17 +166,17 @@ async def _start(e: Engine, op: runs.Start) -> str:
 
 def _show(e: Engine, op: runs.Show) -> Awaitable[RunView]:
     if op.timeout:
-        return e.services.lookup.wait(op.id, _limit(op.timeout), or_parked=op.or_parked)
+        return e.services.lookup.wait(op.id, _timeout_or_none(op.timeout), or_parked=op.or_parked)
     return e.services.lookup.show(op.id, local=op.local, or_copy=True)
 
 
 def _list(e: Engine, op: runs.List) -> Awaitable[list[RunView]]:
     cells = {path: pack(value, floats=True) for path, value in (op.attributes or {}).items()}
     after, before = _millis(op.started_after), _millis(op.started_before)
-    wanted = Filter(
+    run_filter = Filter(
         op.status, op.name, op.version, after, before and max(before, 0), cells, op.where
     )
-    return e.services.listing.page(wanted, op.limit, op.after)
+    return e.services.listing.page(run_filter, op.limit, op.after)
 
 
 def _put_schedule(e: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleView]:
@@ -206,8 +206,8 @@ def _share(op: definitions.Deploy | definitions.DeployAll | definitions.SetVersi
 
 
 async def _attention(e: Engine, _op: runs.Attention) -> AttentionView:
-    found = await e.services.counts.attention()
-    return replace(found, rollbacks=e.services.definitions.rollbacks())
+    view = await e.services.counts.attention()
+    return replace(view, rollbacks=e.services.definitions.rollbacks())
 
 
 async def _amend(e: Engine, op: definitions.Amend) -> list[DefinitionView]:
@@ -220,12 +220,11 @@ async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
 
 async def _set_replicas(e: Engine, op: cluster.SetReplicas) -> None:
     await e.services.routing.propose(MANAGEMENT, SetReplicas(op.replicas).encode())
-    await e.services.routing.barrier(
-        MANAGEMENT
-    )  # So that this node's next status shows the change.
+    # So that this node's next status shows the change.
+    await e.services.routing.barrier(MANAGEMENT)
 
 
-def _limit(seconds: float) -> float | None:
+def _timeout_or_none(seconds: float) -> float | None:
     return None if seconds == math.inf else seconds
 
 
@@ -249,7 +248,7 @@ def _table(e: Engine) -> dict[type, Any]:
         runs.Query.handled_by(lambda op: s.queries.query(op.run_id, op.query, consistent=op.consistent)),
         runs.Signal.handled_by(lambda op: s.requests.signal(op.run_id, op.signal, op.payload, op.id, op.by)),
         runs.Update.handled_by(
-            lambda op: s.requests.update(op.run_id, op.update, op.payload, op.id, _limit(op.timeout), op.by)
+            lambda op: s.requests.update(op.run_id, op.update, op.payload, op.id, _timeout_or_none(op.timeout), op.by)
         ),
         runs.Cancel.handled_by(lambda op: s.requests.cancel(op.id, op.reason, op.request, op.by)),
         runs.Terminate.handled_by(lambda op: s.requests.terminate(op.id, op.reason, op.request, op.by)),
@@ -257,8 +256,8 @@ def _table(e: Engine) -> dict[type, Any]:
         runs.Pause.handled_by(lambda op: s.requests.pause(op.id, op.reason, op.request, op.by)),
         runs.Migrate.handled_by(lambda op: s.versions.migrate(op.run_id, op.version, op.other_undo)),
         runs.Resume.handled_by(lambda op: s.requests.resume(op.id, op.request, op.by)),
-        runs.Retry.handled_by(lambda op: s.forking.retry(op.id, op.generation, op.new_keys, op.by)),
-        runs.Fork.handled_by(lambda op: s.forking.fork(op.id, op.position, op.new_id or "", op.version)),
+        runs.Retry.handled_by(lambda op: s.forks.retry(op.id, op.generation, op.new_keys, op.by)),
+        runs.Fork.handled_by(lambda op: s.forks.fork(op.id, op.position, op.new_id or "", op.version)),
         runs.CompleteCallback.handled_by(lambda op: s.requests.complete_callback(op.token, op.value)),
         runs.FailCallback.handled_by(
             lambda op: s.requests.fail_callback(op.token, WorkflowFailed(op.name, op.message, op.details))
@@ -286,7 +285,7 @@ def _table(e: Engine) -> dict[type, Any]:
         definitions.Definition.handled_by(lambda op: s.definitions.find(op.name, op.version)),
         definitions.Describe.handled_by(lambda op: s.replays.describe(op.name, op.version or None)),
         definitions.SetVersion.handled_by(
-            lambda op: s.versions.stand(op.name, op.version, op.state, _share(op), op.by, op.note)
+            lambda op: s.versions.set_state(op.name, op.version, op.state, _share(op), op.by, op.note)
         ),
         definitions.CompareVersions.handled_by(
             lambda op: s.canaries.compare(op.name, op.version, op.max_failed, op.min_runs)

@@ -213,7 +213,7 @@ class Node(Calls):
         if self._process == os.getpid():
             raise UsageError("this node is already started")
         if self._process is not None:
-            self._begin_anew()
+            self._reset_after_fork()
         self._process = os.getpid()
         try:
             # Use an empty context: the servers and tasks started here outlive this call and serve other callers.
@@ -223,13 +223,15 @@ class Node(Calls):
             raise
         return self
 
-    def _begin_anew(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Reset the state inherited through `os.fork`. The parent process keeps running the original node."""
-        former = dict(vars(self))
+        parent_state = dict(vars(self))
         vars(self).clear()
-        Node.__init__(self, former["registry"], role=former["role"], config=former["config"])
+        Node.__init__(
+            self, parent_state["registry"], role=parent_state["role"], config=parent_state["config"]
+        )
         # Keep a reference: garbage collection would close resources that are shared with the parent.
-        self._former = former
+        self._parent_state = parent_state
 
     async def _enter(self) -> None:
         """Start the node's thread and engine. `_close` must follow, even if this fails."""
@@ -237,7 +239,7 @@ class Node(Calls):
         self._bridge = Bridge(loop)
         self._loop = loop
         http = await self._serve()
-        self._engine = await self._call(self._made(asyncio.get_running_loop(), http))
+        self._engine = await self._call(self._create_engine(asyncio.get_running_loop(), http))
         self._start = run_apart(self._engine.start(), self._loop)
         await asyncio.wrap_future(self._start)
 
@@ -245,7 +247,7 @@ class Node(Calls):
         """Start the HTTP server and return the address to advertise. This base class has no server."""
         return ""
 
-    async def _made(self, application: asyncio.AbstractEventLoop, http: str) -> Engine:
+    async def _create_engine(self, application: asyncio.AbstractEventLoop, http: str) -> Engine:
         return Engine(
             replace(self.config, http=http), self.registry, application, claim=self._claim
         )
@@ -380,7 +382,7 @@ class Node(Calls):
         async def changed(engine: Engine) -> None:
             engine.application_changed()
 
-        is_new = not self._registers(workflow)
+        is_new = not self._is_registered(workflow)
         if is_new:
             self.registry.add_workflow(workflow, replace=self.config.dev)
         view = await self._ask(lambda engine: engine.services.definitions.deploy_python(workflow))
@@ -388,11 +390,11 @@ class Node(Calls):
             await self._ask(changed)
         return view
 
-    def _registers(self, workflow: Workflow[Any, Any]) -> bool:
+    def _is_registered(self, workflow: Workflow[Any, Any]) -> bool:
         return self.registry.workflows.get((workflow.name, workflow.version)) is workflow
 
-    async def _bring(self, workflow: Workflow[Any, Any]) -> None:
-        if self.config.dev and not self._registers(workflow):
+    async def _auto_deploy(self, workflow: Workflow[Any, Any]) -> None:
+        if self.config.dev and not self._is_registered(workflow):
             await self._deploy_python(workflow)
 
     async def _call(self, work: Coroutine[Any, Any, T]) -> T:

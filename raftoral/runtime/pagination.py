@@ -14,7 +14,7 @@ from raftoral.runtime.views import RunView
 
 V = TypeVar("V", bound=RunView)
 
-REMEMBERED_MAX: Final = 256
+CURSORS_MAX: Final = 256
 
 _CURSOR: Final = re.compile(r"([0-9]{1,15})/at/(.+)")
 """Cannot match a run id: the second segment of a child's id is a number."""
@@ -34,8 +34,8 @@ def cursor_of(run: RunView) -> str:
 
 def place_of(after: str) -> Place | None:
     """Parse a cursor. Returns None if ``after`` is a run id instead."""
-    found = _CURSOR.fullmatch(after)
-    return None if found is None else Place(Millis(int(found[1])), RunId(found[2]))
+    match = _CURSOR.fullmatch(after)
+    return None if match is None else Place(Millis(int(match[1])), RunId(match[2]))
 
 
 class Page(list[V]):
@@ -51,17 +51,17 @@ class Cursors:
     """The cursors of a caller's most recent pages, for code that passes the last run's id as ``after``."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, str], str] = {}
+        self._cursors: dict[tuple[str, str], str] = {}
 
     def find(self, filters: str, after: str) -> str:
         """Return the cursor of the page that ended with run ``after``; if there is none, return ``after``."""
-        return self._known.get((filters, after), after)
+        return self._cursors.get((filters, after), after)
 
-    def note(self, filters: str, page: Page[RunView]) -> None:
+    def record(self, filters: str, page: Page[RunView]) -> None:
         """Record where a page ends, and drop older cursors for its runs."""
         for run in page:
-            self._known.pop((filters, run.id), None)
+            self._cursors.pop((filters, run.id), None)
         if page:
-            self._known[filters, page[-1].id] = cursor_of(page[-1])
-        for key in [*self._known][:-REMEMBERED_MAX]:
-            self._known.pop(key, None)
+            self._cursors[filters, page[-1].id] = cursor_of(page[-1])
+        for key in [*self._cursors][:-CURSORS_MAX]:
+            self._cursors.pop(key, None)

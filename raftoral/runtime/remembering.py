@@ -51,76 +51,76 @@ def remember(part: str, function: Callable[..., Any], /, *args: Any, **kwargs: A
     more parts, `Unavailable` until the upgrade of all nodes is finished, and `WorkflowFailed` named ``BadResult``
     if the result cannot be stored.
     """
-    around = current()
-    inside = around.inside(part)
-    inside.memory.claim(inside.part)
+    outer = current()
+    context = outer.inside(part)
+    context.memory.claim(context.part)
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        return _in_thread(inside, function, args, kwargs)
-    return _on_loop(inside, function, args, kwargs)
+        return _in_thread(context, function, args, kwargs)
+    return _on_loop(context, function, args, kwargs)
 
 
 def _in_thread(
-    inside: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
+    context: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
-    known = inside.memory.recall(inside.part)
-    if known is None:
+    recorded = context.memory.recall(context.part)
+    if recorded is None:
         if inspect.iscoroutinefunction(function):
             raise UsageError(
-                f"part `{inside.part}` is an async function, and its activity is not: write `async def` there"
+                f"part `{context.part}` is an async function, and its activity is not: write `async def` there"
             )
-        with inside.memory.in_hand(inside.part):
-            token = attempt_context.set(inside)
+        with context.memory.in_hand(context.part):
+            token = attempt_context.set(context)
             try:
                 result = function(*args, **kwargs)
             finally:
                 attempt_context.reset(token)
-            known = (_as_stored(inside, function, result),)
+            recorded = (_as_stored(context, function, result),)
             try:
-                _settle(inside, known[0]).result()
+                _settle(context, recorded[0]).result()
             except concurrent.futures.CancelledError:
                 raise Cancelled("this attempt ends here") from None
-    return _read(inside, function, known[0])
+    return _read(context, function, recorded[0])
 
 
 async def _on_loop(
-    inside: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
+    context: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
-    known = inside.memory.recall(inside.part)
-    if known is None:
-        with inside.memory.in_hand(inside.part):
-            token = attempt_context.set(inside)
+    recorded = context.memory.recall(context.part)
+    if recorded is None:
+        with context.memory.in_hand(context.part):
+            token = attempt_context.set(context)
             try:
                 result = function(*args, **kwargs)
                 if inspect.isawaitable(result):
                     result = await result
             finally:
                 attempt_context.reset(token)
-            known = (_as_stored(inside, function, result),)
-            await asyncio.wrap_future(_settle(inside, known[0]))
-    return _read(inside, function, known[0])
+            recorded = (_as_stored(context, function, result),)
+            await asyncio.wrap_future(_settle(context, recorded[0]))
+    return _read(context, function, recorded[0])
 
 
-def _as_stored(inside: ActivityContext, function: Callable[..., Any], result: object) -> Any:
-    return unpack(result_bytes(f"part `{inside.part}`", function, result, _rules(inside)))
+def _as_stored(context: ActivityContext, function: Callable[..., Any], result: object) -> Any:
+    return unpack(result_bytes(f"part `{context.part}`", function, result, _rules(context)))
 
 
-def _read(inside: ActivityContext, function: Callable[..., Any], stored: Any) -> Any:
-    rules = _rules(inside)
+def _read(context: ActivityContext, function: Callable[..., Any], stored: Any) -> Any:
+    rules = _rules(context)
     try:
         return rules.values.read(stored, rules.hints.result_type(function))
     except Unreadable as error:
-        inside.memory.unreadable = f"cannot read its stored part `{inside.part}`: {error}"
+        context.memory.unreadable = f"cannot read its stored part `{context.part}`: {error}"
         raise
 
 
-def _rules(inside: ActivityContext) -> Rules:
+def _rules(context: ActivityContext) -> Rules:
     """Return the conversion rules for parts, which hold Python values even in a `.rwf` workflow."""
-    return rules_of(inside.rules.number)
+    return rules_of(context.rules.number)
 
 
-def _settle(inside: ActivityContext, value: Any) -> concurrent.futures.Future[None]:
-    settle = inside.memory.settle
+def _settle(context: ActivityContext, value: Any) -> concurrent.futures.Future[None]:
+    settle = context.memory.settle
     assert settle is not None, "checked before the part was done"
-    return settle(inside.part, value)
+    return settle(context.part, value)

@@ -52,9 +52,9 @@ def _texts(given: Any) -> list[str]:
 
 
 def _flag(given: Any) -> bool:
-    known = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
-    if isinstance(given, str) and given.lower() in known:
-        return known[given.lower()]
+    words = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
+    if isinstance(given, str) and given.lower() in words:
+        return words[given.lower()]
     if not isinstance(given, bool):
         raise ValueError(given)  # noqa: TRY004 - as in `_text`
     return given
@@ -276,11 +276,11 @@ def find(given: Mapping[str, object], environment: Mapping[str, str]) -> list[Fo
     Raises `UsageError` for an invalid value, a missing file, or an unknown key in the file.
     """
     path = given.get(FILE) or environment.get(PREFIX + FILE.upper())
-    file = _file(Path(str(path))) if path else {}
-    return [_found(each, given, environment, file, str(path)) for each in SETTINGS]
+    file = _load_file(Path(str(path))) if path else {}
+    return [_resolve(each, given, environment, file, str(path)) for each in SETTINGS]
 
 
-def _found(
+def _resolve(
     setting: Setting,
     given: Mapping[str, object],
     environment: Mapping[str, str],
@@ -296,20 +296,20 @@ def _found(
     return Found(setting, setting.default, "default")
 
 
-def _read(setting: Setting, value: Any, called: str, source: str) -> Found:
+def _read(setting: Setting, value: Any, label: str, source: str) -> Found:
     try:
         return Found(setting, setting.kind.read(value), source)
     except (ValueError, TypeError, OverflowError):
-        raise UsageError(f"{called} is {setting.kind.what}, not {value!r:.100}") from None
+        raise UsageError(f"{label} is {setting.kind.what}, not {value!r:.100}") from None
 
 
-def _file(path: Path) -> dict[str, object]:
+def _load_file(path: Path) -> dict[str, object]:
     import tomllib
 
     from raftoral.textfiles import NotText, read_text
 
     try:
-        found = tomllib.loads(read_text(path))
+        table = tomllib.loads(read_text(path))
     except OSError as error:
         raise UsageError(f"cannot read the settings in {path}: {error.strerror}") from None
     except NotText as error:
@@ -323,11 +323,13 @@ def _file(path: Path) -> dict[str, object]:
     from difflib import get_close_matches
 
     names = [each.name for each in SETTINGS]
-    for key in found:
+    for key in table:
         if key not in names:
-            close = "".join(f"; did you mean {each}?" for each in get_close_matches(key, names, 1))
-            raise UsageError(f"{path} has {key!r:.60}, which is no setting{close}")
-    return found
+            suggestion = "".join(
+                f"; did you mean {each}?" for each in get_close_matches(key, names, 1)
+            )
+            raise UsageError(f"{path} has {key!r:.60}, which is no setting{suggestion}")
+    return table
 
 
 def shown(value: object) -> str:
@@ -339,12 +341,12 @@ def shown(value: object) -> str:
     return ", ".join(value) if isinstance(value, list) else str(value)
 
 
-def arguments(found: list[Found]) -> dict[str, Any]:
+def arguments(resolved: list[Found]) -> dict[str, Any]:
     """Return the keyword arguments for `raftoral.Node`, omitting settings that have no value.
 
     Raises `UsageError` if the TLS files are given twice or are incomplete.
     """
-    values = {each.setting.name: each.value for each in found if each.value is not None}
+    values = {each.setting.name: each.value for each in resolved if each.value is not None}
     values.pop("app", None)
     files = {name: values.pop(name) for name in ("ca", "cert", "key") if name in values}
     if files:
@@ -364,5 +366,5 @@ def settings(config: str | Path | None = None, **given: Any) -> dict[str, Any]:
     They come from the environment (``RAFTORAL_LISTEN`` for ``listen``) and from the TOML file named by ``config``
     or ``RAFTORAL_CONFIG``. Other keyword arguments override both. Raises `UsageError` for an invalid value.
     """
-    found = find({FILE: config}, os.environ)
-    return {**arguments([each for each in found if each.source != "default"]), **given}
+    resolved = find({FILE: config}, os.environ)
+    return {**arguments([each for each in resolved if each.source != "default"]), **given}

@@ -394,15 +394,15 @@ class CheckView:
 
 def checks_of(stored: str) -> list[CheckView]:
     """Parse a stored check. Returns an empty list for free text, which releases up to 0.3 store."""
-    found = []
+    checks = []
     for line in stored.split("\n"):
         with suppress(ValueError, RecursionError):  # The last line may be truncated.
             match json.loads(line):
                 case [str(), int(), str(), int(), int(), bool(), str()] as values:
-                    found.append(CheckView(*values))
+                    checks.append(CheckView(*values))
                 case _:
                     pass
-    return found
+    return checks
 
 
 @dataclass(frozen=True, slots=True)

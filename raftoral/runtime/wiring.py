@@ -95,21 +95,23 @@ class Services:
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
-        self.forking = ForkService(self.lookup, self.histories, self.starts)
+        self.forks = ForkService(self.lookup, self.histories, self.starts)
         self.schedules = Schedules(
             self.routing, self.starts, self.lookup, lambda: host.stamp_now(MANAGEMENT), unique
         )
         self.queues = Queues(self.routing, unique, {each.name for each in loader.queues()})
         self.permits = Permits(self.routing, unique, wall)
         self.backups = Backups(self.routing, host, unique)
-        self._resets = RollbackDetector(self.routing, host)
-        self.conditions = NodeReports(self.routing, host, condition)
+        self._rollback_detector = RollbackDetector(self.routing, host)
+        self.node_reports = NodeReports(self.routing, host, condition)
         self.comparing = ReplicaChecker(self.routing, host)
         self._outboxes = Outboxes(self.routing, self.starts, self.lookup)
-        self._firing = ScheduleRunner(self.routing, host.stamp_now)
-        self._tending = QueueLeader(self.routing, self.permits, host.stamp_now)
-        self.reporting = EndedRunReporter(self.routing, self.histories, loader.interceptors)
-        self._keeping = CountEnabler(self.routing, host)
+        self._schedule_runner = ScheduleRunner(self.routing, host.stamp_now)
+        self._queue_leader = QueueLeader(self.routing, self.permits, host.stamp_now)
+        self.ended_run_reporter = EndedRunReporter(
+            self.routing, self.histories, loader.interceptors
+        )
+        self._count_enabler = CountEnabler(self.routing, host)
         self.canaries = Canaries(host, self.routing, self.definitions)
         self._drafts = Drafts(host, self.versions)
 
@@ -117,36 +119,36 @@ class Services:
     def applied(self, group: GroupId, events: Sequence[execution.Event]) -> None:
         """Forward the events that an execution group has just applied."""
         self.subscriptions.applied(group, events)
-        self.reporting.applied(group, events)
+        self.ended_run_reporter.applied(group, events)
         kinds = {*map(type, events)}
         if kinds == _ONLY_SETTLED:
             return
-        self._tending.applied(group, events)
+        self._queue_leader.applied(group, events)
         if execution.OutboxGrew in kinds:
             self._outboxes.grew(group)
         if execution.ScheduleChanged in kinds:
-            self._firing.changed(group)
+            self._schedule_runner.changed(group)
 
-    def leads(self, group: GroupId, leads: bool) -> None:
+    def leads(self, group: GroupId, is_leader: bool) -> None:
         """Called when this node starts leading a group (with its whole log applied) or stops leading it."""
         if group != MANAGEMENT:
-            self._outboxes.leads(group, leads)
-            self._firing.leads(group, leads)
-            self._keeping.leads(group, leads)
-            self._tending.leads(group, leads)
+            self._outboxes.leads(group, is_leader)
+            self._schedule_runner.leads(group, is_leader)
+            self._count_enabler.leads(group, is_leader)
+            self._queue_leader.leads(group, is_leader)
 
     def replaced(self, group: GroupId) -> None:
         """Called when an execution group's state was replaced, or the group was removed from this node."""
         self.subscriptions.unsure(group)
         if not self.routing.is_here(group):
-            self.leads(group, leads=False)
+            self.leads(group, is_leader=False)
 
     def peer_lost(self, node: NodeId) -> None:
         """Called when the connection to a peer is lost."""
         self.subscriptions.peer_lost(node)
         self.releases.peer_lost(node)
-        self.reporting.peer_lost(node)
-        self.conditions.peer_lost(node)
+        self.ended_run_reporter.peer_lost(node)
+        self.node_reports.peer_lost(node)
 
     def tick(self) -> None:
         """Run the periodic work of each service."""
@@ -154,12 +156,12 @@ class Services:
         self.access.tick()
         self.subscriptions.tick()
         self.backups.tick()
-        self._resets.tick()
-        self.conditions.tick()
+        self._rollback_detector.tick()
+        self.node_reports.tick()
         self.comparing.tick()
         self.permits.tick()
-        self._tending.tick()
-        self._keeping.tick()
+        self._queue_leader.tick()
+        self._count_enabler.tick()
         self._drafts.tick()
         self.canaries.tick()
 
@@ -167,15 +169,15 @@ class Services:
         """Stop the services and release all waiting callers."""
         self.releases.close()
         self.access.close()
-        self._resets.close()
-        self.conditions.close()
+        self._rollback_detector.close()
+        self.node_reports.close()
         self.comparing.close()
         self.permits.close()
-        self._tending.close()
+        self._queue_leader.close()
         self.replays.close()
         self._drafts.close()
         self.canaries.close()
-        self._firing.close()
+        self._schedule_runner.close()
         self._outboxes.close()
         self.subscriptions.close()
 

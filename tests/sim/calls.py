@@ -22,4 +22,4 @@ class Calls(RunCalls):
         return self._handlers
 
     def _unique(self) -> str:
-        return self._handlers.engine._parts.unique()
+        return self._handlers.engine._environment.unique()

@@ -40,10 +40,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.node")
 
-SLICE: Final = 200
+BATCH_SIZE: Final = 200
 """The number of runs to read before yielding to the event loop."""
 
-SAMPLE: Final = 200
+SAMPLE_SIZE: Final = 200
 """Durations and errors are sampled from this many of the newest runs per group, version and status."""
 
 PAUSE_S: Final = 1.0
@@ -52,7 +52,7 @@ PAUSE_FACTOR: Final = 20
 
 
 @dataclass(slots=True)
-class _Tally:
+class _RunStats:
     """Run statistics of one version over some groups. ``errors`` maps (error, step) to a count and an example."""
 
     statuses: Counter[str] = field(default_factory=Counter)
@@ -61,7 +61,7 @@ class _Tally:
 
     def count(self, reader: Reader, run: runs.Run) -> None:
         self.statuses[run.status] += 1
-        if self.statuses[run.status] > SAMPLE:
+        if self.statuses[run.status] > SAMPLE_SIZE:
             return
         if run.status == runs.COMPLETED:
             self.durations.append(run.ended_at - run.started_at)
@@ -72,11 +72,11 @@ class _Tally:
             self._add_error("", "", 1, run.id)
 
     def _add_error(self, error: str, step: str, number: int, example: str) -> None:
-        before, first = self.errors.get((error, step), (0, example))
-        self.errors[error, step] = before + number, first
+        count, first = self.errors.get((error, step), (0, example))
+        self.errors[error, step] = count + number, first
 
     def row(self) -> list[Any]:
-        errors = [[*cause, *found] for cause, found in self.errors.items()]
+        errors = [[*cause, *details] for cause, details in self.errors.items()]
         return [dict(self.statuses), self.durations, errors]
 
     def merge(self, row: list[Any]) -> None:
@@ -111,10 +111,10 @@ class Canaries:
         self._host = host
         self._routing = routing
         self._definitions = definitions
-        self._steps = BackgroundTasks(host)
-        self._looked_at = -1
-        self._limited: list[tuple[str, int]] = []
-        routing.serve("version.tally", self._tally_here)
+        self._tasks = BackgroundTasks(host)
+        self._checked_index = -1
+        self._versions_with_limit: list[tuple[str, int]] = []
+        routing.serve("version.tally", self._local_stats)
 
     async def compare(
         self, name: str, version: int | None, max_failed: float | None, min_runs: int | None
@@ -125,28 +125,30 @@ class Canaries:
         if version is None:
             version = catalog.canary_of(topology, name)
         version = (await self._definitions.find(name, version)).version
-        before = catalog.baseline(topology, name, version)
-        if not before:
+        baseline = catalog.baseline(topology, name, version)
+        if not baseline:
             raise UnknownDefinition(f"{name} has no version before {version} to compare it with")
-        now = catalog.standing(topology, name, version)
-        rollback = canary.Rollback(*now.rollback) if now.rollback else None
-        since = now.at if rollback is None else rollback.since
-        limit = canary.Limit(*now.limit) if now.limit else None
+        standing = catalog.standing(topology, name, version)
+        rollback = canary.Rollback(*standing.rollback) if standing.rollback else None
+        since = standing.at if rollback is None else rollback.since
+        limit = canary.Limit(*standing.limit) if standing.limit else None
         if max_failed is not None:
             limit = canary.Limit.of(max_failed, limit.min_runs if limit else None)
         if limit is not None and min_runs is not None:
             limit = limit._replace(min_runs=min_runs)
-        old, new = await self._tally(name, [before, version], since)
+        old, new = await self._collect_stats(name, [baseline, version], since)
         shares = catalog.shares(topology, name)
         only_new = [
-            FailureCount(*cause, *found)
-            for cause, found in sorted(new.errors.items(), key=lambda each: (-each[1][0], each[0]))
+            FailureCount(*cause, *details)
+            for cause, details in sorted(
+                new.errors.items(), key=lambda each: (-each[1][0], each[0])
+            )
             if cause not in old.errors
         ]
         return ComparisonView(
             name,
             since,
-            old.view(before, shares.get(before, 0)),
+            old.view(baseline, shares.get(baseline, 0)),
             new.view(version, shares.get(version, 0)),
             canary.judge(limit, new.outcomes(), old.outcomes()),
             None if limit is None else limit.percent,
@@ -155,73 +157,75 @@ class Canaries:
             rollback is not None,
         )
 
-    async def _tally(self, name: str, versions: list[int], since: int) -> list[_Tally]:
-        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+    async def _collect_stats(self, name: str, versions: list[int], since: int) -> list[_RunStats]:
+        async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             if node == self._routing.node:
-                return await self._tally_here(groups, name, versions, since)
+                return await self._local_stats(groups, name, versions, since)
             body: list[Any] = [groups, name, versions, since]
             return await self._routing.call(node, "version.tally", body)
 
-        found = [_Tally() for _ in versions]
-        for rows in chain.from_iterable(await self._routing.ask_nodes(ask, self._routing.groups())):
-            for tally, row in zip(found, rows, strict=True):
-                tally.merge(row)
-        return found
+        totals = [_RunStats() for _ in versions]
+        for rows in chain.from_iterable(
+            await self._routing.ask_nodes(fetch, self._routing.groups())
+        ):
+            for stats, row in zip(totals, rows, strict=True):
+                stats.merge(row)
+        return totals
 
-    async def _tally_here(
+    async def _local_stats(
         self, groups: list[GroupId], name: str, versions: list[int], since: int
     ) -> list[Any]:
         """Return one row per group and version. Runs that started before ``since`` are not read."""
-        wanted, rows = listing.Filter(name=name, started_from=since), []
+        run_filter, rows = listing.Filter(name=name, started_from=since), []
         for group in groups:
-            tallies = {version: _Tally() for version in versions}
+            stats = {version: _RunStats() for version in versions}
             before: tuple[Millis, RunId] | None = None
             while True:
                 await asyncio.sleep(0)
                 self._routing.check_here([group])
                 state = self._routing.state(group)
-                page = [*islice(listing.newest_first(state, wanted, before), SLICE)]
+                page = [*islice(listing.newest_first(state, run_filter, before), BATCH_SIZE)]
                 for run in page:
-                    if run.name == name and run.version in tallies:
-                        tallies[run.version].count(state, run)
-                if len(page) < SLICE:
+                    if run.name == name and run.version in stats:
+                        stats[run.version].count(state, run)
+                if len(page) < BATCH_SIZE:
                     break
                 before = page[-1].started_at, page[-1].id
-            rows.append([tallies[version].row() for version in versions])
+            rows.append([stats[version].row() for version in versions])
         return rows
 
     # -------------------------------------------------------------- the leader of group 0
     def tick(self) -> None:
         """On the leader of group 0, start a check of the versions that have a failure limit."""
-        zero = self._host.groups[MANAGEMENT]
-        if not zero.raw.is_leader:
+        group_zero = self._host.groups[MANAGEMENT]
+        if not group_zero.raw.is_leader:
             return
-        if zero.store.applied != self._looked_at:
-            self._looked_at = zero.store.applied
-            self._limited = catalog.limited(zero.state)
-        if self._limited:
-            self._steps.once(MANAGEMENT, "canaries", self._check_all)
+        if group_zero.store.applied != self._checked_index:
+            self._checked_index = group_zero.store.applied
+            self._versions_with_limit = catalog.limited(group_zero.state)
+        if self._versions_with_limit:
+            self._tasks.once(MANAGEMENT, "canaries", self._check_all)
 
     async def _check_all(self) -> None:
         now = asyncio.get_running_loop().time
-        began = now()
+        started_at = now()
         with suppress(UnknownDefinition):  # An operator removed a version during the check.
-            for name, version in self._limited:
+            for name, version in self._versions_with_limit:
                 await self._check(name, version)
-        await asyncio.sleep(max(PAUSE_S, PAUSE_FACTOR * (now() - began)))
+        await asyncio.sleep(max(PAUSE_S, PAUSE_FACTOR * (now() - started_at)))
 
     async def _check(self, name: str, version: int) -> None:
         topology = self._routing.topology
-        now, before = (
+        standing, baseline = (
             catalog.standing(topology, name, version),
             catalog.baseline(topology, name, version),
         )
-        if not now.limit or not before:
+        if not standing.limit or not baseline:
             return
-        old, new = await self._tally(name, [before, version], now.at)
-        if canary.judge(canary.Limit(*now.limit), new.outcomes(), old.outcomes()) != "beyond":
+        old, new = await self._collect_stats(name, [baseline, version], standing.at)
+        if canary.judge(canary.Limit(*standing.limit), new.outcomes(), old.outcomes()) != "beyond":
             return
-        command = RollBack(name, version, now.at, *new.outcomes()).encode()
+        command = RollBack(name, version, standing.at, *new.outcomes()).encode()
         if await self._host.propose(MANAGEMENT, command, timeout=2.0) == ["ok", True]:
             views = self._definitions.definitions()
             [view] = [each for each in views if (each.name, each.version) == (name, version)]
@@ -229,4 +233,4 @@ class Canaries:
 
     def close(self) -> None:
         """Cancel the check in flight."""
-        self._steps.close()
+        self._tasks.close()

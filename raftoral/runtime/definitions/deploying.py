@@ -52,12 +52,14 @@ class DefinitionService:
         self._routing = routing
         self._edits = edits
         self._verifier = verifier
-        self.ask_nodes: Callable[[list[Definition]], Awaitable[list[dict[int, str]]]] | None = None
+        self.find_missing_code: (
+            Callable[[list[Definition]], Awaitable[list[dict[int, str]]]] | None
+        ) = None
         """Returns, for each definition, a map from node id to the reason that the node cannot run it."""
 
     async def deploy_text(self, path: str, text: str, share: Share = ALL) -> list[DefinitionView]:
         """Compile a `.rwf` source and deploy every workflow in it. Raises `DefinitionRefused` with the reason."""
-        self._check([], b"")
+        self._verify_signature([], b"")
         self._routing.check_room(MANAGEMENT)
         # Compiling a large source can exceed an election timeout, and the loop must keep sending heartbeats.
         compiled = await asyncio.to_thread(compile_source, Source(path, text))
@@ -78,24 +80,24 @@ class DefinitionService:
         """Add a definition to the catalog. Redeploying the same meaning hash changes nothing."""
         self._check_readable([definition])
         definition = self._storable(definition)
-        edited = await self._take_edits([definition])
+        edited = await self._apply_edits([definition])
         command = DeployVersion(definition.encode()).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return self._view(definition, new=bool(result[1] or edited))
 
-    async def _take_edits(self, definitions: list[Definition]) -> list[Definition]:
+    async def _apply_edits(self, definitions: list[Definition]) -> list[Definition]:
         """In development mode, amend the versions whose code was edited. Return the edited definitions."""
         edited = []
         for new in definitions if self._edits is not None else ():
             assert self._edits is not None
             if (old := self._edits.replaced_by(new)) is not None:
-                edit = await self._edits.compared(old, new)
+                edit = await self._edits.check_live_runs(old, new)
                 await self._amend(new, old.meaning_hash)
-                edit.tell()
+                edit.log_summary()
                 edited.append(new)
         return edited
 
-    def _check(self, definitions: list[Definition], signature: bytes) -> None:
+    def _verify_signature(self, definitions: list[Definition], signature: bytes) -> None:
         if self._verifier is not None:
             self._verifier.check([each.encode() for each in definitions], signature)
 
@@ -115,25 +117,29 @@ class DefinitionService:
             return earlier
         return definition.in_format(management.cluster_format(topology))
 
-    async def _check_signatures(self, definitions: list[Definition]) -> None:
+    async def _check_activity_signatures(self, definitions: list[Definition]) -> None:
         """Refuse `.rwf` code whose activity declarations do not match the functions on some node.
 
         Code that is already deployed only causes a warning, so that an application can still start. So does an
         edit in development mode, where the developer may be about to save the function.
         """
-        asked = [each for each in definitions if each.kind == "rwf" and activities(each.ir)]
-        if not asked or self.ask_nodes is None:
+        with_activities = [
+            each for each in definitions if each.kind == "rwf" and activities(each.ir)
+        ]
+        if not with_activities or self.find_missing_code is None:
             return
         from raftoral.registry.contracts import is_mismatch
 
-        for each, nodes in zip(asked, await self.ask_nodes(asked), strict=True):
-            for node, why in nodes.items():
-                if not is_mismatch(why):
+        for each, nodes in zip(
+            with_activities, await self.find_missing_code(with_activities), strict=True
+        ):
+            for node, reason in nodes.items():
+                if not is_mismatch(reason):
                     continue
-                text = f"{each} does not fit the activities of node {node}: {why}"
-                known = catalog.find(self._routing.topology, each.name, each.version)
+                text = f"{each} does not fit the activities of node {node}: {reason}"
+                deployed = catalog.find(self._routing.topology, each.name, each.version)
                 if self._edits is None and (
-                    known is None or known.meaning_hash != each.meaning_hash
+                    deployed is None or deployed.meaning_hash != each.meaning_hash
                 ):
                     raise DefinitionRefused(text)
                 log.warning("%s", text)
@@ -159,7 +165,7 @@ class DefinitionService:
         share: Share = ALL,
     ) -> list[DefinitionView]:
         """Add several definitions to the catalog atomically; see `raftoral.registry.catalog.add_all`."""
-        self._check(definitions, signature)
+        self._verify_signature(definitions, signature)
         return await self._deploy_all(definitions, checked_against, by, note, checks, share)
 
     async def _deploy_all(
@@ -177,7 +183,7 @@ class DefinitionService:
                 "a deploy to a share needs the end of the upgrade: `raftoral upgrade` shows what is missing"
             )
         definitions = [*map(self._as_deployed, definitions)]
-        await self._check_signatures(definitions)
+        await self._check_activity_signatures(definitions)
         self._check_readable(definitions)
         if not self._routing.supports("deployall"):
             # Release 0.2 has no such command, so the definitions are deployed one by one.
@@ -189,7 +195,7 @@ class DefinitionService:
                 f"one deploy takes at most {DEPLOY_BYTES_MAX // 2**20} MiB of definitions; deploy these "
                 "files in several steps"
             )
-        edited = await self._take_edits(definitions)
+        edited = await self._apply_edits(definitions)
         command = DeployAll(
             encoded, checked_against, by, note, [*checks], share.percent, [*share.limit]
         ).encode()
@@ -214,8 +220,8 @@ class DefinitionService:
         ``instead_of`` is the version's meaning hash at the time that its runs were checked against the new code.
         Raises `DefinitionRefused` if the version is not deployed or has been amended since.
         """
-        self._check([definition], signature)
-        await self._check_signatures([definition])
+        self._verify_signature([definition], signature)
+        await self._check_activity_signatures([definition])
         return await self._amend(definition, instead_of)
 
     async def _amend(self, definition: Definition, instead_of: str) -> DefinitionView:
@@ -239,61 +245,61 @@ class DefinitionService:
             *{each.name: each for each in catalog.all_definitions(self._routing.topology)}.values()
         ]
 
-    def known(self, name: str, version: int, meaning_hash: str) -> Definition | None:
+    def find_revision(self, name: str, version: int, meaning_hash: str) -> Definition | None:
         """Return a revision of a definition from this node's replica of the catalog, or None."""
         return catalog.revision(self._routing.topology, name, version, meaning_hash)
 
     async def of_run(self, run: Run) -> Definition:
         """Return the definition that a run currently uses."""
-        found = self.known(run.name, run.version, run.meaning_hash)
-        return found or await self.find(run.name, run.version)
+        definition = self.find_revision(run.name, run.version, run.meaning_hash)
+        return definition or await self.find(run.name, run.version)
 
     async def find(self, name: str, version: int | None, run_id: str = "") -> Definition:
         """Return a deployed definition; without a ``version``, the one that a new run ``run_id`` would use."""
         reader = self._routing.topology
-        found = None if version is None else catalog.find(reader, name, version)
-        if found is None:
+        definition = None if version is None else catalog.find(reader, name, version)
+        if definition is None:
             await self._routing.barrier(MANAGEMENT)
             if version is None:
-                found = catalog.for_new_runs(reader, name, run_id)
+                definition = catalog.for_new_runs(reader, name, run_id)
             else:
-                found = catalog.find(reader, name, version)
-        if found is None:
-            raise UnknownDefinition(_unknown(reader, name, version))
-        return found
+                definition = catalog.find(reader, name, version)
+        if definition is None:
+            raise UnknownDefinition(_unknown_message(reader, name, version))
+        return definition
 
     def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
-        now = catalog.standing(self._routing.topology, definition.name, definition.version)
-        replays = checks_of(now.check)
+        standing = catalog.standing(self._routing.topology, definition.name, definition.version)
+        replays = checks_of(standing.check)
         share = catalog.shares(self._routing.topology, definition.name).get(definition.version, 0)
         called = children(definition.ir) if share and definition.kind == "rwf" else ()
-        limit = Limit(*now.limit) if now.limit else None
+        limit = Limit(*standing.limit) if standing.limit else None
         return DefinitionView(
             definition.name,
             definition.version,
             definition.kind,
             definition.meaning_hash,
             new,
-            now.state,
-            now.percent,
-            now.at,
-            now.by,
-            now.note,
-            "\n".join(each.line for each in replays) or now.check,
+            standing.state,
+            standing.percent,
+            standing.at,
+            standing.by,
+            standing.note,
+            "\n".join(each.line for each in replays) or standing.check,
             replays,
             share,
             [f"{name}@{version}" for name, version in called],
             None if limit is None else limit.percent,
             0 if limit is None else limit.min_runs,
-            Rollback(*now.rollback).reason(limit) if now.rollback and limit else "",
+            Rollback(*standing.rollback).reason(limit) if standing.rollback and limit else "",
         )
 
 
-def _unknown(reader: Reader, name: str, version: int | None) -> str:
-    all_known = [*catalog.all_definitions(reader)]
-    known = sorted({each.name for each in all_known})
-    if name in known:
-        newest = max(each.version for each in all_known if each.name == name)
+def _unknown_message(reader: Reader, name: str, version: int | None) -> str:
+    definitions = [*catalog.all_definitions(reader)]
+    names = sorted({each.name for each in definitions})
+    if name in names:
+        newest = max(each.version for each in definitions if each.name == name)
         if version is None and catalog.standing(reader, name, newest).state == catalog.DRAFT:
             return (
                 f"{name} version {newest} is a draft: new runs can begin once two nodes of each group have "
@@ -305,5 +311,5 @@ def _unknown(reader: Reader, name: str, version: int | None) -> str:
                 f"`raftoral versions activate {name}@{newest}`"
             )
         return f"workflow {name} has no version {version}; the newest is {newest}"
-    deployed = f"deployed are: {', '.join(known[:10])}" if known else "nothing is deployed yet"
+    deployed = f"deployed are: {', '.join(names[:10])}" if names else "nothing is deployed yet"
     return f"no workflow is called {name!r}; {deployed}. Deploy it with `raftoral deploy FILE`, or give it to a node in its Registry"

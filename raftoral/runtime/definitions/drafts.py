@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.runtime.definitions.versions import Versions
 
-ASK_EVERY_TICKS: Final = 4
+POLL_EVERY_TICKS: Final = 4
 """One second."""
 
 
@@ -32,44 +32,44 @@ class Drafts:
     def __init__(self, host: Host, versions: Versions) -> None:
         self._host = host
         self._versions = versions
-        self._steps = BackgroundTasks(host)
-        self._looked_at = -1
+        self._tasks = BackgroundTasks(host)
+        self._checked_index = -1
         self._drafts: list[Definition] = []
         self._ticks = 0
 
     def tick(self) -> None:
         """If there are drafts and a poll is due, check which nodes have their code."""
-        zero = self._host.groups[MANAGEMENT]
-        if not zero.raw.is_leader:
+        group_zero = self._host.groups[MANAGEMENT]
+        if not group_zero.raw.is_leader:
             return
         self._ticks += 1
-        if zero.store.applied != self._looked_at:
-            self._looked_at = zero.store.applied
-            self._drafts = catalog.drafts(zero.state)
-        elif self._ticks % ASK_EVERY_TICKS:
+        if group_zero.store.applied != self._checked_index:
+            self._checked_index = group_zero.store.applied
+            self._drafts = catalog.drafts(group_zero.state)
+        elif self._ticks % POLL_EVERY_TICKS:
             return
         if self._drafts:
-            self._steps.once(MANAGEMENT, "drafts", self._ask)
+            self._tasks.once(MANAGEMENT, "drafts", self._activate_ready_drafts)
 
-    async def _ask(self) -> None:
-        drafts, zero = self._drafts, self._host.groups[MANAGEMENT]
+    async def _activate_ready_drafts(self) -> None:
+        drafts, group_zero = self._drafts, self._host.groups[MANAGEMENT]
         for draft, nodes in zip(drafts, await self._versions.missing(drafts), strict=True):
-            able = [NodeId(node) for node, why in nodes.items() if not why]
-            if _is_enough(zero.state, able):
+            with_code = [NodeId(node) for node, reason in nodes.items() if not reason]
+            if _is_enough(group_zero.state, with_code):
                 command = Enact(draft.name, draft.version).encode()
                 await self._host.propose(MANAGEMENT, command, timeout=2.0)
 
     def close(self) -> None:
         """Cancel the poll in flight."""
-        self._steps.close()
+        self._tasks.close()
 
 
-def _is_enough(topology: Reader, able: Collection[NodeId]) -> bool:
-    """Return whether ``able`` includes a majority of each group's replicas, or all members of a smaller group."""
-    copies = management.replicas(topology) // 2 + 1
-    learning = management.learners(topology)
+def _is_enough(topology: Reader, with_code: Collection[NodeId]) -> bool:
+    """Return whether ``with_code`` includes a majority of each group's replicas, or all members of a smaller group."""
+    majority = management.replicas(topology) // 2 + 1
+    learners = management.learners(topology)
     for group, members in management.groups(topology).items():
-        all_of_it = {*members, *learning.get(group, ())}
-        if len(all_of_it.intersection(able)) < min(copies, len(all_of_it)):
+        replicas = {*members, *learners.get(group, ())}
+        if len(replicas.intersection(with_code)) < min(majority, len(replicas)):
             return False
-    return bool(able)
+    return bool(with_code)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.dev")
 
-NAMED_MAX: Final = 10
+LISTED_RUNS_MAX: Final = 10
 
 
 class Edit(NamedTuple):
@@ -36,20 +36,24 @@ class Edit(NamedTuple):
 
     old: Definition
     new: Definition
-    fit: list[RunId]
-    unfit: list[RunId]
+    compatible: list[RunId]
+    incompatible: list[RunId]
 
-    def tell(self) -> None:
+    def log_summary(self) -> None:
         """Log what changed and how it affects the live runs. The executor logs why a run is incompatible."""
-        what = changes(self.old, self.new) if self.old.kind == self.new.kind == "python" else ""
-        text = f"{self.new} has new code{what and f' ({what} changed)'}"
-        if self.fit:
-            text += f"; live runs that continue with it: {len(self.fit)}"
-        if self.unfit:
-            named = ", ".join(self.unfit[:NAMED_MAX]) + ", ..." * (len(self.unfit) > NAMED_MAX)
-            do = "keep the old code" if self.old.kind == "rwf" else "wait for code that fits them"
-            text += f"; live runs that {do}: {named}"
-        log.log(logging.WARNING if self.unfit else logging.INFO, "%s", text)
+        changed = changes(self.old, self.new) if self.old.kind == self.new.kind == "python" else ""
+        text = f"{self.new} has new code{changed and f' ({changed} changed)'}"
+        if self.compatible:
+            text += f"; live runs that continue with it: {len(self.compatible)}"
+        if self.incompatible:
+            listed = ", ".join(self.incompatible[:LISTED_RUNS_MAX]) + ", ..." * (
+                len(self.incompatible) > LISTED_RUNS_MAX
+            )
+            outcome = (
+                "keep the old code" if self.old.kind == "rwf" else "wait for code that fits them"
+            )
+            text += f"; live runs that {outcome}: {listed}"
+        log.log(logging.WARNING if self.incompatible else logging.INFO, "%s", text)
 
 
 class Edits:
@@ -67,18 +71,20 @@ class Edits:
             return None
         return catalog.find(topology, new.name, new.version)
 
-    async def compared(self, old: Definition, new: Definition) -> Edit:
+    async def check_live_runs(self, old: Definition, new: Definition) -> Edit:
         """Replay the live runs of a version on its new code, and sort them by compatibility."""
         edit = Edit(old, new, [], [])
-        for run_id, stored in [*self._live(new)]:
+        for run_id, stored in [*self._live_runs(new)]:
             history = (
                 await self._routing.encryption.shown(stored) if is_encrypted(stored) else stored
             )
-            (edit.fit if self._repeats(new, run_id, history) else edit.unfit).append(run_id)
+            (
+                edit.compatible if self._replays_on(new, run_id, history) else edit.incompatible
+            ).append(run_id)
             await asyncio.sleep(0)  # Let the loop send heartbeats.
         return edit
 
-    def _live(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
+    def _live_runs(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
         for group in self._routing.groups():
             reader = self._routing.state(group)
             for run_id in runs.live_ids(reader):
@@ -86,7 +92,7 @@ class Edits:
                 if run and (run.name, run.version) == (definition.name, definition.version):
                     yield run_id, runs.history(reader, run_id)
 
-    def _repeats(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
+    def _replays_on(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
         try:
             with self._watchdog:
                 return explain(run_id, self._loader.start(new), history) is None

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
 
-SHOWN: Final = 5
+EXAMPLE_RUNS_MAX: Final = 5
 GAPS_MAX: Final = 10
-AGAIN_S: Final = 0.05
+RETRY_DELAY_S: Final = 0.05
 
 
 class Versions:
@@ -58,7 +58,7 @@ class Versions:
         routing.serve("definition.missing", self._serve_missing)
         routing.serve("definition.gaps", self._serve_gaps)
         routing.serve("run.migrate", self._serve_migrate)
-        definitions.ask_nodes = self.missing
+        definitions.find_missing_code = self.missing
         self._gaps: tuple[int, list[str]] = -1, []
 
     async def migrate(self, run_id: str, version: int, other_undo: bool = False) -> None:
@@ -69,36 +69,36 @@ class Versions:
         """
         now = asyncio.get_running_loop().time
         # Stop retrying early enough that the caller receives the reason rather than its own timeout.
-        until = now() + self._routing.timeout_s / 2
-        asked = False
+        deadline = now() + self._routing.timeout_s / 2
+        requested = False
         while True:
             run = await self._lookup.show(run_id)
-            if run.ended and not (asked and run.version == version):
+            if run.ended and not (requested and run.version == version):
                 raise RunEnded(f"run {run_id} has ended: it is {run.status}")
             if run.version == version:
                 return
-            asked = True
+            requested = True
             body: list[Value] = [run_id, version, other_undo]
-            here = partial(self._serve_migrate, run_id, version, other_undo)
+            migrate_here = partial(self._serve_migrate, run_id, version, other_undo)
             try:
                 if not run.owner:
                     group = self._routing.group_of(RunId(run_id))
                     await self._definitions.find(run.name, version)
-                    await self._on_any_member(group, here, body)
+                    await self._on_any_member(group, migrate_here, body)
                 elif run.owner == self._routing.node:
-                    await here()
+                    await migrate_here()
                 else:
                     await self._routing.call(NodeId(run.owner), "run.migrate", body)
             except Unavailable:
-                if now() > until:
+                if now() > deadline:
                     raise
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def _on_any_member(
-        self, group: GroupId, here: Callable[[], Awaitable[Value]], body: list[Value]
+        self, group: GroupId, migrate_here: Callable[[], Awaitable[Value]], body: list[Value]
     ) -> None:
         try:
-            await self._routing.ask_with_code(group, here, "run.migrate", body)
+            await self._routing.ask_with_code(group, migrate_here, "run.migrate", body)
         except UnknownDefinition as error:
             raise RunConflict(f"run {body[0]!s} stays on its version: {error}") from None
 
@@ -121,17 +121,23 @@ class Versions:
         are omitted.
         """
         encoded: list[Value] = [replace(each, source="").encode() for each in definitions]
-        found: list[dict[int, str]] = [{} for _ in definitions]
-        answers = await self._routing.ask_all("definition.missing", self._serve_missing, [encoded])
-        for node, answer in answers.items():
-            for reasons, why in zip(found, answer, strict=True):
-                reasons[node] = str(why)
-        return found
+        by_definition: list[dict[int, str]] = [{} for _ in definitions]
+        responses = await self._routing.ask_all(
+            "definition.missing", self._serve_missing, [encoded]
+        )
+        for node, response in responses.items():
+            for reasons, reason in zip(by_definition, response, strict=True):
+                reasons[node] = str(reason)
+        return by_definition
 
     async def gaps(self) -> dict[NodeId, list[str]]:
         """Return the reasons why nodes cannot own new runs of Python workflows. Nodes without any are omitted."""
-        found = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
-        return {node: [str(why) for why in reasons] for node, reasons in found.items() if reasons}
+        responses = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
+        return {
+            node: [str(reason) for reason in reasons]
+            for node, reasons in responses.items()
+            if reasons
+        }
 
     async def _serve_gaps(self) -> Value:
         """Return the deployed Python code that this application lacks. Cached until group 0 changes."""
@@ -147,12 +153,14 @@ class Versions:
         reasons = [(self._loader.missing(one), self._loader.breaches(one)) for one in definitions]
         return ["; ".join(filter(None, both)) for both in reasons]
 
-    async def stand(
+    async def set_state(
         self, name: str, version: int, state: str, share: Share, by: str, note: str
     ) -> None:
         """Activate, retire or remove a version. Raises `DefinitionRefused`, which says what to do first."""
         if state == catalog.REMOVED:
-            runs = await self._listing.page(Filter(name=name, version=version), SHOWN, None)
+            runs = await self._listing.page(
+                Filter(name=name, version=version), EXAMPLE_RUNS_MAX, None
+            )
             if runs:
                 ids = ", ".join(run.id for run in runs)
                 raise DefinitionRefused(

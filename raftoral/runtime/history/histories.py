@@ -77,20 +77,20 @@ class Histories:
 
     async def stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
         """Like `history`, but without decrypting the events."""
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             if local:
                 raise UsageError(
                     f"this node is no member of group {group}, so it keeps no history of {run_id}"
                 )
-            return await self._history_elsewhere(group, chosen, generation)
+            return await self._fetch_history(group, checked_id, generation)
         if local:
-            run = runs.find(self._routing.state(group), chosen)
+            run = runs.find(self._routing.state(group), checked_id)
             if run is None:
                 raise UnknownRun(f"this node has no copy of a run {run_id!r}")
         else:
-            run = await self._lookup.find_latest(group, chosen)
+            run = await self._lookup.find_latest(group, checked_id)
         state = self._routing.state(group)
         events = [*map(without_secrets, _events(state, run, generation))]
         started = decode(events[0])
@@ -105,19 +105,19 @@ class Histories:
                 code.meaning_hash,
                 self._routing.node,
                 events,
-                [*runs.times(state, chosen, generation=generation)],
+                [*runs.times(state, checked_id, generation=generation)],
                 sha256(b"".join(events)).hexdigest(),
             )
         )
 
     def _with_source(self, view: HistoryView) -> HistoryView:
         """Add the source of the run's definition from the local catalog."""
-        definition = self._definitions.known(view.name, view.version, view.meaning_hash)
+        definition = self._definitions.find_revision(view.name, view.version, view.meaning_hash)
         if definition is None:
             return view
         return replace(view, kind=definition.kind, source=definition.source, ir=definition.ir)
 
-    async def _history_elsewhere(
+    async def _fetch_history(
         self, group: GroupId, run_id: RunId, generation: int | None
     ) -> HistoryView:
         """Fetch a history from a peer page by page. The generation is pinned, as the run may start a new one."""
@@ -126,13 +126,13 @@ class Histories:
         events: list[bytes] = []
         times: list[int] = []
         while True:
-            asked: list[Value] = [run_id, len(events), generation]
-            answer = await self._routing.ask(group, "run.history", asked)
-            head, page, some, total = cast(
-                "tuple[dict[str, Any], list[bytes], list[int], int]", answer
+            request: list[Value] = [run_id, len(events), generation]
+            response = await self._routing.ask(group, "run.history", request)
+            head, page, page_times, total = cast(
+                "tuple[dict[str, Any], list[bytes], list[int], int]", response
             )
             events += page
-            times += some
+            times += page_times
             if len(events) >= total or not page:
                 if len(times) != len(events):  # Before 0.4, a retried run has wrong times here.
                     times = await self._times(group, run_id, generation, len(events))
@@ -156,18 +156,18 @@ class Histories:
         view = await self.stored(run_id, local=False, generation=generation)
         head = {**asdict(view), "events": [], "times": [], "source": "", "ir": b""}
         del head["stored"]  # Releases before 0.4 reject this field.
-        page = _cut(view.events[start:])
+        page = _first_page(view.events[start:])
         times = view.times[start : start + len(page)]
         return cast("Value", [head, page, times, len(view.events)])
 
     async def beginning(self, run_id: str, count: int) -> HistoryPrefix:
         """Return the first ``count`` events of a run. Raises `UsageError` if it has fewer."""
         view = await self._lookup.show(run_id)
-        chosen, group = RunId(view.id), GroupId(view.group)
+        checked_id, group = RunId(view.id), GroupId(view.group)
         events: list[bytes] = []
         times: list[int] = []
         while len(events) < count:
-            steps = await self._steps(group, chosen, view.generation, len(events))
+            steps = await self._steps(group, checked_id, view.generation, len(events))
             if steps.generation != view.generation:
                 return await self.beginning(run_id, count)  # A new generation has started.
             if not steps.events:
@@ -190,40 +190,42 @@ class Histories:
 
         ``position`` refers to ``generation``; if the run is in a later generation, the page starts at 0.
         """
-        chosen = runs.check_known_id(run_id)
-        topic = Topic(self._routing.group_of(chosen), chosen, STEPS)
+        checked_id = runs.check_known_id(run_id)
+        topic = Topic(self._routing.group_of(checked_id), checked_id, STEPS)
 
-        async def more() -> Steps | None:
-            steps = await self.shown(topic.group, chosen, generation, position)
+        async def poll() -> Steps | None:
+            steps = await self.public_page(topic.group, checked_id, generation, position)
             return steps if steps.events or steps.complete else None
 
-        found = await self._subscriptions.until(topic, more)
-        assert found is not None, "there is no limit of time"
-        return found
+        result = await self._subscriptions.until(topic, poll)
+        assert result is not None, "there is no limit of time"
+        return result
 
-    async def shown(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
+    async def public_page(
+        self, group: GroupId, run_id: RunId, generation: int, position: int
+    ) -> Steps:
         """Return a page of events from ``position`` onwards, decrypted and without token secrets."""
-        found = await self._steps(group, run_id, generation, position)
-        if any(map(may_be_sealed, found.events)):
-            found = found._replace(events=await self._routing.encryption.shown(found.events))
-        return found._replace(events=[*map(without_secrets, found.events)])
+        page = await self._steps(group, run_id, generation, position)
+        if any(map(may_be_sealed, page.events)):
+            page = page._replace(events=await self._routing.encryption.shown(page.events))
+        return page._replace(events=[*map(without_secrets, page.events)])
 
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
         if not self._routing.is_here(group):
-            answer = await self._routing.ask(group, "run.steps", [run_id, generation, position])
-            return Steps(*cast("Any", answer))
+            response = await self._routing.ask(group, "run.steps", [run_id, generation, position])
+            return Steps(*cast("Any", response))
         run = await self._lookup.find(group, run_id)
         start = position if run.generation == generation else 0
         events, times = runs.page(self._routing.state(group), run, start, PAGE_EVENTS_MAX)
-        events = _cut(events)
+        events = _first_page(events)
         complete = not run.live and start + len(events) >= run.length
         return Steps(run.generation, start, events, times[: len(events)], complete)
 
     async def _serve_steps(self, run_id: str, generation: int, position: int) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
-        await self._lookup.find_latest(group, chosen)
-        return cast("Value", [*await self._steps(group, chosen, generation, position)])
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
+        await self._lookup.find_latest(group, checked_id)
+        return cast("Value", [*await self._steps(group, checked_id, generation, position)])
 
 
 def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
@@ -241,7 +243,7 @@ def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
     return events
 
 
-def _cut(events: list[bytes]) -> list[bytes]:
+def _first_page(events: list[bytes]) -> list[bytes]:
     """Return the leading events that go into one message; at least one, unless ``events`` is empty."""
     size = 0
     for count, data in enumerate(events):

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.lookup import Lookup
 
 WINDOW_MAX: Final = 200
-ANSWER_S: Final = 60.0
+RESPONSE_TIMEOUT_S: Final = 60.0
 IDLE_S: Final = 300.0
 _WORKFLOW: Final = record_reader(tuple[WorkflowView])
 _REPLAY: Final = record_reader(tuple[ReplayView])
@@ -44,16 +44,16 @@ class Replays:
         self._histories = histories
         self._definitions = definitions
         self._loader = loader
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._process: _Process | None = None
         self._closed = False
 
     async def describe(self, name: str, version: int | None) -> WorkflowView:
         """Return a deployed version with its diagram."""
         definition = await self._definitions.find(name, version)
-        async with self._turn:
-            answer = await self._knowing(definition).ask("describe", str(definition))
-        return cast("WorkflowView", _WORKFLOW(answer)[0])
+        async with self._lock:
+            response = await self._process_for(definition).request("describe", str(definition))
+        return cast("WorkflowView", _WORKFLOW(response)[0])
 
     async def stops(
         self, run_id: str, first: int | None, last: int | None, whole: bool
@@ -68,44 +68,49 @@ class Replays:
             )
         definition = await self._definitions.find(run.name, run.version)
         key = [str(definition), run.id, run.generation, run.started_at]
-        async with self._turn:
-            process = self._knowing(definition)
-            (known,) = unpack_record(await process.ask("open", *key))
-            while known < run.events:
-                steps = await self._histories.shown(
-                    GroupId(run.group), RunId(run.id), run.generation, known
+        async with self._lock:
+            process = self._process_for(definition)
+            (loaded,) = unpack_record(await process.request("open", *key))
+            while loaded < run.events:
+                steps = await self._histories.public_page(
+                    GroupId(run.group), RunId(run.id), run.generation, loaded
                 )
                 if steps.generation != run.generation or not steps.events:
                     raise Unavailable(f"run {run_id} has just begun again; try again")
-                (known,) = unpack_record(await process.ask("extend", steps.events, steps.times))
-            answer = await process.ask("stops", first, last, whole)
-        return cast("ReplayView", _REPLAY(answer)[0])
+                (loaded,) = unpack_record(
+                    await process.request("extend", steps.events, steps.times)
+                )
+            response = await process.request("stops", first, last, whole)
+        return cast("ReplayView", _REPLAY(response)[0])
 
-    def _knowing(self, definition: Definition) -> _Process:
+    def _process_for(self, definition: Definition) -> _Process:
         """Return a process with ``definition`` loaded. Changed code needs a new process, as modules import once."""
         if self._closed:
             raise NodeStopped("this node stops; ask another one")
         name, process = str(definition), self._process
         if process is not None and (
-            process.is_over or process.known.get(name, definition) != definition
+            process.has_exited or process.definitions.get(name, definition) != definition
         ):
             process.close()
-        if process is None or process.is_over:
+        if process is None or process.has_exited:
             process = self._process = _Process()
-        if name not in process.known:
-            own, place = self._loader.own(definition.name, definition.version), ["", "", "", 1]
-            if own is not None and definition.kind == "python":
-                function = inspect.unwrap(own.function)
+        if name not in process.definitions:
+            workflow, location = (
+                self._loader.own(definition.name, definition.version),
+                ["", "", "", 1],
+            )
+            if workflow is not None and definition.kind == "python":
+                function = inspect.unwrap(workflow.function)
                 code = function.__code__
-                place = [
+                location = [
                     function.__module__,
                     code.co_filename,
                     function.__qualname__,
                     code.co_firstlineno,
                 ]
             schemas = self._loader.schemas(definition)._asdict()
-            process.tell("define", definition.encode(), schemas, *place)
-            process.known[name] = definition
+            process.send_later("define", definition.encode(), schemas, *location)
+            process.definitions[name] = definition
         return process
 
     def close(self) -> None:
@@ -118,51 +123,51 @@ class Replays:
 class _Process:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._socket, theirs = socket.socketpair()
+        self._socket, child_socket = socket.socketpair()
         self._socket.setblocking(False)
-        with theirs:
+        with child_socket:
             self._process = subprocess.Popen(  # noqa: S603 - runs our own module with this interpreter
-                [sys.executable, "-P", "-m", "raftoral_repl.serving", str(theirs.fileno())],
-                pass_fds=(theirs.fileno(),),
+                [sys.executable, "-P", "-m", "raftoral_repl.serving", str(child_socket.fileno())],
+                pass_fds=(child_socket.fileno(),),
                 stdin=subprocess.DEVNULL,
                 env=django_support.environment(),
                 stdout=subprocess.DEVNULL,
                 process_group=0,  # So that Ctrl-C reaches only the node.
             )
-        self.known: dict[str, Definition] = {}
+        self.definitions: dict[str, Definition] = {}
         self._unsent = framed("path", [*map(str, sys.path)])
-        self._idle = self._loop.call_later(IDLE_S, self.close)
-        self._asking: asyncio.Task[bytes] | None = None
+        self._idle_timer = self._loop.call_later(IDLE_S, self.close)
+        self._request_task: asyncio.Task[bytes] | None = None
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         return self._process.poll() is not None
 
-    def tell(self, *record: Any) -> None:
+    def send_later(self, *record: Any) -> None:
         """Queue a message that has no response. It is sent with the next request."""
         self._unsent += framed(*record)
 
-    async def ask(self, *record: Any) -> bytes:
+    async def request(self, *record: Any) -> bytes:
         """Send a request and return the response, which is read completely even if the caller is cancelled."""
-        if self._asking is not None:
-            await asyncio.wait([self._asking])
-        self.tell(*record)
-        self._asking = asyncio.create_task(self._exchange())
-        self._asking.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return await asyncio.shield(self._asking)
+        if self._request_task is not None:
+            await asyncio.wait([self._request_task])
+        self.send_later(*record)
+        self._request_task = asyncio.create_task(self._exchange())
+        self._request_task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        return await asyncio.shield(self._request_task)
 
     async def _exchange(self) -> bytes:
-        self._idle.cancel()
-        self._idle = self._loop.call_later(IDLE_S, self.close)
+        self._idle_timer.cancel()
+        self._idle_timer = self._loop.call_later(IDLE_S, self.close)
         data, self._unsent = self._unsent, b""
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._loop.sock_sendall(self._socket, data)
                 return await self._read(*LENGTH.unpack(await self._read(LENGTH.size)))
         except TimeoutError:
             self.close()
             raise LimitExceeded(
-                f"the replay takes over {ANSWER_S:g} s; use `raftoral repl`"
+                f"the replay takes over {RESPONSE_TIMEOUT_S:g} s; use `raftoral repl`"
             ) from None
         except OSError:
             self.close()
@@ -177,10 +182,10 @@ class _Process:
         return bytes(data)
 
     def close(self) -> None:
-        self._idle.cancel()
+        self._idle_timer.cancel()
         self._process.kill()
         self._process.wait()
-        if self._asking is None or self._asking.done():
+        if self._request_task is None or self._request_task.done():
             self._socket.close()
         else:
-            self._asking.add_done_callback(lambda _: self._socket.close())
+            self._request_task.add_done_callback(lambda _: self._socket.close())

@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.interceptors")
 
-REMEMBERED_S: Final = 60.0
-DUE_MAX: Final = 100_000
+KEEP_RECENT_S: Final = 60.0
+PENDING_MAX: Final = 100_000
 
 
-class _Ended(NamedTuple):
+class _EndedRun(NamedTuple):
     at: float
     group: GroupId
     owner: NodeId
@@ -40,58 +40,62 @@ class EndedRunReporter:
     """Reports ended runs to interceptors. Call all methods on the node's loop."""
 
     def __init__(
-        self, routing: Routing, histories: Histories, plugins: Sequence[Interceptor]
+        self, routing: Routing, histories: Histories, interceptors: Sequence[Interceptor]
     ) -> None:
-        self._routing, self._histories, self._plugins = routing, histories, plugins
+        self._routing, self._histories, self._interceptors = routing, histories, interceptors
         self._loop = asyncio.get_running_loop()
-        self._of_others: deque[_Ended] = deque()
-        self._due: deque[_Ended] = deque()
+        self._reported_by_peers: deque[_EndedRun] = deque()
+        self._pending: deque[_EndedRun] = deque()
         self._task: asyncio.Task[None] | None = None
 
     def applied(self, group: GroupId, events: Sequence[execution.Event]) -> None:
         """Pick out the runs that ended in the events that a group has just applied."""
-        for event in events if self._plugins else ():
+        for event in events if self._interceptors else ():
             match event:
                 case execution.Settled(run, _, [*_, last]) if is_kind(last, RunEnded) or is_kind(
                     last, ContinuedAsNew
                 ):
-                    self._take(_Ended(self._loop.time(), group, run.owner, run.id, run.generation))
+                    self._assign(
+                        _EndedRun(self._loop.time(), group, run.owner, run.id, run.generation)
+                    )
                 case _:
                     pass
 
     def peer_lost(self, node: NodeId) -> None:
         """Report again the recent runs of a lost owner, which may not have finished reporting them."""
-        known, self._of_others = self._of_others, deque()
-        for each in known:
-            self._take(each, lost=node)
+        recent, self._reported_by_peers = self._reported_by_peers, deque()
+        for each in recent:
+            self._assign(each, lost=node)
 
-    def _take(self, ended: _Ended, lost: NodeId | None = None) -> None:
-        me, since = self._routing.node, self._loop.time() - REMEMBERED_S
-        if ended.at < since or not self._routing.is_here(ended.group):
+    def _assign(self, ended: _EndedRun, lost: NodeId | None = None) -> None:
+        me, cutoff = self._routing.node, self._loop.time() - KEEP_RECENT_S
+        if ended.at < cutoff or not self._routing.is_here(ended.group):
             return
-        here = {me, *self._routing.peers()} & {*self._routing.members(ended.group)} - {lost}
-        if (ended.owner if ended.owner in here else min(here)) == me:
-            if len(self._due) == DUE_MAX:
+        reachable = {me, *self._routing.peers()} & {*self._routing.members(ended.group)} - {lost}
+        if (ended.owner if ended.owner in reachable else min(reachable)) == me:
+            if len(self._pending) == PENDING_MAX:
                 self._drop("are too slow")
-            self._due.append(ended)
+            self._pending.append(ended)
             if self._task is None or self._task.done():
                 self._task = self._loop.create_task(self._report())
         else:
-            while self._of_others and self._of_others[0].at < since:
-                self._of_others.popleft()
-            self._of_others.append(ended)
+            while self._reported_by_peers and self._reported_by_peers[0].at < cutoff:
+                self._reported_by_peers.popleft()
+            self._reported_by_peers.append(ended)
 
-    def _drop(self, why: str) -> None:
-        if self._due:
+    def _drop(self, reason: str) -> None:
+        if self._pending:
             log.warning(
-                "the interceptors %s: %d ended runs are not given to them here", why, len(self._due)
+                "the interceptors %s: %d ended runs are not given to them here",
+                reason,
+                len(self._pending),
             )
-            self._due.clear()
+            self._pending.clear()
 
     async def _report(self) -> None:
-        while self._due:
-            ended = self._due.popleft()
-            for each in self._plugins:
+        while self._pending:
+            ended = self._pending.popleft()
+            for each in self._interceptors:
                 try:
                     history = await self._histories.history(
                         ended.run_id, local=True, generation=ended.generation
@@ -102,11 +106,11 @@ class EndedRunReporter:
                         "%s.ended fails", type(each).__name__, extra={"run": ended.run_id}
                     )
 
-    async def rest(self) -> None:
+    async def drain(self) -> None:
         """Wait up to two seconds for pending reports, then stop."""
         if self._task is not None:
             await asyncio.wait([self._task], timeout=2)
             self._task.cancel()
             self._drop("did not finish before the node stopped")
-        self._plugins = ()
-        self._of_others.clear()
+        self._interceptors = ()
+        self._reported_by_peers.clear()

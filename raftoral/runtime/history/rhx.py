@@ -46,15 +46,15 @@ def requests(view: HistoryView) -> Iterator[ChildRequested]:
 
 def with_children(view: HistoryView, fetch: Callable[[str], HistoryView | None]) -> HistoryView:
     """Return a history with the histories of its descendants, as far as ``fetch`` finds them by id."""
-    found = [view]
-    for one in found:
-        found.extend(filter(None, [fetch(each.id) for each in requests(one)]))
-    return _export(view, found[1:])
+    histories = [view]
+    for history in histories:
+        histories.extend(filter(None, [fetch(each.id) for each in requests(history)]))
+    return _export(view, histories[1:])
 
 
 def _export(view: HistoryView, below: list[HistoryView]) -> HistoryView:
-    own = {each.name: getattr(view, each.name) for each in fields(HistoryView)}
-    return Export(**own, below=below) if below else view
+    values = {each.name: getattr(view, each.name) for each in fields(HistoryView)}
+    return Export(**values, below=below) if below else view
 
 
 def exported(
@@ -69,11 +69,11 @@ def exported(
 def write_rhx(view: HistoryView) -> bytes:
     """Encode a history as an `.rhx` file. The export of an encrypted run is encrypted."""
     below, has_code = [], set()
-    for one in view.below if isinstance(view, Export) else ():
+    for history in view.below if isinstance(view, Export) else ():
         # Write each version's code only once.
-        again = (one.name, one.version) in has_code
-        below.append(_fields(replace(one, source="", ir=b"") if again else one))
-        has_code.add((one.name, one.version))
+        is_repeat = (history.name, history.version) in has_code
+        below.append(_fields(replace(history, source="", ir=b"") if is_repeat else history))
+        has_code.add((history.name, history.version))
     return pack_record(["rhx", FORMAT, *_fields(view), *[below] * bool(below)])
 
 
@@ -98,12 +98,12 @@ def read_rhx(data: bytes) -> HistoryView:
         case ["rhx", _, *values] if FIELDS_MIN <= len(values) <= len(NAMES):
             return _checked(values)
         case ["rhx", _, *values, list(below)] if len(values) == len(NAMES):
-            return _export(_checked(values), [*_below(below)])
+            return _export(_checked(values), [*_read_descendants(below)])
         case _:
             raise CorruptionError("this is not an exported history (.rhx)")
 
 
-def _below(records: list[Any]) -> Iterator[HistoryView]:
+def _read_descendants(records: list[Any]) -> Iterator[HistoryView]:
     first: dict[tuple[str, int], HistoryView] = {}
     for values in records:
         if not isinstance(values, list):

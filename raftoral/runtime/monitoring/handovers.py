@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.monitoring.observed import Observed
     from raftoral.values import Value
 
-NAMED_MAX: Final = 10
+LISTED_RUNS_MAX: Final = 10
 """The maximum number of runs to list per node."""
 
 
@@ -23,20 +23,20 @@ async def serve_busy(engine: Observed) -> Value:
         if engine.node not in runs.members_up(engine.host.groups[group].state)
         for attempt in executor.under_way()
     }
-    return [len(busy), *sorted(busy)[:NAMED_MAX]]
+    return [len(busy), *sorted(busy)[:LISTED_RUNS_MAX]]
 
 
-async def awaited(engine: Observed) -> list[str]:
+async def handover_delays(engine: Observed) -> list[str]:
     """Return a sentence for each node whose activities delay a membership change."""
     routing = engine.services.routing
     topology = routing.topology
-    moves = len(management.resting(topology)) < len(management.groups(topology))
-    if not (moves or management.leaving(topology)):
+    is_moving = len(management.resting(topology)) < len(management.groups(topology))
+    if not (is_moving or management.leaving(topology)):
         return []
-    found = await routing.ask_all("node.busy", partial(serve_busy, engine), [])
+    responses = await routing.ask_all("node.busy", partial(serve_busy, engine), [])
     return [
         f"node {node} waits for the activities of {'run' if count == 1 else f'{count:,} runs:'} "
-        + ", ".join([*named, "..."] if count > len(named) else named)
-        for node, (count, *named) in sorted(found.items())
+        + ", ".join([*run_ids, "..."] if count > len(run_ids) else run_ids)
+        for node, (count, *run_ids) in sorted(responses.items())
         if count
     ]

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import GroupView, NodeView
 
 EXPIRES_SOON: Final = timedelta(days=30)
-_ORDER: Final = ("error", "warning", "note")
+_SEVERITIES: Final = ("error", "warning", "note")
 
 
-class Seen(NamedTuple):
+class ClusterSnapshot(NamedTuple):
     """A snapshot of the cluster as one node sees it; the input of every rule.
 
     ``waiting`` says why the node cannot serve requests, and ``upgrade`` what remains to finish an upgrade.
@@ -43,18 +43,18 @@ class Seen(NamedTuple):
     replicas: int = 3
 
 
-def warnings_of(seen: Seen) -> list[WarningView]:
+def warnings_of(cluster: ClusterSnapshot) -> list[WarningView]:
     """Run all rules and return their warnings, most severe first."""
-    found = [each for rule in _RULES for each in rule(seen)]
-    return sorted(found, key=lambda each: _ORDER.index(each.severity))
+    warnings = [each for rule in _RULES for each in rule(cluster)]
+    return sorted(warnings, key=lambda each: _SEVERITIES.index(each.severity))
 
 
 # ------------------------------------------------------------------ fault tolerance
-def _majorities(seen: Seen) -> Iterator[WarningView]:
+def _majorities(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn of groups without a majority or, if there are none, that this node is not ready."""
-    lost = [each for each in seen.groups if each.members and _spare(seen, each) < 0]
+    lost = [each for each in cluster.groups if each.members and _spare(cluster, each) < 0]
     if lost:
-        missing = _silent(seen, {node for group in lost for node in group.members})
+        missing = _unresponsive(cluster, {node for group in lost for node in group.members})
         yield WarningView(
             "no_majority",
             "error",
@@ -63,17 +63,17 @@ def _majorities(seen: Seen) -> Iterator[WarningView]:
             "Start these nodes again. If their disks are lost for ever, `raftoral recover` goes on with "
             "what is left",
         )
-    elif seen.waiting:
+    elif cluster.waiting:
         yield WarningView(
             "waiting",
             "error",
-            f"this node cannot serve requests yet: {seen.waiting}",
+            f"this node cannot serve requests yet: {cluster.waiting}",
             "This should pass within seconds; if it does not, see the logs of the nodes",
         )
 
 
-def _silent_nodes(seen: Seen) -> Iterator[WarningView]:
-    for node in seen.nodes:
+def _unresponsive_nodes(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    for node in cluster.nodes:
         if not node.alive and not node.leaving and not node.stopped:
             yield WarningView(
                 "node_silent",
@@ -85,48 +85,50 @@ def _silent_nodes(seen: Seen) -> Iterator[WarningView]:
             )
 
 
-def _spares(seen: Seen) -> Iterator[WarningView]:
+def _spares(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn of groups that would lose their majority if one more node failed."""
-    stay = [each for each in seen.nodes if not each.leaving]
-    if len(stay) in (1, 2) and all(each.alive for each in stay):
+    staying = [each for each in cluster.nodes if not each.leaving]
+    if len(staying) in (1, 2) and all(each.alive for each in staying):
         yield WarningView(
             "few_nodes",
             "note",
             "the cluster has one node, so it stops with that node"
-            if len(stay) == 1
+            if len(staying) == 1
             else "the cluster has two nodes, and needs both of them",
             "This is fine to try things out. Three nodes go on when one fails: start more with "
-            f"`raftoral start --join {stay[0].address}`",
+            f"`raftoral start --join {staying[0].address}`",
         )
         return
-    if tight := [each for each in seen.groups if _spare(seen, each) == 0]:
-        silent = _silent(seen, {node for group in tight for node in group.members})
-        if silent and all(each.stopped for each in silent):
+    if at_risk := [each for each in cluster.groups if _spare(cluster, each) == 0]:
+        unresponsive = _unresponsive(cluster, {node for group in at_risk for node in group.members})
+        if unresponsive and all(each.stopped for each in unresponsive):
             return  # They were stopped deliberately and are probably restarting.
         yield WarningView(
             "no_spare",
             "warning",
-            f"if one more node fails, {_groups(tight)} can decide nothing",
-            f"Start {_names(silent)} again, or remove it and let a new node join"
-            if silent
+            f"if one more node fails, {_groups(at_risk)} can decide nothing",
+            f"Start {_names(unresponsive)} again, or remove it and let a new node join"
+            if unresponsive
             else "Each group needs three nodes with a data folder. If there are three, `raftoral groups "
             "--why` shows what still moves",
         )
 
 
-def _replicas(seen: Seen) -> Iterator[WarningView]:
+def _replicas(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn if there are too few voting nodes for five replicas. `_spares` covers the default of three."""
-    held = min((len(each.meant) for each in seen.groups if not each.id), default=seen.replicas)
-    if seen.replicas > 3 and held < seen.replicas:
+    voters = min(
+        (len(each.meant) for each in cluster.groups if not each.id), default=cluster.replicas
+    )
+    if cluster.replicas > 3 and voters < cluster.replicas:
         yield WarningView(
             "few_replicas",
             "warning",
-            f"the cluster is to keep {seen.replicas} replicas, and has voting nodes for only {held}",
-            f"Let {seen.replicas - held} more join with data folders, or run `raftoral replicas 3`",
+            f"the cluster is to keep {cluster.replicas} replicas, and has voting nodes for only {voters}",
+            f"Let {cluster.replicas - voters} more join with data folders, or run `raftoral replicas 3`",
         )
 
 
-def survives(seen: Seen, voters: Mapping[int, list[int]]) -> int:
+def survives(cluster: ClusterSnapshot, voters: Mapping[int, list[int]]) -> int:
     """Return how many more nodes can fail without stopping any group; -1 if a group has already stopped.
 
     ``voters`` holds the voters that each leader reports, because a node that is joining a group has no voter list
@@ -136,46 +138,46 @@ def survives(seen: Seen, voters: Mapping[int, list[int]]) -> int:
 
     def spare(group: GroupView) -> int:
         if group.id in voters:
-            return _spare(seen, replace(group, members=voters[group.id]))
+            return _spare(cluster, replace(group, members=voters[group.id]))
         if group.term and group.members:
-            return _spare(seen, group)
-        return min(0, _spare(seen, replace(group, members=group.members or group.meant)))
+            return _spare(cluster, group)
+        return min(0, _spare(cluster, replace(group, members=group.members or group.meant)))
 
-    return max(-1, min(map(spare, seen.groups), default=-1))
+    return max(-1, min(map(spare, cluster.groups), default=-1))
 
 
-def _spare(seen: Seen, group: GroupView) -> int:
+def _spare(cluster: ClusterSnapshot, group: GroupView) -> int:
     """Return how many more voters a group can lose; negative if it has no majority."""
-    silent = _silent(seen, group.members)
-    return len(group.members) - len(silent) - (len(group.members) // 2 + 1)
+    unresponsive = _unresponsive(cluster, group.members)
+    return len(group.members) - len(unresponsive) - (len(group.members) // 2 + 1)
 
 
-def _silent(seen: Seen, members: Iterable[int]) -> list[NodeView]:
-    wanted = set(members)
-    return [each for each in seen.nodes if each.id in wanted and not each.alive]
+def _unresponsive(cluster: ClusterSnapshot, members: Iterable[int]) -> list[NodeView]:
+    ids = set(members)
+    return [each for each in cluster.nodes if each.id in ids and not each.alive]
 
 
 # ------------------------------------------------------------------ machines
-def _disks(seen: Seen) -> Iterator[WarningView]:
-    for node in seen.nodes:
+def _disks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    for node in cluster.nodes:
         level = DiskSpace(node.disk_free, node.disk_size).level
         if level is Level.AMPLE:
             continue
-        left = f"the disk of {_name(node)} has {in_words(node.disk_free)} left of {in_words(node.disk_size)}"
+        usage = f"the disk of {_name(node)} has {in_words(node.disk_free)} left of {in_words(node.disk_size)}"
         yield WarningView(
             "disk_filling" if level is Level.FILLING else "disk_full",
             "warning" if level is Level.FILLING else "error",
-            left
+            usage
             if level is Level.FILLING
-            else f"{left}; groups that need this node take no new runs, signals or workflows",
+            else f"{usage}; groups that need this node take no new runs, signals or workflows",
             "Remove other files from that disk, or make it larger; the node goes on by itself then. Runs that "
             "have ended are removed after their retention",
             node=node.id,
         )
 
 
-def _clocks(seen: Seen) -> Iterator[WarningView]:
-    for node in seen.nodes:
+def _clocks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    for node in cluster.nodes:
         if off_by := node.wrong_clock_ms:
             yield WarningView(
                 "clock_wrong",
@@ -187,25 +189,25 @@ def _clocks(seen: Seen) -> Iterator[WarningView]:
             )
 
 
-def _certificates(seen: Seen) -> Iterator[WarningView]:
-    soon = seen.now + millis_of(EXPIRES_SOON)
-    authority = min((n.authority_until for n in seen.nodes if n.authority_until), default=soon)
+def _certificates(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    soon = cluster.now + millis_of(EXPIRES_SOON)
+    authority = min((n.authority_until for n in cluster.nodes if n.authority_until), default=soon)
     if authority < soon:
         yield WarningView(
             "authority_expires",
-            "error" if authority <= seen.now else "warning",
-            f"the certificate of the authority {_ends(authority, seen.now)}; no node can talk to another one "
+            "error" if authority <= cluster.now else "warning",
+            f"the certificate of the authority {_expiry(authority, cluster.now)}; no node can talk to another one "
             "without it",
             "Make a new authority with `raftoral certs init --dir NEW`, issue each node a certificate from it, "
             "and start all nodes again together",
         )
         return  # The nodes' certificates become invalid with the CA's.
-    for node in seen.nodes:
+    for node in cluster.nodes:
         if 0 < node.certificate_until < soon:
             yield WarningView(
                 "certificate_expires",
-                "error" if node.certificate_until <= seen.now else "warning",
-                f"the certificate of {_name(node)} {_ends(node.certificate_until, seen.now)}; other nodes "
+                "error" if node.certificate_until <= cluster.now else "warning",
+                f"the certificate of {_name(node)} {_expiry(node.certificate_until, cluster.now)}; other nodes "
                 "refuse it then",
                 f"Issue a new one with `raftoral certs issue {node.name} --force` and its --host options, copy "
                 "it to the node, and start the node again",
@@ -213,57 +215,63 @@ def _certificates(seen: Seen) -> Iterator[WarningView]:
             )
 
 
-def _ends(until: int, now: int) -> str:
+def _expiry(until: int, now: int) -> str:
     return f"{'expired' if until <= now else 'expires'} on {instant_of(until):%Y-%m-%d}"
 
 
-def _releases(seen: Seen) -> Iterator[WarningView]:
-    if len(names := sorted({each.release for each in seen.nodes if each.release})) > 1:
+def _releases(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    if len(names := sorted({each.release for each in cluster.nodes if each.release})) > 1:
         yield WarningView(
             "releases_differ",
             "warning",
             f"the nodes run different releases: {', '.join(names)}",
-            seen.upgrade or "Install the newest of them on every node, one after the other",
+            cluster.upgrade or "Install the newest of them on every node, one after the other",
         )
-    elif seen.upgrade:
-        yield WarningView("upgrade_open", "note", "an upgrade is not finished", seen.upgrade)
+    elif cluster.upgrade:
+        yield WarningView("upgrade_open", "note", "an upgrade is not finished", cluster.upgrade)
 
 
 # ------------------------------------------------------------------ encryption keys
-_MERGE: Final = (
+_MERGE_KEYS_HINT: Final = (
     "On that node, run `raftoral keys merge FILE OTHER` with its key file and a copy of one that has the key. "
     "Do not replace its file: it may have keys that the other one lacks"
 )
 
 
-def _keys(seen: Seen) -> Iterator[WarningView]:
+def _keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn of active keys that a node lacks, and of new keys that a node has not reported yet."""
-    reports = {int(node): report for node, report in seen.key_reports.items()}
+    reports = {int(node): report for node, report in cluster.key_reports.items()}
     everywhere = (
-        encryption_keys.shared(reports.values()) if len(reports) == len(seen.nodes) else set()
+        encryption_keys.shared(reports.values()) if len(reports) == len(cluster.nodes) else set()
     )
     files = [each.ids for each in reports.values()]
-    new = {key for ids in files for key in ids} - everywhere - {*seen.active_keys}
+    new = {key for ids in files for key in ids} - everywhere - {*cluster.active_keys}
     no_codec = all(each.source == encryption_keys.NONE for each in reports.values())
-    for node in seen.nodes:
+    for node in cluster.nodes:
         report = reports.get(node.id)
         if report is not None and report.source != encryption_keys.FILE and not no_codec:
             continue
-        has = [] if report is None else report.ids
-        if report is not None and (missing := [key for key in seen.active_keys if key not in has]):
+        node_keys = [] if report is None else report.ids
+        if report is not None and (
+            missing := [key for key in cluster.active_keys if key not in node_keys]
+        ):
             yield WarningView(
                 "key_missing",
                 "error",
                 f"{_name(node)} lacks {_key_names(missing)}; runs with values encrypted by it wait there",
-                "Start it with --encryption and the cluster's key file" if no_codec else _MERGE,
+                "Start it with --encryption and the cluster's key file"
+                if no_codec
+                else _MERGE_KEYS_HINT,
                 node=node.id,
             )
-        if waiting := sorted(new.difference(has)):
+        if waiting := sorted(new.difference(node_keys)):
             yield WarningView(
                 "key_waiting",
                 "warning",
                 f"the new {_key_names(waiting)} cannot encrypt until {_name(node)} has reported it",
-                _MERGE if node.alive else f"Start that node, or remove it. {_MERGE}",
+                _MERGE_KEYS_HINT
+                if node.alive
+                else f"Start that node, or remove it. {_MERGE_KEYS_HINT}",
                 node=node.id,
             )
 
@@ -273,15 +281,15 @@ def _key_names(ids: Sequence[bytes]) -> str:
 
 
 # ------------------------------------------------------------------ replicas, runs and queues
-def _differences(seen: Seen) -> Iterator[WarningView]:
-    for group in seen.groups:
+def _differences(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    for group in cluster.groups:
         if group.difference:
             text = f"group {group.id}: {group.difference}"
             yield WarningView("state_differs", "error", text, group=group.id)
 
 
-def _gaps(seen: Seen) -> Iterator[WarningView]:
-    for node in seen.nodes:
+def _gaps(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    for node in cluster.nodes:
         if node.gaps:
             yield WarningView(
                 "code_differs",
@@ -292,8 +300,8 @@ def _gaps(seen: Seen) -> Iterator[WarningView]:
             )
 
 
-def _parked(seen: Seen) -> Iterator[WarningView]:
-    if parked := sum(each.parked_runs for each in seen.groups):
+def _parked(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    if parked := sum(each.parked_runs for each in cluster.groups):
         yield WarningView(
             "runs_parked",
             "warning",
@@ -302,8 +310,8 @@ def _parked(seen: Seen) -> Iterator[WarningView]:
         )
 
 
-def _queues(seen: Seen) -> Iterator[WarningView]:
-    for group in seen.groups:
+def _queues(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    for group in cluster.groups:
         if names := group.undeclared_queues:
             more = f" and {len(names) - 5} more" if len(names) > 5 else ""
             yield WarningView(
@@ -317,7 +325,7 @@ def _queues(seen: Seen) -> Iterator[WarningView]:
 
 _RULES: Final = (
     _majorities,
-    _silent_nodes,
+    _unresponsive_nodes,
     _spares,
     _replicas,
     _disks,
@@ -358,17 +366,21 @@ class LoggedWarnings:
     """
 
     def __init__(self) -> None:
-        self._before: set[_Key] = set()
-        self._written: dict[_Key, WarningView] = {}
+        self._previous: set[_Key] = set()
+        self._logged: dict[_Key, WarningView] = {}
 
-    def look(self, warnings: Iterable[WarningView]) -> tuple[list[WarningView], list[WarningView]]:
+    def update(
+        self, warnings: Iterable[WarningView]
+    ) -> tuple[list[WarningView], list[WarningView]]:
         """Record the current warnings. Return the ones to log as new, and the logged ones that are resolved."""
-        now = {_key(each): each for each in warnings}
-        begun = {k: v for k, v in now.items() if k in self._before and k not in self._written}
-        over = [self._written.pop(key) for key in [*self._written] if key not in now]
-        self._written |= begun
-        self._before = set(now)
-        return [*begun.values()], over
+        current = {_key(each): each for each in warnings}
+        appeared = {
+            k: v for k, v in current.items() if k in self._previous and k not in self._logged
+        }
+        resolved = [self._logged.pop(key) for key in [*self._logged] if key not in current]
+        self._logged |= appeared
+        self._previous = set(current)
+        return [*appeared.values()], resolved
 
 
 _Key = tuple[str, int | None, int | None]

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.monitoring.observed import Observed
 
-ASK_S: Final = 2.0
-WARNINGS_S: Final = 4.0
+COUNT_TIMEOUT_S: Final = 2.0
+WARNINGS_TIMEOUT_S: Final = 4.0
 """Longer than the timeout for one unresponsive node, so that the other nodes' responses are still used."""
 
 
@@ -42,14 +42,27 @@ async def metrics_of(engine: Observed) -> str:
     """Return the text of the ``/metrics`` page."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    warnings, shared = await asyncio.gather(all_warnings(engine, WARNINGS_S), _of_cluster(engine))
-    found = Counter((each.code, each.severity) for each in warnings)
-    doctor = _metric("warnings code severity", "What raftoral doctor reports on this node.", found)
-    registry.register(_Collected([*_by_name(engine), *_own(engine), doctor, *shared]))
+    warnings, cluster_metrics = await asyncio.gather(
+        all_warnings(engine, WARNINGS_TIMEOUT_S), _cluster_metrics(engine)
+    )
+    warning_counts = Counter((each.code, each.severity) for each in warnings)
+    doctor = _metric(
+        "warnings code severity", "What raftoral doctor reports on this node.", warning_counts
+    )
+    registry.register(
+        _StaticCollector(
+            [
+                *_workflow_and_activity_metrics(engine),
+                *_node_metrics(engine),
+                doctor,
+                *cluster_metrics,
+            ]
+        )
+    )
     return generate_latest(registry).decode()
 
 
-class _Collected(Collector):
+class _StaticCollector(Collector):
     def __init__(self, metrics: list[Metric]) -> None:
         self._metrics = metrics
 
@@ -57,21 +70,21 @@ class _Collected(Collector):
         return self._metrics
 
 
-def _by_name(engine: Observed) -> Iterator[Metric]:
+def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
     """Yield the metrics that are labelled by deployed workflow or registered activity."""
-    tally = engine.tally
+    counters = engine.counters
     workflows = catalog.names(engine.host.groups[MANAGEMENT].state)
     activities = engine.loader.activity_names()
     running = Counter(
         a.effect.call.activity for each in engine.executors.values() for a in each.under_way()
     )
     failed = Counter[str]()
-    for (activity, _), number in tally.failures.items():
+    for (activity, _), number in counters.failures.items():
         failed[activity] += number
-    started, steps = _from_zero(workflows, tally.started), _from_zero(workflows, tally.steps)
-    ended = _from_zero(product(workflows, ENDED), tally.ended)
-    by_error = _from_zero(product(activities, ["other"]), tally.failures)
-    times = dict.fromkeys(activities, Times()) | tally.attempts
+    started, steps = _from_zero(workflows, counters.started), _from_zero(workflows, counters.steps)
+    ended = _from_zero(product(workflows, ENDED), counters.ended)
+    by_error = _from_zero(product(activities, ["other"]), counters.failures)
+    times = dict.fromkeys(activities, Times()) | counters.attempts
     yield _metric("runs_started_total workflow", "Runs that began.", started)
     yield _metric("runs_ended_total workflow status", "Runs that ended.", ended)
     yield _metric(
@@ -84,23 +97,27 @@ def _by_name(engine: Observed) -> Iterator[Metric]:
         "attempts_failed_total activity", "Attempts that failed.", _from_zero(activities, failed)
     )
     yield _metric("attempt_failures_total activity error", "The same, by error.", by_error)
-    yield _times("attempt_seconds activity", "How long attempts took.", times)
+    yield _histogram("attempt_seconds activity", "How long attempts took.", times)
 
 
 def _from_zero(labels: Iterable[Any], counted: Mapping[Any, int]) -> dict[Any, int]:
     return {**dict.fromkeys(labels, 0), **counted}
 
 
-def _own(engine: Observed) -> Iterator[Metric]:
-    tally, groups, room = (
-        engine.tally,
+def _node_metrics(engine: Observed) -> Iterator[Metric]:
+    counters, groups, disk_space = (
+        engine.counters,
         [each.view() for each in engine.host.groups.values()],
         engine.condition().room,
     )
     lag = max((each.last - match for each in groups for match in each.match.values()), default=0)
-    yield _metric("runs_taken_over_total", "Runs that came from another owner.", tally.taken_over)
-    yield _times(
-        "commit_seconds", "From an owner's proposal until it is applied here.", {"": tally.commits}
+    yield _metric(
+        "runs_taken_over_total", "Runs that came from another owner.", counters.taken_over
+    )
+    yield _histogram(
+        "commit_seconds",
+        "From an owner's proposal until it is applied here.",
+        {"": counters.commits},
     )
     yield _metric(
         "requests_waiting lane",
@@ -119,37 +136,37 @@ def _own(engine: Observed) -> Iterator[Metric]:
         "Its groups without a leader.",
         sum(not each.leader for each in groups),
     )
-    yield _metric("elections_won_total", "Times that it became a leader.", tally.elections)
+    yield _metric("elections_won_total", "Times that it became a leader.", counters.elections)
     yield _metric("follower_lag_entries", "What its slowest follower lacks.", lag)
     yield _metric(
         "slow_syncs_total", "Syncs longer than half an election timeout.", engine.host.slow_syncs
     )
-    yield _metric("disk_free_bytes", "Free room on the disk of its data.", room.free)
-    yield _metric("disk_size_bytes", "The size of that disk.", room.size)
+    yield _metric("disk_free_bytes", "Free room on the disk of its data.", disk_space.free)
+    yield _metric("disk_size_bytes", "The size of that disk.", disk_space.size)
 
 
-async def _of_cluster(engine: Observed) -> list[Metric]:
+async def _cluster_metrics(engine: Observed) -> list[Metric]:
     services, led = (
         engine.services,
         [gid for gid, each in engine.host.groups.items() if each.reigns],
     )
-    found: list[Metric] = []
+    metrics: list[Metric] = []
     try:
-        async with asyncio.timeout(ASK_S):
+        async with asyncio.timeout(COUNT_TIMEOUT_S):
             rows = await services.counts.of_groups([gid for gid in led if gid != MANAGEMENT])
             stored: Counter[tuple[str, str]] = Counter()
             for status, workflow, _, number in rows:
                 stored[status, workflow] += number
-            found.append(_metric("runs status workflow", "Stored runs.", stored))
+            metrics.append(_metric("runs status workflow", "Stored runs.", stored))
             queues = await services.queues.all() if MANAGEMENT in led else []
     except (RaftoralError, TimeoutError):
         is_complete = False
     else:
         is_complete = True
-        found.append(
+        metrics.append(
             _metric("queue_running queue", "Permits in use.", {q.name: q.running for q in queues})
         )
-        found.append(
+        metrics.append(
             _metric(
                 "queue_waiting queue",
                 "Calls and runs that wait.",
@@ -157,7 +174,7 @@ async def _of_cluster(engine: Observed) -> list[Metric]:
             )
         )
     return [
-        *found,
+        *metrics,
         _metric("scrape_complete", "0 if runs or queues could not be counted.", is_complete),
     ]
 
@@ -173,7 +190,7 @@ def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
     return family
 
 
-def _times(head: str, text: str, values: Mapping[str, Times]) -> Metric:
+def _histogram(head: str, text: str, values: Mapping[str, Times]) -> Metric:
     name, *labels = f"raftoral_{head}".split()
     family = HistogramMetricFamily(name, text, labels=labels)
     for key, times in values.items():

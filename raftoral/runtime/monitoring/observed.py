@@ -28,7 +28,7 @@ class ObservedServices(Protocol):
     """The services that monitoring reads."""
 
     routing: Routing
-    conditions: NodeReports
+    node_reports: NodeReports
     releases: Releases
     comparing: ReplicaChecker
     versions: Versions
@@ -44,11 +44,11 @@ class Observed(Protocol):
     loader: Loader
     transport: Network
     executors: dict[GroupId, Executor]
-    tally: Counters
+    counters: Counters
     lanes: dict[str, Lane]
     warnings: list[WarningView]
     is_settled: bool
-    asking: str
+    phase: str
 
     @property
     def services(self) -> ObservedServices: ...

@@ -25,12 +25,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.state")
 
-EVERY_S: Final = 300.0
-FIRST_S: Final = 30.0
+CHECK_EVERY_S: Final = 300.0
+FIRST_CHECK_S: Final = 30.0
 """The delay before a new leader's first comparison."""
 
 HOLD_S: Final = 0.1
-DIGEST_S: Final = 600.0
+DIGEST_TIMEOUT_S: Final = 600.0
 """How long a member may take to hash a large state."""
 
 
@@ -43,26 +43,26 @@ class ReplicaChecker:
         self._routing = routing
         self._host = host
         self._due: dict[GroupId, float] = {}
-        self._busy: asyncio.Task[None] | None = None
-        routing.serve("state.compared", self._compared)
+        self._task: asyncio.Task[None] | None = None
+        routing.serve("state.compared", self._record_result)
 
     def tick(self) -> None:
         """Start the next comparison that is due. Only one runs at a time."""
         loop = asyncio.get_running_loop()
         now, led = loop.time(), self._host.reigning
         if self._due.keys() != led:
-            self._due = {group: self._due.get(group, now + FIRST_S) for group in sorted(led)}
+            self._due = {group: self._due.get(group, now + FIRST_CHECK_S) for group in sorted(led)}
         if min(self._due.values(), default=math.inf) > now:
             return
         for group, due in self._due.items():
-            if now >= due and (self._busy is None or self._busy.done()):
-                self._due[group] = now + EVERY_S
-                self._busy = loop.create_task(self._compare_quietly(group))
+            if now >= due and (self._task is None or self._task.done()):
+                self._due[group] = now + CHECK_EVERY_S
+                self._task = loop.create_task(self._compare_quietly(group))
 
     def close(self) -> None:
         """Cancel the comparison in flight."""
-        if self._busy is not None:
-            self._busy.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     async def compare(self, group: GroupId) -> int:
         """Compare the members of a group that this node leads, and notify them of the result.
@@ -74,34 +74,37 @@ class ReplicaChecker:
         member = self._host.groups[group]
         index, term = member.hold(HOLD_S)
         others = [each for each in member.raw.conf.members() if self._routing.is_connected(each)]
-        taking = {
+        snapshot_tasks = {
             each: asyncio.ensure_future(call(each, "backup.take", [group, index, term]))
             for each in (node, *others)
         }
         try:
-            await asyncio.wait(taking.values(), timeout=HOLD_S)
+            await asyncio.wait(snapshot_tasks.values(), timeout=HOLD_S)
         except asyncio.CancelledError:
-            for task in taking.values():
+            for task in snapshot_tasks.values():
                 task.cancel()
             raise
-        names = {}
-        for each, task in taking.items():
+        snapshots = {}
+        for each, task in snapshot_tasks.items():
             if not task.done():
                 task.cancel()
             elif task.exception() is None:
-                names[each] = task.result()
+                snapshots[each] = task.result()
         # Do this last: it raises if the node has lost leadership, and every task must be collected before that.
         member.hold(0)
         self._host.schedule()
         digests = await asyncio.gather(
-            *(call(each, "backup.digest", [name], extra_s=DIGEST_S) for each, name in names.items())
+            *(
+                call(each, "backup.digest", [name], extra_s=DIGEST_TIMEOUT_S)
+                for each, name in snapshots.items()
+            )
         )
-        found = dict(zip(names, cast("list[bytes]", digests), strict=True))
-        difference = _difference(found, index) if len(found) > 1 else ""
-        if difference or (group in self.differences and len(found) == len(taking)):
+        digest_by_node = dict(zip(snapshots, cast("list[bytes]", digests), strict=True))
+        difference = _difference(digest_by_node, index) if len(digest_by_node) > 1 else ""
+        if difference or (group in self.differences and len(digest_by_node) == len(snapshot_tasks)):
             for each in (node, *others):
                 await call(each, "state.compared", [group, difference])
-        return len(found)
+        return len(digest_by_node)
 
     async def _compare_quietly(self, group: GroupId) -> None:
         try:
@@ -109,7 +112,7 @@ class ReplicaChecker:
         except RaftoralError as error:
             log.debug("the states of group %d are not compared now: %s", group, error)
 
-    async def _compared(self, group: GroupId, difference: str) -> Value:
+    async def _record_result(self, group: GroupId, difference: str) -> Value:
         if difference:
             log.error("group %d: %s", group, difference)
             self.differences[group] = difference
@@ -118,22 +121,24 @@ class ReplicaChecker:
         return None
 
 
-def _difference(found: dict[NodeId, bytes], index: int) -> str:
+def _difference(digest_by_node: dict[NodeId, bytes], index: int) -> str:
     """Describe how the digests differ; return an empty string if they are equal."""
-    sides: dict[bytes, list[NodeId]] = {}
-    for node, digest in found.items():
-        sides.setdefault(digest, []).append(node)
-    if len(sides) == 1:
+    nodes_by_digest: dict[bytes, list[NodeId]] = {}
+    for node, digest in digest_by_node.items():
+        nodes_by_digest.setdefault(digest, []).append(node)
+    if len(nodes_by_digest) == 1:
         return ""
-    most = max(sides.values(), key=len)
-    others = sorted(node for nodes in sides.values() if nodes is not most for node in nodes)
-    if 2 * len(most) <= len(found):
+    largest = max(nodes_by_digest.values(), key=len)
+    others = sorted(
+        node for nodes in nodes_by_digest.values() if nodes is not largest for node in nodes
+    )
+    if 2 * len(largest) <= len(digest_by_node):
         return (
-            f"nodes {_names(sorted(found))} have different states at entry {index}, and no majority agrees. "
+            f"nodes {_names(sorted(digest_by_node))} have different states at entry {index}, and no majority agrees. "
             "Stop them, keep their data folders, and compare `raftoral recover --data` with a backup"
         )
     return (
-        f"the state of node {_names(others)} at entry {index} differs from that of {_names(sorted(most))}. "
+        f"the state of node {_names(others)} at entry {index} differs from that of {_names(sorted(largest))}. "
         f"Remove it with `raftoral nodes remove {others[0]}`, and let it join with an empty data folder"
     )
 

@@ -19,8 +19,8 @@ from raftoral.registry import catalog
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.cluster.members import HEARD_WITHIN_S
 from raftoral.runtime.cluster.node_reports import Condition
-from raftoral.runtime.monitoring.handovers import awaited
-from raftoral.runtime.monitoring.health import Seen, survives, warnings_of
+from raftoral.runtime.monitoring.handovers import handover_delays
+from raftoral.runtime.monitoring.health import ClusterSnapshot, survives, warnings_of
 from raftoral.runtime.views import ClusterView, GroupView, NodeView, WarningView
 
 if TYPE_CHECKING:
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from raftoral.runtime.monitoring.observed import Observed
     from raftoral.values import Value
 
-AFAR_S: Final = 2.0
+PEER_TIMEOUT_S: Final = 2.0
 """How long to wait for peers to report their groups. Groups without a report are shown from group 0's data."""
 
-_NOTHING: Final[Mapping[NodeId, list[str]]] = {}
+_NO_GAPS: Final[Mapping[NodeId, list[str]]] = {}
 
 
 class Groups(NamedTuple):
@@ -44,22 +44,23 @@ class Groups(NamedTuple):
     owned: Counter[NodeId]
 
 
-async def groups_of_all(engine: Observed) -> Groups:
+async def all_groups(engine: Observed) -> Groups:
     """Return all groups: local ones from this node's replicas, the others as their members report them."""
     routing = engine.services.routing
-    here = groups_here(engine)
-    views, owned = {GroupId(each.id): each for each in here.views}, here.owned
+    local = local_groups(engine)
+    views, owned = {GroupId(each.id): each for each in local.views}, local.owned
 
-    async def ask(node: NodeId, groups: list[GroupId]) -> Value:
+    async def fetch(node: NodeId, groups: list[GroupId]) -> Value:
         return await routing.call(node, "group.show", [to_wire(groups)])
 
-    far = [each for each, view in views.items() if not view.member]
+    remote = [each for each, view in views.items() if not view.member]
     # Ignore errors: the rest of the status matters most when nodes are down.
     with suppress(RaftoralError, TimeoutError):
-        async with asyncio.timeout(AFAR_S):
-            found = await routing.ask_nodes(ask, filter(routing.reachable_members, far))
-            for told, owners in chain.from_iterable(cast("list[Any]", found)):
-                view = GroupView(*told[: len(fields(GroupView))])  # A newer release may add fields.
+        async with asyncio.timeout(PEER_TIMEOUT_S):
+            responses = await routing.ask_nodes(fetch, filter(routing.reachable_members, remote))
+            for values, owners in chain.from_iterable(cast("list[Any]", responses)):
+                # A newer release may add fields.
+                view = GroupView(*values[: len(fields(GroupView))])
                 views[GroupId(view.id)] = replace(view, member=False)
                 owned.update(dict(owners))
     return Groups([*views.values()], owned)
@@ -67,15 +68,15 @@ async def groups_of_all(engine: Observed) -> Groups:
 
 async def serve_groups(engine: Observed, groups: int | list[int]) -> Value:
     """Report the views and owner counts of some local groups to a peer."""
-    asked, meant = from_wire(groups), _meant(engine)
-    engine.services.routing.check_here(asked)
-    told: list[Value] = []
-    for group in asked:
+    requested, intended = from_wire(groups), _intended_voters(engine)
+    engine.services.routing.check_here(requested)
+    rows: list[Value] = []
+    for group in requested:
         owners: list[Value] = [
             [node, count] for node, count in engine.executors[group].owners().items()
         ]
-        told.append([[*astuple(_group_view(engine, group, meant[group]))], owners])
-    return told
+        rows.append([[*astuple(_group_view(engine, group, intended[group]))], owners])
+    return rows
 
 
 async def serve_lag(engine: Observed) -> Value:
@@ -94,18 +95,18 @@ async def serve_voters(engine: Observed) -> Value:
     return [[group, [*each.raw.conf.voters]] for group, each in groups if each.raw.is_leader]
 
 
-def groups_here(engine: Observed) -> Groups:
+def local_groups(engine: Observed) -> Groups:
     """Return all groups as this node sees them. This visits every local live run."""
     owned = sum((each.owners() for each in engine.executors.values()), Counter[NodeId]())
-    return Groups(_views_here(engine), owned)
+    return Groups(_local_views(engine), owned)
 
 
-def _views_here(engine: Observed) -> list[GroupView]:
-    return [_group_view(engine, *each) for each in sorted(_meant(engine).items())]
+def _local_views(engine: Observed) -> list[GroupView]:
+    return [_group_view(engine, *each) for each in sorted(_intended_voters(engine).items())]
 
 
 def node_views(
-    engine: Observed, owned: Counter[NodeId], gaps: Mapping[NodeId, list[str]] = _NOTHING
+    engine: Observed, owned: Counter[NodeId], gaps: Mapping[NodeId, list[str]] = _NO_GAPS
 ) -> list[NodeView]:
     """Return a view of every node of the cluster.
 
@@ -113,7 +114,7 @@ def node_views(
     different on each node.
     """
     host = engine.host
-    conditions = engine.services.conditions.known
+    reports = engine.services.node_reports.known
     reader = host.groups[MANAGEMENT].state
     groups = _members_of_groups(reader)
     leaving = management.leaving(reader)
@@ -121,11 +122,11 @@ def node_views(
     voters = set(host.groups[MANAGEMENT].raw.status().conf.voters)
     leader = host.groups[MANAGEMENT].leader
     offsets = host.clock_offsets()
-    known = engine.services.releases.known
+    releases = engine.services.releases.known
     views = []
     for node in management.nodes(reader):
         role = "voter" if node.id in voters else "learner"
-        machine = conditions.get(node.id, Condition())
+        report = reports.get(node.id, Condition())
         views.append(
             NodeView(
                 id=node.id,
@@ -140,14 +141,14 @@ def node_views(
                 clock_offset_ms=offsets.get(node.id, 0),
                 leaving=node.id in leaving,
                 zone=node.zone,
-                release=known[node.id].name if node.id in known else "",
+                release=releases[node.id].name if node.id in releases else "",
                 wrong_clock_ms=wrong_clock_ms(host, node.id),
-                disk_free=machine.room.free,
-                disk_size=machine.room.size,
-                certificate_until=machine.certificate_until,
-                authority_until=machine.authority_until,
+                disk_free=report.room.free,
+                disk_size=report.room.size,
+                certificate_until=report.certificate_until,
+                authority_until=report.authority_until,
                 in_memory=node.in_memory,
-                stopped=engine.services.conditions.has_stopped(node.id),
+                stopped=engine.services.node_reports.has_stopped(node.id),
                 gaps=gaps.get(node.id, []),
             )
         )
@@ -156,14 +157,14 @@ def node_views(
 
 def _members_of_groups(reader: Reader) -> dict[GroupId, set[NodeId]]:
     """Return the members of each execution group: the reported ones and the intended ones."""
-    found = {}
-    for group, meant in management.groups(reader).items():
-        told = management.placed(reader, group)
-        found[group] = {*meant, *(told[1] if told is not None else ())}
-    return found
+    members = {}
+    for group, intended in management.groups(reader).items():
+        reported = management.placed(reader, group)
+        members[group] = {*intended, *(reported[1] if reported is not None else ())}
+    return members
 
 
-def _meant(engine: Observed) -> dict[GroupId, list[NodeId]]:
+def _intended_voters(engine: Observed) -> dict[GroupId, list[NodeId]]:
     reader = engine.host.groups[MANAGEMENT].state
     return {MANAGEMENT: management.management_voters(reader), **management.groups(reader)}
 
@@ -194,8 +195,8 @@ def _undeclared(state: Reader) -> list[str]:
     return [each.name for each in queues.queues(state) if each.waiting and each.limits is None]
 
 
-def _count(found: Iterable[object]) -> int:
-    return sum(1 for _ in found)
+def _count(items: Iterable[object]) -> int:
+    return sum(1 for _ in items)
 
 
 def wrong_clock_ms(host: Host, node: NodeId) -> int:
@@ -208,13 +209,13 @@ def wrong_clock_ms(host: Host, node: NodeId) -> int:
 def waiting_for(engine: Observed) -> str:
     """Return why this node cannot serve requests, naming any missing nodes; an empty string if it can."""
     host = engine.host
-    known = {each.id: each for each in management.nodes(host.groups[MANAGEMENT].state)}
-    for group, here in host.groups.items():
-        if here.leader:
+    nodes = {each.id: each for each in management.nodes(host.groups[MANAGEMENT].state)}
+    for group, member in host.groups.items():
+        if member.leader:
             continue
         missing = [
-            f"node {node} ({known[node].name}, last at {known[node].address})"
-            if node in known
+            f"node {node} ({nodes[node].name}, last at {nodes[node].address})"
+            if node in nodes
             else f"node {node}"
             for node in host.missing(group, engine.config.election_timeout_s)
         ]
@@ -224,17 +225,17 @@ def waiting_for(engine: Observed) -> str:
                 "If they run at other addresses now, start this node with those in --join"
             )
         return f"no leader is known for group {group}"
-    return "" if engine.is_settled else engine.asking
+    return "" if engine.is_settled else engine.phase
 
 
 def _plan(engine: Observed, reader: Reader) -> str:
     """Describe the planner's next move, based on this node's view."""
     if not supports(management.cluster_format(reader), MoveMember.tag):
         return "nothing moves before the end of the upgrade; see `raftoral upgrade`"
-    stay = management.staying(reader)
+    staying = management.staying(reader)
     host, me = engine.host, engine.node
-    heard = [each for each in stay if each == me or host.heard(each) < HEARD_WITHIN_S]
-    plan = planner.next_move(reader, heard, {me, *engine.transport.connected()})
+    responsive = [each for each in staying if each == me or host.heard(each) < HEARD_WITHIN_S]
+    plan = planner.next_move(reader, responsive, {me, *engine.transport.connected()})
     if (move := plan.move) is None:
         return plan.why
     if not move.out:
@@ -244,11 +245,13 @@ def _plan(engine: Observed, reader: Reader) -> str:
     return f"group {move.group} moves from node {move.out} to node {move.into}: {plan.why}"
 
 
-def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NOTHING) -> Seen:
+def _snapshot(
+    engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NO_GAPS
+) -> ClusterSnapshot:
     nodes, upgrade = node_views(engine, groups.owned, gaps), engine.services.releases.pending()
     topology = engine.host.groups[MANAGEMENT].state
     reports = encryption_keys.reports(topology, [NodeId(each.id) for each in nodes])
-    return Seen(
+    return ClusterSnapshot(
         nodes,
         groups.views,
         engine.wall(),
@@ -262,51 +265,53 @@ def _seen(engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _
 
 def warnings_now(engine: Observed) -> list[WarningView]:
     """Return the cluster's warnings from local data only, which is cheap."""
-    return warnings_of(_seen(engine, Groups(_views_here(engine), Counter())))
+    return warnings_of(_snapshot(engine, Groups(_local_views(engine), Counter())))
 
 
-def _here_only(engine: Observed) -> list[WarningView]:
+def _local_warnings(engine: Observed) -> list[WarningView]:
     """Return the warnings that only this node has: those from startup, and those about runs stuck here."""
     stuck = [
-        WarningView("run_stuck", "warning", f"run {run} stops on this node: {why}", run=run)
+        WarningView("run_stuck", "warning", f"run {run} stops on this node: {problem}", run=run)
         for executor in engine.executors.values()
-        for run, live in executor.live.items()
-        if (why := live.core.stuck or (live.vault and live.vault.problem))
+        for run, cached in executor.live.items()
+        if (problem := cached.core.stuck or (cached.vault and cached.vault.problem))
     ]
     return [*engine.warnings, *stuck[:10]]
 
 
 async def all_warnings(engine: Observed, timeout_s: float) -> list[WarningView]:
     """Return the warnings of `cluster_view`, omitting whatever peers do not report within ``timeout_s``."""
-    groups, gaps = Groups(_views_here(engine), Counter()), _NOTHING
+    groups, gaps = Groups(_local_views(engine), Counter()), _NO_GAPS
 
-    async def ask_groups() -> None:
+    async def fetch_groups() -> None:
         nonlocal groups
         if not all(each.member for each in groups.views):
-            groups = await groups_of_all(engine)
+            groups = await all_groups(engine)
 
-    async def ask_gaps() -> None:
+    async def fetch_gaps() -> None:
         nonlocal gaps
         gaps = await engine.services.versions.gaps()
 
     with suppress(RaftoralError, TimeoutError):
         async with asyncio.timeout(timeout_s):
-            await asyncio.gather(ask_groups(), ask_gaps())
-    return _warnings(engine, _seen(engine, groups, gaps))
+            await asyncio.gather(fetch_groups(), fetch_gaps())
+    return _warnings(engine, _snapshot(engine, groups, gaps))
 
 
-def _warnings(engine: Observed, seen: Seen) -> list[WarningView]:
-    return [*warnings_of(seen), *_here_only(engine), *_unused_setting(engine, seen.replicas)]
+def _warnings(engine: Observed, cluster: ClusterSnapshot) -> list[WarningView]:
+    return [
+        *warnings_of(cluster),
+        *_local_warnings(engine),
+        *_unused_setting(engine, cluster.replicas),
+    ]
 
 
 def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
     """Return a note if this node's ``replicas`` differs from the cluster's, which a restart must not change."""
-    if (given := engine.config.replicas) in (None, replicas):
+    if (configured := engine.config.replicas) in (None, replicas):
         return []
-    text = f"this node has the setting replicas = {given}, and the cluster keeps {replicas}"
-    hint = (
-        f"The setting counts only for a new cluster; `raftoral replicas {given}` changes this one"
-    )
+    text = f"this node has the setting replicas = {configured}, and the cluster keeps {replicas}"
+    hint = f"The setting counts only for a new cluster; `raftoral replicas {configured}` changes this one"
     return [WarningView("replicas_differ", "note", text, hint, node=engine.node)]
 
 
@@ -314,31 +319,31 @@ async def cluster_view(engine: Observed) -> ClusterView:
     """Return the view of the whole cluster."""
     reader = engine.host.groups[MANAGEMENT].state
     groups, gaps, lags, voters, delays = await asyncio.gather(
-        groups_of_all(engine),
+        all_groups(engine),
         engine.services.versions.gaps(),
         engine.services.routing.ask_all("group.lag", partial(serve_lag, engine), []),
         engine.services.routing.ask_all("group.voters", partial(serve_voters, engine), []),
-        awaited(engine),
+        handover_delays(engine),
     )
-    behind = {(group, node): lag for group, node, lag in chain.from_iterable(lags.values())}
+    lag_by_member = {(group, node): lag for group, node, lag in chain.from_iterable(lags.values())}
     for view in groups.views:
-        places = [(view.id, node) for node in (*view.members, *view.learners)]
-        if all(each in behind for each in places):
-            view.behind.extend(behind[each] for each in places)
-    seen = _seen(engine, groups, gaps)
+        keys = [(view.id, node) for node in (*view.members, *view.learners)]
+        if all(each in lag_by_member for each in keys):
+            view.behind.extend(lag_by_member[each] for each in keys)
+    cluster = _snapshot(engine, groups, gaps)
     return ClusterView(
         cluster=engine.cluster,
         node=engine.node,
         name=engine.transport.local.name,
         data=engine.config.data or "",
-        groups=seen.groups,
-        nodes=seen.nodes,
+        groups=cluster.groups,
+        nodes=cluster.nodes,
         definitions=_count(catalog.all_definitions(reader)),
-        warnings=_warnings(engine, seen),
-        waiting=seen.waiting,
+        warnings=_warnings(engine, cluster),
+        waiting=cluster.waiting,
         plan="\n".join([_plan(engine, reader), *delays]),
         format=management.cluster_format(reader),
-        upgrade=seen.upgrade,
-        replicas=seen.replicas,
-        survives=survives(seen, dict(chain.from_iterable(voters.values()))),
+        upgrade=cluster.upgrade,
+        replicas=cluster.replicas,
+        survives=survives(cluster, dict(chain.from_iterable(voters.values()))),
     )

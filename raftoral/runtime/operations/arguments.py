@@ -25,7 +25,7 @@ QUERY_BYTES_MAX: Final = 12_000
 """The maximum size of a search's ``attributes``, which are sent in a URL."""
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -38,7 +38,7 @@ class Kind(NamedTuple):
 
     check: Callable[[Any], Any]
     wire: Any = str
-    write: Callable[[Any], Any] = _same
+    write: Callable[[Any], Any] = _identity
     read: Callable[[Any], Any] | None = None
 
 
@@ -85,31 +85,31 @@ def text(value: object) -> str:
     return str.__str__(plain)
 
 
-def short(most: int) -> Callable[[Any], str]:
+def short(maximum: int) -> Callable[[Any], str]:
     """Return a check for a string with a maximum length."""
 
     def check(value: object) -> str:
-        if len(found := text(value)) > most:
-            raise ValueError(f"may have {most:,} characters, not {len(found):,}")
-        return found
+        if len(string := text(value)) > maximum:
+            raise ValueError(f"may have {maximum:,} characters, not {len(string):,}")
+        return string
 
     return check
 
 
 def name(value: object) -> str:
     """Check a name that can be one segment of a URL path."""
-    found = text(value)
-    if found in ("", ".", "..") or len(found) > NAME_LENGTH_MAX or not found.isprintable():
+    string = text(value)
+    if string in ("", ".", "..") or len(string) > NAME_LENGTH_MAX or not string.isprintable():
         raise expected(f"1 to {NAME_LENGTH_MAX:,} printable characters other than . and ..", value)
-    return found
+    return string
 
 
 def key(value: object) -> str:
     """Check an id or name that the caller chooses: short, and without a slash."""
-    found = text(value)
-    if "/" in found or not 0 < len(found) <= ID_LENGTH_MAX:
+    string = text(value)
+    if "/" in string or not 0 < len(string) <= ID_LENGTH_MAX:
         raise expected(f"1 to {ID_LENGTH_MAX} characters without '/'", value)
-    return found
+    return string
 
 
 def _new_id(value: object) -> str:
@@ -121,18 +121,18 @@ def _run_id(value: object) -> str:
 
 
 def _request(value: object) -> str:
-    if not (found := short(ID_LENGTH_MAX)(value)):
+    if not (string := short(ID_LENGTH_MAX)(value)):
         raise ValueError("must not be empty; leave it out to have one generated")
-    return found
+    return string
 
 
-def one_of(*known: str) -> Kind:
+def one_of(*choices: str) -> Kind:
     """Return the type of an argument that must be one of the given strings."""
 
     def check(value: object) -> str:
-        if (found := text(value)) not in known:
-            raise expected(f"one of {', '.join(known)}", found)
-        return found
+        if (string := text(value)) not in choices:
+            raise expected(f"one of {', '.join(choices)}", string)
+        return string
 
     return Kind(check)
 
@@ -152,15 +152,15 @@ def list_of(item: Kind) -> Kind:
 
 
 # ------------------------------------------------------------------ numbers and times
-def whole(least: int = 0, most: int = INT_MAX) -> Kind:
+def whole(minimum: int = 0, maximum: int = INT_MAX) -> Kind:
     """Return the type of an integer in a range."""
 
     def check(value: Any) -> int:
         if isinstance(value, bool) or not hasattr(value, "__index__"):
             raise expected("a whole number", value)
-        if not least <= (number := operator.index(value)) <= most:
+        if not minimum <= (number := operator.index(value)) <= maximum:
             shown = number if number.bit_length() < 100 else math.inf
-            raise ValueError(f"must be from {least} to {most:,}, not {shown}")
+            raise ValueError(f"must be from {minimum} to {maximum:,}, not {shown}")
         return int(number)
 
     return Kind(check, int)
@@ -189,28 +189,27 @@ def seconds(value: object) -> float:
 
 
 def _time(value: object) -> datetime:
-    found = value
+    time = value
     if isinstance(value, str):
         with suppress(ValueError):
-            found = datetime.fromisoformat(value)
-    if not isinstance(found, datetime) or found.utcoffset() is None:
+            time = datetime.fromisoformat(value)
+    if not isinstance(time, datetime) or time.utcoffset() is None:
         raise expected("a time with a time zone, such as 2026-11-25T09:00:00Z", value)
-    return found
+    return time
 
 
 def _calendar_time(value: object) -> datetime:
     """Check a time for calendar arithmetic, which overflows near the limits of `datetime`."""
-    if (found := _time(value)) < EPOCH or found.year > 9_000:
+    if (time := _time(value)) < EPOCH or time.year > 9_000:
         raise expected("a time from 1970 to 9000", value)
-    return found
+    return time
 
 
 def _duration(value: Any) -> timedelta:
     if (millis := millis_of(as_span(value))) < 0:
         raise ValueError("must not be negative")
-    return as_span(
-        format_span(span_of(millis))
-    )  # The round trip enforces the limit of the string form.
+    # The round trip enforces the limit of the string form.
+    return as_span(format_span(span_of(millis)))
 
 
 # ------------------------------------------------------------------ the application's values

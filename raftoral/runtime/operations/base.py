@@ -53,7 +53,7 @@ class Field(NamedTuple):
     wire: str
     place: str
 
-    def take(self, label: str, check: Callable[[Any], Any], value: Any) -> Any:
+    def validate(self, label: str, check: Callable[[Any], Any], value: Any) -> Any:
         """Validate a value and return it. None selects the default, if the default is empty or False."""
         if value is REQUIRED and self.default is REQUIRED:
             raise InvalidInput(f"{label} is missing")
@@ -72,7 +72,7 @@ class Field(NamedTuple):
                 value = REQUIRED
             elif self.kind.wire is int:
                 value = checked(self.wire, arguments.digits, value)
-        return self.take(self.wire, self.kind.read or self.kind.check, value)
+        return self.validate(self.wire, self.kind.read or self.kind.check, value)
 
 
 class Request(NamedTuple):
@@ -113,12 +113,12 @@ class Spec:
         return [each.name for each in self.fields if each.kind in kinds]
 
     def _field(self, name: str, hint: Any, segment: str) -> Field:
-        notes: list[Any] = []
+        metadata: list[Any] = []
         while (origin := get_origin(hint)) in (Annotated, Union, UnionType):
             hint, *more = (each for each in get_args(hint) if each is not NoneType)
-            notes += more if origin is Annotated else []
-        kind = next((each for each in notes if isinstance(each, Kind)), None)
-        wire = next((each for each in notes if isinstance(each, Wire)), Wire(name))
+            metadata += more if origin is Annotated else []
+        kind = next((each for each in metadata if isinstance(each, Kind)), None)
+        wire = next((each for each in metadata if isinstance(each, Wire)), Wire(name))
         place = "query" if self.method in ("GET", "DELETE") else "body"
         place = "path" if segment else "header" if wire.header else wire.name and place
         default = getattr(self.kind, name, REQUIRED)
@@ -165,12 +165,14 @@ class Call:
             cls.spec = Spec(cls, method, path, scope, response, body or f"{cls.__name__}Request")
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        own = vars(self)
-        for at, each in enumerate(self.spec.fields):
-            value = args[at] if at < len(args) else kwargs.pop(each.name, each.default)
+        values = vars(self)
+        for position, each in enumerate(self.spec.fields):
+            value = args[position] if position < len(args) else kwargs.pop(each.name, each.default)
             is_default = value is each.default is not REQUIRED
-            own[each.name] = value if is_default else each.take(each.name, each.kind.check, value)
-        assert len(args) <= len(own), f"{type(self).__name__} has {len(own)} fields"
+            values[each.name] = (
+                value if is_default else each.validate(each.name, each.kind.check, value)
+            )
+        assert len(args) <= len(values), f"{type(self).__name__} has {len(values)} fields"
         assert not kwargs, f"{type(self).__name__} has no field {[*kwargs]}"
 
     def __repr__(self) -> str:
@@ -205,10 +207,12 @@ class Call:
         """Build the operation from a request. Raises `InvalidInput` for an unknown, missing or invalid field."""
         spec = cls.spec
         for noun, place in ("query parameter", "query"), ("field", "body"):
-            known = [each.wire for each in spec.at(place)]
-            if unknown := sorted(getattr(request, place).keys() - {*known}):
-                there = f"the known ones are: {', '.join(known)}" if known else "this path has none"
-                raise InvalidInput(f"unknown {noun} {unknown[0]!r:.60}; {there}")
+            allowed = [each.wire for each in spec.at(place)]
+            if unknown := sorted(getattr(request, place).keys() - {*allowed}):
+                hint = (
+                    f"the known ones are: {', '.join(allowed)}" if allowed else "this path has none"
+                )
+                raise InvalidInput(f"unknown {noun} {unknown[0]!r:.60}; {hint}")
         self, segments = cls.__new__(cls), iter(request.path)
         for each in spec.fields:
             if each.place == "path":

@@ -25,31 +25,31 @@ def _scopes(value: object) -> list[str]:
 
 
 def _replicas(value: object) -> int:
-    if (found := arguments.NUMBER.check(value)) not in (3, 5):
+    if (replicas := arguments.NUMBER.check(value)) not in (3, 5):
         raise arguments.expected("3, which survives one failure, or 5, which survives two", value)
-    return int(found)
+    return int(replicas)
 
 
 def _matching(pattern: str, what: str) -> Kind:
     def check(value: object) -> str:
-        found = arguments.text(value)
-        if not (re.fullmatch(pattern, found) and found.isprintable()):
+        string = arguments.text(value)
+        if not (re.fullmatch(pattern, string) and string.isprintable()):
             raise ValueError(f"must be {what}")  # Do not quote the value: it may be a token.
-        return found
+        return string
 
     return Kind(check)
 
 
 def _lifetime(value: object) -> object:
-    if not timedelta(0) < (found := _DURATION.check(value)) <= timedelta(days=3_660):
+    if not timedelta(0) < (lifetime := _DURATION.check(value)) <= timedelta(days=3_660):
         raise arguments.expected("a duration of up to ten years", value)
-    return found
+    return lifetime
 
 
 def _token_id(value: object) -> str:
     """Return a token's id, given the id or the token. The token must not be sent, because paths are logged."""
-    found = arguments.name(value)
-    return digest_of(found)[:12] if found.startswith("rft_") else found
+    string = arguments.name(value)
+    return digest_of(string)[:12] if string.startswith("rft_") else string
 
 
 class Status(Operation[ClusterView], route="GET /v1/status", scope="read"):

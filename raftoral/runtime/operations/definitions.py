@@ -137,10 +137,12 @@ class Missing(
     definitions: Annotated[Any, list_of(_DEFINITION)]
 
     def response_of(self, result: list[dict[int, str]]) -> responses.Missing:
-        return responses.Missing([{str(n): why for n, why in each.items()} for each in result])
+        return responses.Missing(
+            [{str(n): reason for n, reason in each.items()} for each in result]
+        )
 
     def result_of(self, response: responses.Missing) -> list[dict[int, str]]:
-        return [{int(n): why for n, why in each.items()} for each in response.missing]
+        return [{int(n): reason for n, reason in each.items()} for each in response.missing]
 
 
 class Definitions(

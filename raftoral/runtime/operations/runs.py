@@ -41,8 +41,8 @@ def _queue_key(value: object) -> str:
 
 def _dimensions(value: Any) -> list[str]:
     words = [value] if isinstance(value, str) else map(arguments.text, value)
-    known = one_of("status", "workflow", "version", "step")
-    return [known.check(each) for each in ",".join(words).replace(",", " ").split()]
+    dimension = one_of("status", "workflow", "version", "step")
+    return [dimension.check(each) for each in ",".join(words).replace(",", " ").split()]
 
 
 Reason = Annotated[str, Kind(arguments.short(2_000))]

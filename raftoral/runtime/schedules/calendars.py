@@ -92,9 +92,9 @@ class Calendar:
         """Return the rule in English, such as ``At 03:00 every day``."""
         return self._cron.capitalize() if self._every else CronSim(self._cron, EPOCH).explain()
 
-    def after(self, moment: Millis) -> Millis | None:
+    def after(self, timestamp: Millis) -> Millis | None:
         """Return the first time after a timestamp (milliseconds since 1970), or None if there is none."""
-        return next(self._times(moment), None)
+        return next(self._times(timestamp), None)
 
     def between(self, start: Millis, end: Millis, limit: int) -> list[Millis]:
         """Return the first ``limit`` times from ``start`` to ``end``, inclusive."""
@@ -111,25 +111,29 @@ class Calendar:
         with suppress(OverflowError):
             times = CronSim(self._cron, self._wall(end // 1000 * 1000 + 1000), reverse=True)
             for wall in islice(times, count - 1, count):
-                return Millis(max([0, *(each for each in self._readings(wall) if each <= end)]))
+                return Millis(
+                    max([0, *(each for each in self._timestamps_of(wall) if each <= end)])
+                )
         return Millis(0)
 
-    def _times(self, moment: Millis) -> Iterator[Millis]:
+    def _times(self, timestamp: Millis) -> Iterator[Millis]:
         """Yield the times after a timestamp, up to the last time that can be stored."""
-        times = self._intervals(moment) if self._every is not None else self._marks(moment)
+        times = (
+            self._intervals(timestamp) if self._every is not None else self._cron_times(timestamp)
+        )
         return takewhile(lambda time: time <= DUE_MAX, times)
 
-    def _intervals(self, moment: Millis) -> Iterator[Millis]:
+    def _intervals(self, timestamp: Millis) -> Iterator[Millis]:
         assert self._every is not None
         span, offset = self._every
-        first = (moment - offset) // span * span + offset + span
+        first = (timestamp - offset) // span * span + offset + span
         return map(Millis, count(first, span))
 
-    def _marks(self, moment: Millis) -> Iterator[Millis]:
+    def _cron_times(self, timestamp: Millis) -> Iterator[Millis]:
         with suppress(OverflowError):  # Reached the year 10000.
-            for found in self._matches(moment // 1000 * 1000):
-                if found > moment:
-                    yield (moment := Millis(found))
+            for time in self._matches(timestamp // 1000 * 1000):
+                if time > timestamp:
+                    yield (timestamp := Millis(time))
 
     def _matches(self, second: int) -> Iterator[int]:
         """Yield the matching times in order, starting at ``second`` or slightly earlier. Duplicates are possible.
@@ -140,14 +144,13 @@ class Calendar:
         *_, minute, hour = self._cron.split()[:-3]
         is_fixed = not (minute.startswith("*") or hour.startswith("*"))
         start = self._wall(second)
-        first, again = self._readings(start)
-        if (
-            second == first < again
-        ):  # The clock is about to be set back, so earlier wall times will recur.
+        first, again = self._timestamps_of(start)
+        # The clock is about to be set back, so earlier wall times will recur.
+        if second == first < again:
             start -= timedelta(milliseconds=again - first)
         repeated: deque[int] = deque()
         for wall in CronSim(self._cron, start):
-            first, again = self._readings(wall)
+            first, again = self._timestamps_of(wall)
             while repeated and repeated[0] < first:
                 yield repeated.popleft()
             if first <= again:
@@ -158,11 +161,11 @@ class Calendar:
                 seconds = range(again, first + 1, 1000)
                 yield seconds[bisect_left(seconds, wall, key=self._wall)]
 
-    def _wall(self, moment: int) -> datetime:
+    def _wall(self, timestamp: int) -> datetime:
         """Convert a timestamp to the naive wall time in the schedule's zone."""
-        return instant_of(moment).astimezone(self._zone).replace(tzinfo=None, fold=0)
+        return instant_of(timestamp).astimezone(self._zone).replace(tzinfo=None, fold=0)
 
-    def _readings(self, wall: datetime) -> tuple[int, int]:
+    def _timestamps_of(self, wall: datetime) -> tuple[int, int]:
         """Return a wall time's two timestamps, under the offsets before and after a clock change (PEP 495)."""
         before, after = (wall.replace(tzinfo=self._zone, fold=fold) for fold in (0, 1))
         return millis_since_epoch(before), millis_since_epoch(after)
@@ -179,13 +182,13 @@ def warning_of(when: str, zone: str) -> str:
                     "first value matches. Write an interval such as 'every 90m'"
                 )
         return ""
-    found = ["M means minutes here, not months"] if _MONTHS.search(when) else []
+    warnings = ["M means minutes here, not months"] if _MONTHS.search(when) else []
     if zone not in ("UTC", "Etc/UTC"):
-        found.append(
+        warnings.append(
             f"an interval counts from midnight UTC and ignores the zone {zone}. For local times, write a "
             "cron expression such as '0 0 * * *'"
         )
-    return "; ".join(found)
+    return "; ".join(warnings)
 
 
 def _zone_of(name: str) -> tzinfo:

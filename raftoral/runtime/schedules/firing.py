@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.schedules")
 
-MANY_MAX: Final = 256
+BATCH_MAX: Final = 256
 """The maximum number of commands in one log entry."""
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 """The longest sleep before the group's clock is read again, because it may jump."""
 
 PAUSE_S: Final = 0.2
@@ -46,28 +46,28 @@ class ScheduleRunner:
         """``now`` returns this node's estimate of a group's clock."""
         self._routing = routing
         self._now = now
-        self._led: dict[GroupId, _Clockwork] = {}
+        self._loops: dict[GroupId, _GroupScheduleLoop] = {}
 
-    def leads(self, group: GroupId, leads: bool) -> None:
+    def leads(self, group: GroupId, is_leader: bool) -> None:
         """Start or stop firing the schedules of a group."""
-        if leads:
-            self._led[group] = _Clockwork(group, self._routing, self._now)
-        elif group in self._led:
-            self._led.pop(group).close()
+        if is_leader:
+            self._loops[group] = _GroupScheduleLoop(group, self._routing, self._now)
+        elif group in self._loops:
+            self._loops.pop(group).close()
 
     def changed(self, group: GroupId) -> None:
         """Recheck when the schedules of a group are due."""
-        if group in self._led:
-            self._led[group].changed()
+        if group in self._loops:
+            self._loops[group].changed()
 
     def close(self) -> None:
         """Stop all firing loops."""
-        for each in self._led.values():
+        for each in self._loops.values():
             each.close()
-        self._led.clear()
+        self._loops.clear()
 
 
-class _Clockwork:
+class _GroupScheduleLoop:
     """The task that fires the schedules of one group."""
 
     def __init__(self, group: GroupId, routing: Routing, now: Callable[[GroupId], Millis]) -> None:
@@ -75,7 +75,7 @@ class _Clockwork:
         self._routing = routing
         self._now = now
         self._changed = asyncio.Event()
-        self._unread: set[tuple[str, int]] = set()
+        self._unparsable: set[tuple[str, int]] = set()
         """The (schedule, revision) pairs whose calendar this node cannot parse. Each is logged once."""
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -103,70 +103,72 @@ class _Clockwork:
 
     async def _fire(self) -> float | None:
         """Propose the due times. Return the seconds to sleep, or None to sleep until a schedule changes."""
-        if commands := self._due():
+        if commands := self._due_commands():
             self._routing.check_room(self._group)
             result = await self._routing.propose(self._group, Many(commands).encode())
-            taken = all(each[0] == "ok" for each in result[1])
-            return 0.0 if taken else PAUSE_S
+            accepted = all(each[0] == "ok" for each in result[1])
+            return 0.0 if accepted else PAUSE_S
         now = self._now(self._group)
         pause = None
         for due, _ in schedules.by_due(self._routing.state(self._group)):
             if due > now:
-                return min(LOOK_S, (due - now) / 1_000)
-            pause = LOOK_S
+                return min(POLL_S, (due - now) / 1_000)
+            pause = POLL_S
         return pause
 
-    def _due(self) -> list[bytes]:
-        """Return the commands for the times that are due, at most `MANY_MAX`."""
+    def _due_commands(self) -> list[bytes]:
+        """Return the commands for the times that are due, at most `BATCH_MAX`."""
         state, now = self._routing.state(self._group), self._now(self._group)
         commands: list[bytes] = []
-        for due, schedule in schedules.by_due(state):
-            if due > now or len(commands) >= MANY_MAX:
+        for due, schedule_id in schedules.by_due(state):
+            if due > now or len(commands) >= BATCH_MAX:
                 break
-            known = schedules.find(state, schedule)
-            assert known is not None, "an index names a schedule that is not there"
-            commands += self._times(known, due, now, MANY_MAX - len(commands))
+            schedule = schedules.find(state, schedule_id)
+            assert schedule is not None, "an index names a schedule that is not there"
+            commands += self._commands_for(schedule, due, now, BATCH_MAX - len(commands))
         return commands
 
-    def _times(self, known: Schedule, due: Millis, now: Millis, limit: int) -> list[bytes]:
+    def _commands_for(
+        self, schedule: Schedule, due: Millis, now: Millis, limit: int
+    ) -> list[bytes]:
         """Return the commands for the times of one schedule from ``due`` until now."""
-        spec = known.plan
+        spec = schedule.plan
         try:
             calendar = Calendar(spec.when, spec.zone)
         except RaftoralError as error:
-            if (known.id, known.revision) not in self._unread:
-                self._unread.add((known.id, known.revision))
-                log.error("schedule %s cannot start runs: %s", known.id, error)  # noqa: TRY400
+            if (schedule.id, schedule.revision) not in self._unparsable:
+                self._unparsable.add((schedule.id, schedule.revision))
+                log.error("schedule %s cannot start runs: %s", schedule.id, error)  # noqa: TRY400
             return []
         first = Millis(
-            max(now - spec.catch_up if spec.catch_up else 0, _newest(calendar, due, now))
+            max(now - spec.catch_up if spec.catch_up else 0, _catch_up_start(calendar, due, now))
         )
         if due < first:
-            return [_passed_over(known, calendar, due, first).encode()]
+            return [_skip_command(schedule, calendar, due, first).encode()]
         times = [due, *calendar.between(Millis(due + 1), now, limit - 1)]
         after = [*times[1:], calendar.after(times[-1]) or Millis(0)]
         return [
-            Fired(known.id, known.revision, at, next_at).encode()
+            Fired(schedule.id, schedule.revision, at, next_at).encode()
             for at, next_at in zip(times, after, strict=True)
         ]
 
 
-def _newest(calendar: Calendar, due: Millis, now: Millis) -> Millis:
+def _catch_up_start(calendar: Calendar, due: Millis, now: Millis) -> Millis:
     """Return the timestamp from which missed times are caught up, so that only the newest ones fire."""
     missed = calendar.between(due, now, schedules.MISSED_MAX + 1)
     return calendar.newest(now, schedules.MISSED_MAX) if len(missed) > schedules.MISSED_MAX else due
 
 
-def _passed_over(known: Schedule, calendar: Calendar, due: Millis, first: Millis) -> Fired:
+def _skip_command(schedule: Schedule, calendar: Calendar, due: Millis, first: Millis) -> Fired:
     """Return the command that skips the times from ``due`` up to, but not including, ``first``."""
     next_at = calendar.after(Millis(first - 1)) or Millis(0)
-    last = min(first - 1, known.plan.end_at or first)
+    last = min(first - 1, schedule.plan.end_at or first)
     missed = calendar.between(due, Millis(last), schedules.MISSED_MAX)
     log.warning(
         "schedule %s missed %s%d runs since %s; it is too late to start them",
-        known.id,
+        schedule.id,
         "at least " if len(missed) == schedules.MISSED_MAX else "",
         len(missed),
         instant_of(due).isoformat(),
     )
-    return Fired(known.id, known.revision, due, next_at, max(1, len(missed)))
+    return Fired(schedule.id, schedule.revision, due, next_at, max(1, len(missed)))

@@ -57,9 +57,9 @@ log = logging.getLogger("raftoral.schedules")
 PAGE_MAX: Final = 100
 """The maximum number of schedules in one peer message."""
 
-RECENT: Final = 7
+RECENT_RUNS: Final = 7
 
-TRIES_MAX: Final = 5
+ATTEMPTS_MAX: Final = 5
 """How often a change is attempted when it conflicts with concurrent changes."""
 
 SKEW_MS: Final = 2_000
@@ -97,63 +97,64 @@ class Schedules:
         if not self._routing.is_here(group):
             return _view_of(await self._routing.ask(group, "schedule.show", [schedule]))
         await self._routing.barrier(group)
-        known = schedules.find(self._routing.state(group), schedule)
-        if known is None:
+        record = schedules.find(self._routing.state(group), schedule)
+        if record is None:
             raise UnknownSchedule(f"there is no schedule {schedule!r:.200}")
-        return await self._opened(self._view(known))
+        return await self._decrypted(self._view(record))
 
-    def _view(self, known: schedules.Schedule) -> ScheduleView:
-        state = self._routing.state(self._routing.group_of(known.id))
-        return _view(known, known.current or scheduled_runs.first(state, known.id))
+    def _view(self, record: schedules.Schedule) -> ScheduleView:
+        state = self._routing.state(self._routing.group_of(record.id))
+        return _view(record, record.current or scheduled_runs.first(state, record.id))
 
-    async def _opened(self, view: ScheduleView) -> ScheduleView:
+    async def _decrypted(self, view: ScheduleView) -> ScheduleView:
         try:
-            given = await self._routing.encryption.open(view.spec.input)
+            arguments = await self._routing.encryption.open(view.spec.input)
         except CodecFailed:
-            given = hidden(view.spec.input)
-        return replace(view, spec=replace(view.spec, input=given))
+            arguments = hidden(view.spec.input)
+        return replace(view, spec=replace(view.spec, input=arguments))
 
     async def _serve_show(self, schedule: str) -> Value:
         return (await self.show(schedule)).plain()
 
     async def all(self) -> list[ScheduleView]:
         """Return the schedules of all groups, sorted by id."""
-        found = await self._routing.ask_nodes(self._of_node, self._routing.groups())
-        views = [await self._opened(view) for view in chain.from_iterable(found)]
+        per_node = await self._routing.ask_nodes(self._list_on_node, self._routing.groups())
+        views = [await self._decrypted(view) for view in chain.from_iterable(per_node)]
         views.sort(key=lambda view: view.id)
         if not self._routing.supports("schedule_recent"):
             return views
-        return [replace(view, recent=await self._recent(view.id)) for view in views]
+        return [replace(view, recent=await self._recent_runs(view.id)) for view in views]
 
-    async def _recent(self, schedule: str) -> list[RecentView]:
-        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+    async def _recent_runs(self, schedule: str) -> list[RecentView]:
+        async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             if node == self._routing.node:
                 return await self._serve_recent(groups, schedule)
             return await self._routing.call(node, "schedule.runs", [[*groups], schedule])
 
-        found = await self._routing.ask_nodes(ask, self._routing.groups())
-        return [RecentView(*each) for each in sorted(chain.from_iterable(found))[-RECENT:]]
+        responses = await self._routing.ask_nodes(fetch, self._routing.groups())
+        return [RecentView(*each) for each in sorted(chain.from_iterable(responses))[-RECENT_RUNS:]]
 
     async def _serve_recent(self, groups: list[GroupId], schedule: str) -> Value:
         """Return a schedule's newest runs. Their ids end with the scheduled time, so the last ids are the newest."""
         self._routing.check_here(groups)
         state = self._routing.state
         ids = merge(*(runs.last_ids(state(each), f"{schedule}@") for each in groups), reverse=True)
-        found = (
-            runs.find(state(self._routing.group_of(each)), each) for each in islice(ids, RECENT)
+        recent = (
+            runs.find(state(self._routing.group_of(each)), each)
+            for each in islice(ids, RECENT_RUNS)
         )
-        return [[run.id, run.status] for run in found if run is not None]
+        return [[run.id, run.status] for run in recent if run is not None]
 
-    async def _of_node(self, node: NodeId, groups: list[GroupId]) -> list[ScheduleView]:
+    async def _list_on_node(self, node: NodeId, groups: list[GroupId]) -> list[ScheduleView]:
         if node == self._routing.node:
             return list(map(self._view, self._by_id(groups, "")))
-        found: list[ScheduleView] = []
+        views: list[ScheduleView] = []
         while True:
-            asked: list[Value] = [to_wire(groups), found[-1].id if found else ""]
-            page = cast("list[Value]", await self._routing.call(node, "schedule.list", asked))
-            found += map(_view_of, page)
+            request: list[Value] = [to_wire(groups), views[-1].id if views else ""]
+            page = cast("list[Value]", await self._routing.call(node, "schedule.list", request))
+            views += map(_view_of, page)
             if len(page) < PAGE_MAX:
-                return found
+                return views
 
     def _by_id(self, groups: list[GroupId], after: str) -> Iterator[schedules.Schedule]:
         self._routing.check_here(groups)
@@ -172,17 +173,23 @@ class Schedules:
         """
         runs.check_run_id(schedule)
         self._routing.check_room(self._routing.group_of(schedule))
-        stored = await self._stored(spec)
-        for _ in range(TRIES_MAX):
-            known = await self._known(schedule)
-            revision = Index(0) if known is None else Index(known.revision)
-            if known is None or known.spec.when != spec.when:
+        stored = await self._validated_spec(spec)
+        for _ in range(ATTEMPTS_MAX):
+            existing = await self._find(schedule)
+            revision = Index(0) if existing is None else Index(existing.revision)
+            if existing is None or existing.spec.when != spec.when:
                 Calendar(spec.when, spec.zone).check_new()
-            unaware = known is None or known.spec.overlap == schedules.ALLOW
-            live = await self._live(schedule) if unaware and self._tracks(spec) else []
-            command = PutSchedule(schedule, stored.encode(), revision, self._next(stored), live)
+            is_untracked = existing is None or existing.spec.overlap == schedules.ALLOW
+            live = (
+                await self._live_runs(schedule)
+                if is_untracked and self._tracks_live_runs(spec)
+                else []
+            )
+            command = PutSchedule(
+                schedule, stored.encode(), revision, self._next_time(stored), live
+            )
             try:
-                await self._say(schedule, command)
+                await self._propose(schedule, command)
             except ScheduleConflict:
                 continue
             return await self.show(schedule)
@@ -190,25 +197,25 @@ class Schedules:
             f"schedule {schedule} was changed by other requests at the same time; try again"
         )
 
-    def _tracks(self, spec: SpecView) -> bool:
+    def _tracks_live_runs(self, spec: SpecView) -> bool:
         """Return whether a schedule must track all its live runs, and the cluster's format allows that."""
         is_upgraded = self._routing.supports("reportend")
         return is_upgraded and spec.overlap != schedules.ALLOW
 
-    async def _live(self, schedule: str) -> list[str]:
+    async def _live_runs(self, schedule: str) -> list[str]:
         """Return the ids of a schedule's newest live runs. The schedule itself need not exist."""
 
-        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+        async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             if node == self._routing.node:
                 return await self._serve_live(groups, schedule)
             return await self._routing.call(node, "schedule.live", [[*groups], schedule])
 
         try:
-            found = await self._routing.ask_nodes(ask, self._routing.groups())
+            responses = await self._routing.ask_nodes(fetch, self._routing.groups())
         except Unavailable as error:
             log.warning("schedule %s may overlap runs that started before it: %s", schedule, error)
             return []
-        return sorted(chain.from_iterable(found))[-schedules.BACKFILL_MAX :]
+        return sorted(chain.from_iterable(responses))[-schedules.BACKFILL_MAX :]
 
     async def _serve_live(self, groups: list[GroupId], schedule: str) -> Value:
         self._routing.check_here(groups)
@@ -218,31 +225,31 @@ class Schedules:
             for group in groups
             for each in scheduled_runs.live_ids(self._routing.state(group), prefix)
         )
-        own = sorted(each for each in ids if _TIME.fullmatch(each, len(prefix)))
-        return [*own[-schedules.BACKFILL_MAX :]]
+        run_ids = sorted(each for each in ids if _TIME.fullmatch(each, len(prefix)))
+        return [*run_ids[-schedules.BACKFILL_MAX :]]
 
-    async def _known(self, schedule: str) -> ScheduleView | None:
+    async def _find(self, schedule: str) -> ScheduleView | None:
         try:
             return await self.show(schedule)
         except UnknownSchedule:
             return None
 
-    async def _stored(self, spec: SpecView) -> Spec:
+    async def _validated_spec(self, spec: SpecView) -> Spec:
         """Validate a spec against the currently deployed workflow, and return its stored form."""
         encryption = self._routing.encryption
         if encryption.is_on:
             await encryption.agreed()
         definition = await self._starts.definitions.find(spec.name, spec.version or None)
-        given = self._starts.portable(spec.input)
+        arguments = self._starts.portable(spec.input)
         if definition.kind == "rwf":
-            given = EARLIER_VALUES.data(given)
-        if not isinstance(given, (dict, list)):
+            arguments = EARLIER_VALUES.data(arguments)
+        if not isinstance(arguments, (dict, list)):
             raise InvalidInput(
                 "the input of a schedule must map parameters to values, or list them"
             )
-        self._starts.loader.checked_input(definition, given, self._starts.rules())
+        self._starts.loader.checked_input(definition, arguments, self._starts.rules())
         Calendar(spec.when, spec.zone)
-        data = pack_value(given)
+        data = pack_value(arguments)
         return Spec(
             spec.name,
             spec.version,
@@ -255,20 +262,20 @@ class Schedules:
             spec.catch_up_ms,
         )
 
-    def _next(self, spec: Spec) -> Millis:
+    def _next_time(self, spec: Spec) -> Millis:
         """Return the first time that is after now and not before the schedule's start; 0 if there is none."""
-        behind = max(self._now(), spec.start_at - 1)
-        return Calendar(spec.when, spec.zone).after(Millis(behind)) or Millis(0)
+        after = max(self._now(), spec.start_at - 1)
+        return Calendar(spec.when, spec.zone).after(Millis(after)) or Millis(0)
 
     async def pause(self, schedule: str, reason: str, request: str | None = None) -> None:
         """Pause a schedule. Takes effect only once per ``request`` id."""
-        await self._say(schedule, PauseSchedule(schedule, reason, request or self._unique()))
+        await self._propose(schedule, PauseSchedule(schedule, reason, request or self._unique()))
 
     async def resume(self, schedule: str, request: str | None = None) -> None:
         """Resume a paused schedule from the current time. Takes effect only once per ``request`` id."""
         view = await self.show(schedule)
-        next_at = self._next(await self._stored(view.spec))
-        await self._say(schedule, ResumeSchedule(schedule, next_at, request or self._unique()))
+        next_at = self._next_time(await self._validated_spec(view.spec))
+        await self._propose(schedule, ResumeSchedule(schedule, next_at, request or self._unique()))
 
     async def drop(self, schedule: str, revision: int | None = None) -> None:
         """Delete a schedule, if it exists.
@@ -276,30 +283,30 @@ class Schedules:
         Raises `ScheduleConflict` if it is no longer at ``revision``; None means its current revision.
         """
         if revision is None:
-            known = await self._known(schedule)
-            if known is None:
+            existing = await self._find(schedule)
+            if existing is None:
                 return
-            revision = known.revision
-        await self._say(schedule, DropSchedule(schedule, Index(revision)))
+            revision = existing.revision
+        await self._propose(schedule, DropSchedule(schedule, Index(revision)))
 
     async def trigger(self, schedule: str, at: int | None) -> RunId:
         """Start a run now, regardless of overlap, and return its id. The same ``at`` starts only one run."""
-        moment = Millis(at) if at is not None else self._now()
-        if moment < 0:
+        timestamp = Millis(at) if at is not None else self._now()
+        if timestamp < 0:
             raise UsageError("the moment that names a run is not before 1970")
-        if moment > self._now():
-            await self._check_unused(schedule, moment)
-        await self._start(schedule, lambda _view: [moment])
-        return (await self._appeared(schedule, [moment]))[0]
+        if timestamp > self._now():
+            await self._check_unused(schedule, timestamp)
+        await self._start(schedule, lambda _view: [timestamp])
+        return (await self._wait_for_runs(schedule, [timestamp]))[0]
 
-    async def _check_unused(self, schedule: str, moment: Millis) -> None:
+    async def _check_unused(self, schedule: str, timestamp: Millis) -> None:
         """Refuse a future time at which the schedule itself is due. If it is within `SKEW_MS`, wait for it instead."""
         spec = (await self.show(schedule)).spec
-        if not Calendar(spec.when, spec.zone).between(moment, moment, 1):
+        if not Calendar(spec.when, spec.zone).between(timestamp, timestamp, 1):
             return
-        if (ahead := moment - self._now()) > SKEW_MS:
+        if (ahead := timestamp - self._now()) > SKEW_MS:
             raise UsageError(
-                f"schedule {schedule} is due at {instant_of(moment).isoformat()}, and would start no run "
+                f"schedule {schedule} is due at {instant_of(timestamp).isoformat()}, and would start no run "
                 "then if one had that id already; trigger it without a time, or with a past one"
             )
         await asyncio.sleep(ahead / 1_000)
@@ -320,63 +327,65 @@ class Schedules:
         def times(view: ScheduleView) -> list[Millis]:
             limit = schedules.BACKFILL_MAX
             calendar = Calendar(view.spec.when, view.spec.zone)
-            found = calendar.between(Millis(start), Millis(end), limit + 1)
-            if len(found) > limit:
+            due_times = calendar.between(Millis(start), Millis(end), limit + 1)
+            if len(due_times) > limit:
                 raise LimitExceeded(
                     f"this would start more than {limit:,} runs; use shorter periods"
                 )
-            return found
+            return due_times
 
-        return await self._appeared(schedule, await self._start(schedule, times))
+        return await self._wait_for_runs(schedule, await self._start(schedule, times))
 
-    async def _appeared(self, schedule: str, times: list[Millis]) -> list[RunId]:
+    async def _wait_for_runs(self, schedule: str, times: list[Millis]) -> list[RunId]:
         """Wait until the runs for ``times`` exist, and return their ids. Their starts travel between groups."""
-        found = [schedules.run_id_of(schedule, at) for at in times]
-        for run_id in found:
-            if not await self._lookup.appeared(run_id, self._routing.timeout_s):
+        run_ids = [schedules.run_id_of(schedule, at) for at in times]
+        for run_id in run_ids:
+            if not await self._lookup.wait_until_exists(run_id, self._routing.timeout_s):
                 raise Unavailable(
                     f"run {run_id} has not started yet; if it stays away, the log of the node that leads "
                     "the schedule's group says why"
                 )
-        return found
+        return run_ids
 
     async def _start(
         self, schedule: str, times: Callable[[ScheduleView], list[Millis]]
     ) -> list[Millis]:
         """Start the runs for some times. Idempotent, because a run's id contains its time."""
         self._routing.check_room(self._routing.group_of(schedule))
-        for _ in range(TRIES_MAX):
+        for _ in range(ATTEMPTS_MAX):
             view = await self.show(schedule)
-            found = times(view)
-            command = Backfill(schedule, Index(view.revision), [*found], self._tracks(view.spec))
+            due_times = times(view)
+            command = Backfill(
+                schedule, Index(view.revision), [*due_times], self._tracks_live_runs(view.spec)
+            )
             try:
-                await self._say(schedule, command)
+                await self._propose(schedule, command)
             except ScheduleConflict:
                 continue
-            return found
+            return due_times
         raise ScheduleConflict(
             f"schedule {schedule} was changed by other requests at the same time; try again"
         )
 
-    async def _say(self, schedule: str, command: Command) -> None:
+    async def _propose(self, schedule: str, command: Command) -> None:
         await self._routing.propose(self._routing.group_of(schedule), command.encode())
 
 
-def _view(known: schedules.Schedule, current: str) -> ScheduleView:
-    spec = known.plan
+def _view(record: schedules.Schedule, current: str) -> ScheduleView:
+    spec = record.plan
     return ScheduleView(
-        id=known.id,
+        id=record.id,
         spec=_spec_view(spec),
-        revision=known.revision,
-        next_at=known.due or 0,
-        paused=known.paused is not None,
-        reason=known.paused or "",
+        revision=record.revision,
+        next_at=record.due or 0,
+        paused=record.paused is not None,
+        reason=record.paused or "",
         current=current,
-        waiting_at=known.waiting,
-        last_at=known.last_at,
-        fired=known.fired,
-        left_out=known.left_out,
-        missed=len(known.behind),
+        waiting_at=record.waiting,
+        last_at=record.last_at,
+        fired=record.fired,
+        left_out=record.left_out,
+        missed=len(record.behind),
         warning=warning_of(spec.when, spec.zone),
     )
 

@@ -50,51 +50,55 @@ class Counts:
         self,
         routing: Routing,
         lookup: Lookup,
-        lists: Listing,
+        run_listing: Listing,
         executors: Mapping[GroupId, Executor],
     ) -> None:
         self._routing = routing
         self._lookup = lookup
-        self._lists = lists
+        self._listing = run_listing
         self._executors = executors
         routing.serve("run.count", self.of_groups)
         routing.serve("run.causes", self._causes)
-        routing.serve("run.waits", self._own_stands)
+        routing.serve("run.waits", self._local_step_counts)
 
     async def count(self, by: list[str], where: str) -> list[CountView]:
         """Return the counts of the whole cluster, largest first; see `Node.count`."""
         if "step" in by and {*by} <= {"step", "workflow", "version"} and not where:
             rows = [
-                ("", at.workflow, at.step, at.version, at.line, number)
-                for at, number, _ in (await self._stands())[0]
+                ("", step_key.workflow, step_key.step, step_key.version, step_key.line, number)
+                for step_key, number, _ in (await self._step_counts())[0]
             ]
         elif {*by} <= {"status", "workflow", "version"}:
-            is_kept = not where and self._routing.supports("count")
-            stored = self._of_all("run.count", self.of_groups) if is_kept else self._listed(where)
+            has_counters = not where and self._routing.supports("count")
+            stored = (
+                self._gather_rows("run.count", self.of_groups)
+                if has_counters
+                else self._count_by_listing(where)
+            )
             rows = [(status, name, "", v, 0, number) for status, name, v, number in await stored]
         else:
             raise InvalidInput(
                 "count by status, workflow, version or step; step goes with neither status nor a filter"
             )
-        wanted = [name in by for name in ("status", "workflow", "step", "version", "version")]
-        found: Counter[tuple[Any, ...]] = Counter()
+        selected = [name in by for name in ("status", "workflow", "step", "version", "version")]
+        totals: Counter[tuple[Any, ...]] = Counter()
         for row in rows:
-            key = (v if keep else type(v)() for v, keep in zip(row, wanted, strict=False))
-            found[*key] += row[-1]
-        ordered = sorted(found.items(), key=lambda each: (-each[1], each[0]))
+            key = (v if keep else type(v)() for v, keep in zip(row, selected, strict=False))
+            totals[*key] += row[-1]
+        ordered = sorted(totals.items(), key=lambda each: (-each[1], each[0]))
         return [CountView(number, *key) for key, number in ordered if number]
 
     async def attention(self) -> AttentionView:
         """Return the causes that need attention; see `Node.attention`."""
-        stands, silent = await self._stands()
+        step_counts, silent = await self._step_counts()
         rows: list[Any] = [
-            [[at.need, at.workflow, at.version, at.name, at.error], *rest]
-            for at, *rest in stands
-            if at.need
+            [[key.need, key.workflow, key.version, key.name, key.error], *rest]
+            for key, *rest in step_counts
+            if key.need
         ]
-        found = _merged([*rows, *await self._of_all("run.causes", self._causes)])
-        causes = [await self._view(Cause(*cause), *rest) for cause, *rest in found[:CAUSES_MAX]]
-        return AttentionView(causes, len(found) > CAUSES_MAX, silent)
+        merged = _merged([*rows, *await self._gather_rows("run.causes", self._causes)])
+        causes = [await self._view(Cause(*cause), *rest) for cause, *rest in merged[:CAUSES_MAX]]
+        return AttentionView(causes, len(merged) > CAUSES_MAX, silent)
 
     async def _view(self, cause: Cause, number: int, oldest: list[Any]) -> CauseView:
         """Build the view of a cause, with the message and due time of its oldest run."""
@@ -110,10 +114,9 @@ class Counts:
         where = " and ".join(f"{name} == {literal(value)}" for name, value in equal.items())
         ids = [run_id for _, run_id in oldest]
         view = CauseView(kind, workflow, version, step, error, number, ids, oldest[0][0], where)
-        with suppress(
-            UnknownRun, ResultExpired, Unavailable
-        ):  # The row is useful without these details.
-            run = await self._lookup.glance(ids[0])
+        # The row is useful without these details.
+        with suppress(UnknownRun, ResultExpired, Unavailable):
+            run = await self._lookup.summary(ids[0])
             steps = [each.message for each in run.standing if each.name == step]
             message = run.error.message if run.error else run.reason or "".join(steps[:1])
             due = min((each.due for each in run.standing if each.due), default=0)
@@ -122,18 +125,18 @@ class Counts:
         return view
 
     # -------------------------------------------------------------- counters stored by groups
-    async def _of_all(
-        self, method: str, here: Callable[[list[GroupId]], Awaitable[list[Any]]]
+    async def _gather_rows(
+        self, method: str, local: Callable[[list[GroupId]], Awaitable[list[Any]]]
     ) -> list[Any]:
-        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+        async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             is_here = node == self._routing.node
             return await (
-                here(groups) if is_here else self._routing.call(node, method, [[*groups]])
+                local(groups) if is_here else self._routing.call(node, method, [[*groups]])
             )
 
-        return [*chain.from_iterable(await self._routing.ask_nodes(ask, self._routing.groups()))]
+        return [*chain.from_iterable(await self._routing.ask_nodes(fetch, self._routing.groups()))]
 
-    async def _counted(self, group: GroupId) -> None:
+    async def _finish_counting(self, group: GroupId) -> None:
         """Wait until a local group has counted all its runs, proposing further batches as needed."""
         await asyncio.sleep(0.001 * (group % 4 == 0))  # Let commits proceed between groups.
         self._routing.check_here([group])
@@ -146,35 +149,35 @@ class Counts:
 
         Until the upgrade from release 0.2 is finished, only the status is available.
         """
-        found: Counter[tuple[str, str, int]] = Counter()
+        totals: Counter[tuple[str, str, int]] = Counter()
         for group in groups:
             self._routing.check_here([group])
             if not self._routing.supports("count"):
                 by_status = listing.counts(self._routing.state(group)).runs
-                found.update({(status, "", 0): number for status, number in by_status.items()})
+                totals.update({(status, "", 0): number for status, number in by_status.items()})
             else:
-                await self._counted(group)
-                found.update(counters.counts(self._routing.state(group)))
-        return [[*key, number] for key, number in found.items()]
+                await self._finish_counting(group)
+                totals.update(counters.counts(self._routing.state(group)))
+        return [[*key, number] for key, number in totals.items()]
 
     async def _causes(self, groups: list[GroupId]) -> list[Any]:
         rows: list[Any] = []
         waiting: dict[str, list[Any]] = {}
         for group in groups:
-            await self._counted(group)
+            await self._finish_counting(group)
             state = self._routing.state(group)
-            enough = len(rows) + CAUSES_MAX + 1
+            row_limit = len(rows) + CAUSES_MAX + 1
             for cause, number in counters.causes(state):
                 if self._is_expected(cause):
                     continue
                 oldest = [*islice(counters.runs_of(state, cause), EXAMPLES)]
                 queue = _queue_of(state, oldest) if cause.kind == runs.PAUSED else ""
                 (waiting.setdefault(queue, []) if queue else rows).append([cause, number, oldest])
-                if len(rows) == enough:
+                if len(rows) == row_limit:
                     break
-        for queue, stuck in waiting.items():
+        for queue, queue_rows in waiting.items():
             if await self._is_undeclared(queue):
-                rows += stuck
+                rows += queue_rows
         return _merged(rows)
 
     def _is_expected(self, cause: Cause) -> bool:
@@ -192,58 +195,58 @@ class Counts:
             return any(each.name == name and not each.declared for each in views)
         return False
 
-    async def _listed(self, where: str) -> list[Any]:
-        found: Counter[tuple[str, str, int]] = Counter()
+    async def _count_by_listing(self, where: str) -> list[Any]:
+        totals: Counter[tuple[str, str, int]] = Counter()
         after = None
-        while page := await self._lists.page(listing.Filter(where=where), LIST_MAX, after):
-            found.update((run.status, run.name, run.version) for run in page)
+        while page := await self._listing.page(listing.Filter(where=where), LIST_MAX, after):
+            totals.update((run.status, run.name, run.version) for run in page)
             after = cursor_of(page[-1])
-        return [[*key, number] for key, number in found.items()]
+        return [[*key, number] for key, number in totals.items()]
 
     # -------------------------------------------------------------- step counts kept by owners
-    async def _stands(self) -> tuple[list[tuple[StepCountKey, int, list[Any]]], list[int]]:
+    async def _step_counts(self) -> tuple[list[tuple[StepCountKey, int, list[Any]]], list[int]]:
         """Return the step counts of all nodes, and the ids of the nodes that did not respond."""
         check_upgraded(self._routing, "counting by step")
-        answers = await self._routing.ask_all("run.waits", self._own_stands, [])
-        rows = chain.from_iterable(answers.values())
+        responses = await self._routing.ask_all("run.waits", self._local_step_counts, [])
+        rows = chain.from_iterable(responses.values())
         nodes = management.nodes(self._routing.topology)
-        silent = [int(each.id) for each in nodes if each.id not in answers]
-        return [(StepCountKey(*stand), number, oldest) for stand, number, oldest in rows], silent
+        silent = [int(each.id) for each in nodes if each.id not in responses]
+        return [(StepCountKey(*key), number, oldest) for key, number, oldest in rows], silent
 
-    async def _own_stands(self) -> list[Any]:
+    async def _local_step_counts(self) -> list[Any]:
         rows: dict[StepCountKey, list[Any]] = {}
         for group, executor in [*self._executors.items()]:
-            census = executor.census()
-            for looked, run_id in enumerate([*census.stale]):
-                if looked % 20 == 0:
+            step_counts = executor.census()
+            for index, run_id in enumerate([*step_counts.stale]):
+                if index % 20 == 0:
                     await asyncio.sleep(0)
                 if self._executors.get(group) is executor:
-                    self._count(group, census, run_id)
-            census.sort()
-            for stand, since in census.stands.items():
-                if since:
-                    row = rows.setdefault(stand, [[*stand], 0, []])
-                    first = [[at, run_id] for run_id, at in islice(since.items(), EXAMPLES)]
-                    row[1:] = row[1] + len(since), sorted(row[2] + first)[:EXAMPLES]
+                    self._recount(group, step_counts, run_id)
+            step_counts.sort()
+            for key, waiting_since in step_counts.stands.items():
+                if waiting_since:
+                    row = rows.setdefault(key, [[*key], 0, []])
+                    first = [[at, run_id] for run_id, at in islice(waiting_since.items(), EXAMPLES)]
+                    row[1:] = row[1] + len(waiting_since), sorted(row[2] + first)[:EXAMPLES]
         return sorted(rows.values(), key=lambda row: -row[1])[:LIST_MAX]
 
-    def _count(self, group: GroupId, census: StepCounts, run_id: RunId) -> None:
-        census.drop(run_id)
+    def _recount(self, group: GroupId, step_counts: StepCounts, run_id: RunId) -> None:
+        step_counts.drop(run_id)
         run = runs.find(self._routing.state(group), run_id)
         if run is None or not run.live or run.owner != self._routing.node:
             return
-        stand, since = StepCountKey(run.name, run.version), int(run.started_at)
+        key, since = StepCountKey(run.name, run.version), int(run.started_at)
         if steps := self._lookup.standing(group, run):
             first = main_step(steps)
-            key = first.name if first.kind in ("signal", "update") else last_key(first.path)
-            stand, since = stand._replace(step=f"{first.kind} {key}", line=first.line), first.since
+            name = first.name if first.kind in ("signal", "update") else last_key(first.path)
+            key, since = key._replace(step=f"{first.kind} {name}", line=first.line), first.since
             if run.status == runs.RUNNING and (failing(steps) or awaited(steps)):
                 need = "failing" if first.error else "waits"
-                stand = stand._replace(need=need, name=first.name, error=first.error)
-        live = self._executors[group].live.get(run_id)
-        if run.status == runs.RUNNING and live and live.vault and live.vault.problem:
-            stand = stand._replace(need="failing", name="", error="CodecFailed")
-        census.put(run_id, stand, since)
+                key = key._replace(need=need, name=first.name, error=first.error)
+        cached = self._executors[group].live.get(run_id)
+        if run.status == runs.RUNNING and cached and cached.vault and cached.vault.problem:
+            key = key._replace(need="failing", name="", error="CodecFailed")
+        step_counts.put(run_id, key, since)
 
 
 def _queue_of(state: Reader, oldest: list[Any]) -> str:
@@ -254,9 +257,9 @@ def _queue_of(state: Reader, oldest: list[Any]) -> str:
 
 def _merged(rows: list[Any]) -> list[Any]:
     """Merge [cause, count, oldest runs] rows that have the same cause, and sort them by urgency."""
-    found: dict[Cause, list[Any]] = {}
+    by_cause: dict[Cause, list[Any]] = {}
     for cause, number, oldest in rows:
-        row = found.setdefault(Cause(*cause), [[*cause], 0, []])
+        row = by_cause.setdefault(Cause(*cause), [[*cause], 0, []])
         row[1:] = row[1] + number, sorted([*row[2], *map(list, oldest)])[:EXAMPLES]
-    ordered = sorted(found.values(), key=lambda row: (KINDS.index(row[0][0]), -row[1], row[2]))
+    ordered = sorted(by_cause.values(), key=lambda row: (KINDS.index(row[0][0]), -row[1], row[2]))
     return ordered[: CAUSES_MAX + 1]

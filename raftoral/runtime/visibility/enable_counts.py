@@ -20,22 +20,22 @@ class CountEnabler:
     def __init__(self, routing: Routing, host: Host) -> None:
         self._routing = routing
         self._host = host
-        self._due: set[GroupId] = set()
+        self._pending: set[GroupId] = set()
 
-    def leads(self, group: GroupId, leads: bool) -> None:
+    def leads(self, group: GroupId, is_leader: bool) -> None:
         """Called when this node starts or stops leading a group."""
-        (self._due.add if leads else self._due.discard)(group)
+        (self._pending.add if is_leader else self._pending.discard)(group)
 
     def tick(self) -> None:
         """Propose enabling them where they are still off. In a new, empty group this completes the count."""
-        if not self._due or not self._routing.supports("count"):
+        if not self._pending or not self._routing.supports("count"):
             return
         command = Many([KeepOwners().encode(), CountRuns(100).encode()]).encode()
-        due, self._due = self._due, set()
-        for group in filter(self._routing.is_here, sorted(due)):
+        pending, self._pending = self._pending, set()
+        for group in filter(self._routing.is_here, sorted(pending)):
             if self._routing.state(group).get(audit.KEEPS_OWNERS) is None:
-                again = partial(self._answered, group)
-                self._host.submit(group, command, self._routing.timeout_s, again)
+                on_result = partial(self._on_result, group)
+                self._host.submit(group, command, self._routing.timeout_s, on_result)
 
-    def _answered(self, group: GroupId, _answer: object) -> None:
-        self._due.add(group)  # The next tick checks the state to see whether it worked.
+    def _on_result(self, group: GroupId, _result: object) -> None:
+        self._pending.add(group)  # The next tick checks the state to see whether it worked.

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.views import RunView
 
-Test: TypeAlias = "Callable[[RunView, int], bool]"
+Predicate: TypeAlias = "Callable[[RunView, int], bool]"
 """A predicate on a run and the current time, in milliseconds since 1970."""
 
 LENGTH_MAX: Final = 2_000
@@ -63,7 +63,7 @@ class Condition(NamedTuple):
     """A field is ``in`` a list of values, or is less or greater than one value. Times are in milliseconds."""
 
     field: str
-    sign: str
+    op: str
     values: list[Any]
 
 
@@ -82,53 +82,53 @@ class Where:
         with suppress(Enough):
             tree = parse_expression(Source("", text), diagnostics)
         if tree is None or diagnostics.has_errors:
-            raise _wrong(diagnostics.all()[0].message)
-        self.fits = self._test(tree, 0)
+            raise _invalid(diagnostics.all()[0].message)
+        self.matches = self._predicate(tree, 0)
         self.alternatives = _alternatives(tree)
         """Every matching run meets all conditions of at least one alternative. Used to choose indexes."""
 
-    def _test(self, node: ast.Expr, depth: int) -> Test:
+    def _predicate(self, node: ast.Expr, depth: int) -> Predicate:
         match node:
             case _ if depth > DEPTH_MAX:
-                raise _wrong("it is nested too deeply")
+                raise _invalid("it is nested too deeply")
             case ast.Unary(_, "not", operand):
                 # As in SQL, a run without the checkpoint never matches. Otherwise a misspelt name would select
                 # all runs.
                 before, self.cells = self.cells, set()
-                inner, needed = self._test(operand, depth + 1), self.cells
+                inner, needed = self._predicate(operand, depth + 1), self.cells
                 self.cells = before | needed
                 return lambda run, now: needed <= run.attributes.keys() and not inner(run, now)
             case ast.Binary(span, "!=", left, right):
-                return self._test(
+                return self._predicate(
                     ast.Unary(span, "not", ast.Binary(span, "==", left, right)), depth
                 )
             case ast.Binary(_, "and" | "or" as word, left, right):
-                both = [self._test(each, depth + 1) for each in (left, right)]
+                both = [self._predicate(each, depth + 1) for each in (left, right)]
                 return lambda run, now: (all if word == "and" else any)(
                     each(run, now) for each in both
                 )
             case ast.Binary(_, "in", left, ast.ListOf(_, items)):
-                tests = [self._comparison("==", left, each) for each in items]
-                return lambda run, now: any(each(run, now) for each in tests)
-            case ast.Binary(_, sign, left, right) if sign in _OPERATORS:
-                return self._comparison(sign, left, right)
+                predicates = [self._comparison("==", left, each) for each in items]
+                return lambda run, now: any(each(run, now) for each in predicates)
+            case ast.Binary(_, op, left, right) if op in _OPERATORS:
+                return self._comparison(op, left, right)
             case _:
-                raise _wrong("each part compares a field with a value")
+                raise _invalid("each part compares a field with a value")
 
-    def _comparison(self, sign: str, left: ast.Expr, right: ast.Expr) -> Test:
+    def _comparison(self, op: str, left: ast.Expr, right: ast.Expr) -> Predicate:
         match left:
             case ast.Member(base=ast.Name(_, "cells"), name=cell):
-                name, wanted = CELL + cell.text, _literal(right)
+                name, expected = CELL + cell.text, _literal(right)
                 self.cells.add(cell.text)
-                if sign != "==":
+                if op != "==":
                     self.ranged.add(cell.text)
                 read: Callable[[RunView, int], object] = partial(_cell, cell.text)
             case ast.Name(_, name) if name in _FIELDS:
-                wanted, read = _typed(name, _literal(right)), _FIELDS[name][1]
+                expected, read = _typed(name, _literal(right)), _FIELDS[name][1]
                 self.reads_step |= name == "step"
             case _:
-                raise _wrong(f"the fields are {', '.join(_FIELDS)} and cells.NAME")
-        return lambda run, now: _holds(sign, read(run, now), wanted)
+                raise _invalid(f"the fields are {', '.join(_FIELDS)} and cells.NAME")
+        return lambda run, now: _compare(op, read(run, now), expected)
 
 
 where_of: Final = lru_cache(64)(Where)
@@ -140,31 +140,31 @@ def _alternatives(node: ast.Expr, *, negated: bool = False) -> list[list[Conditi
         case ast.Unary(_, "not", operand):
             return _alternatives(operand, negated=not negated)
         case ast.Binary(_, "and" | "or" as word, left, right):
-            these, those = (_alternatives(each, negated=negated) for each in (left, right))
+            lefts, rights = (_alternatives(each, negated=negated) for each in (left, right))
             if (word == "or") != negated:
-                return these + those
-            if len(these) * len(those) > ALTERNATIVES_MAX:
-                return min(these, those, key=len)
-            return [one + other for one in these for other in those]
-        case ast.Binary(_, sign, left, right):
+                return lefts + rights
+            if len(lefts) * len(rights) > ALTERNATIVES_MAX:
+                return min(lefts, rights, key=len)
+            return [one + other for one in lefts for other in rights]
+        case ast.Binary(_, op, left, right):
             literals = right.items if isinstance(right, ast.ListOf) else [right]
-            return [_conditions(sign, left, [*map(_literal, literals)], negated=negated)]
+            return [_conditions(op, left, [*map(_literal, literals)], negated=negated)]
         case _:
             return [[]]
 
 
-def _conditions(sign: str, left: ast.Expr, values: list[Any], *, negated: bool) -> list[Condition]:
-    if sign in ("==", "!=", "in"):
-        sign, negated = "in", negated != (sign == "!=")
+def _conditions(op: str, left: ast.Expr, values: list[Any], *, negated: bool) -> list[Condition]:
+    if op in ("==", "!=", "in"):
+        op, negated = "in", negated != (op == "!=")
     match left:
-        case ast.Name(_, "status") if sign == "in" and negated:
-            return [Condition("status", sign, [*{*get_args(Status)} - {*values}])]
-        case ast.Name(_, "started" | "age" as name) if sign != "in" and negated:
-            return [Condition(name, _OPPOSITES[sign], [_typed(name, values[0])])]
+        case ast.Name(_, "status") if op == "in" and negated:
+            return [Condition("status", op, [*{*get_args(Status)} - {*values}])]
+        case ast.Name(_, "started" | "age" as name) if op != "in" and negated:
+            return [Condition(name, _OPPOSITES[op], [_typed(name, values[0])])]
         case ast.Name(_, name) if not negated:
-            return [Condition(name, sign, [_typed(name, each) for each in values])]
+            return [Condition(name, op, [_typed(name, each) for each in values])]
         case ast.Member(name=cell) if not negated:
-            return [Condition(CELL + cell.text, sign, values)]
+            return [Condition(CELL + cell.text, op, values)]
         case _:
             return []
 
@@ -173,9 +173,9 @@ def _cell(name: str, run: RunView, _now: int) -> object:
     return run.attributes.get(name)
 
 
-def _wrong(why: str) -> InvalidInput:
+def _invalid(problem: str) -> InvalidInput:
     return InvalidInput(
-        f'this is no filter: {why}. An example: status == "failed" and cells.total > 100'
+        f'this is no filter: {problem}. An example: status == "failed" and cells.total > 100'
     )
 
 
@@ -186,17 +186,17 @@ def _literal(node: ast.Expr) -> Any:
         case ast.Unary(_, "-", ast.Literal(_, int() | Decimal() as number)):
             return -number
         case _:
-            raise _wrong("on the right is a value, and a text has double quotes")
+            raise _invalid("on the right is a value, and a text has double quotes")
 
 
 def _typed(name: str, value: Any) -> Any:
     kind = _FIELDS[name][0]
     if name == "status" and value not in get_args(Status):
-        raise _wrong(f"a status is one of {', '.join(get_args(Status))}")
+        raise _invalid(f"a status is one of {', '.join(get_args(Status))}")
     if kind is datetime and isinstance(value, str) and (at := instant_in(value)) is not None:
         return at
     if type(value) is not kind:
-        raise _wrong(f"{name} is compared with {_EXAMPLES[kind]}")
+        raise _invalid(f"{name} is compared with {_EXAMPLES[kind]}")
     return value
 
 
@@ -208,17 +208,17 @@ def instant_in(text: str) -> int | None:
     return None
 
 
-def _holds(sign: str, value: Any, wanted: Any) -> bool:
+def _compare(op: str, value: Any, expected: Any) -> bool:
     """Evaluate a comparison. Values of different types or currencies never match."""
-    if isinstance(value, Money) and isinstance(wanted, Money):
-        return value.currency == wanted.currency and _OPERATORS[sign](value.amount, wanted.amount)
+    if isinstance(value, Money) and isinstance(expected, Money):
+        return value.currency == expected.currency and _OPERATORS[op](value.amount, expected.amount)
     try:
         if isinstance(value, datetime):
-            value, wanted = millis_since_epoch(value), _typed("started", wanted)
+            value, expected = millis_since_epoch(value), _typed("started", expected)
         elif isinstance(value, float):
             value = Decimal(repr(value))
-        return isinstance(value, bool) == isinstance(wanted, bool) and _OPERATORS[sign](
-            value, wanted
+        return isinstance(value, bool) == isinstance(expected, bool) and _OPERATORS[op](
+            value, expected
         )
     except (TypeError, ArithmeticError, InvalidInput):
         return False

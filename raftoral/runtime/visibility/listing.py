@@ -50,39 +50,40 @@ class Listing:
         self._lookup = lookup
         routing.serve("run.list", self._serve_list)
 
-    async def page(self, wanted: Filter, limit: int, after: str | None) -> list[RunView]:
+    async def page(self, run_filter: Filter, limit: int, after: str | None) -> list[RunView]:
         """Return up to ``limit`` runs of all groups, newest first."""
-        if wanted.where:
+        if run_filter.where:
             check_upgraded(self._routing, "a filter")
-        behind = None
+        start_after = None
         if after is not None:
-            behind = place_of(after) or _place(await self._lookup.show(after, local=True))
+            start_after = place_of(after) or _place(await self._lookup.show(after, local=True))
 
-        async def of_node(node: NodeId, groups: list[GroupId]) -> list[RunView]:
+        async def fetch(node: NodeId, groups: list[GroupId]) -> list[RunView]:
             if node == self._routing.node:
-                return await self._newest(groups, wanted, limit, behind)
-            return await self._newest_of(node, groups, wanted, limit, behind)
+                return await self._list_local(groups, run_filter, limit, start_after)
+            return await self._list_remote(node, groups, run_filter, limit, start_after)
 
-        pages = await self._routing.ask_nodes(of_node, self._routing.groups())
+        pages = await self._routing.ask_nodes(fetch, self._routing.groups())
         return sorted(chain.from_iterable(pages), key=_place, reverse=True)[:limit]
 
     async def changes(self, where: str, limit: int) -> AsyncGenerator[list[RunView]]:
         """Yield the first page now, then poll and yield it again whenever it has changed."""
         last, clock = None, asyncio.get_running_loop().time
         while True:
-            began = clock()
+            started_at = clock()
             page = await self.page(Filter(where=where), limit, None)
-            pause = max(1, 5 * (clock() - began))  # A costly filter must not keep the node busy.
+            # A costly filter must not keep the node busy.
+            pause = max(1, 5 * (clock() - started_at))
             if page != last:
                 yield (last := page)
             await asyncio.sleep(pause)
 
-    async def _newest(
-        self, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
+    async def _list_local(
+        self, groups: list[GroupId], run_filter: Filter, limit: int, start_after: Place | None
     ) -> list[RunView]:
         """Return the newest matching runs of some local groups."""
         encryption = self._routing.encryption
-        where = _where(wanted)
+        where = _where(run_filter)
         if (
             where
             and where.ranged
@@ -92,21 +93,21 @@ class Listing:
             raise InvalidInput(
                 f"cell {min(hidden)} is encrypted: compare it with == or in, or name it in --plain-cells"
             )
-        found = await self._stored(groups, wanted, where, limit, behind)
-        if wanted.cells and encryption.is_on:
-            sealed = replace(wanted, cells=encryption.searched(wanted.cells))
-            if sealed != wanted:
-                found += await self._stored(groups, sealed, where, limit, behind)
-                found = sorted(found, key=_place, reverse=True)[:limit]
-        return found
+        views = await self._scan(groups, run_filter, where, limit, start_after)
+        if run_filter.cells and encryption.is_on:
+            sealed = replace(run_filter, cells=encryption.searched(run_filter.cells))
+            if sealed != run_filter:
+                views += await self._scan(groups, sealed, where, limit, start_after)
+                views = sorted(views, key=_place, reverse=True)[:limit]
+        return views
 
-    async def _stored(
+    async def _scan(
         self,
         groups: list[GroupId],
-        wanted: Filter,
+        run_filter: Filter,
         where: Where | None,
         limit: int,
-        behind: Place | None,
+        start_after: Place | None,
     ) -> list[RunView]:
         """Return the newest matching runs, comparing the filter's checkpoint values with their stored bytes."""
         self._routing.check_here(groups)
@@ -115,50 +116,56 @@ class Listing:
         # Short lists are read by people, who do not notice pauses that let commits go first. Long lists are read
         # by programs.
         wake = not where and limit <= 100
-        pause, each = (0.001, 4) if wake else (0, LIST_SLICE)
+        pause, pause_every = (0.001, 4) if wake else (0, LIST_SLICE)
         runs = await self._candidates(
-            states, self._sources(wanted, where, now), behind, pause, each
+            states, self._sources(run_filter, where, now), start_after, pause, pause_every
         )
-        found: list[RunView] = []
-        for seen, (group, read) in enumerate(runs, start=1):
-            if where and where.reads_step and read.live:
-                await self._lookup.replayed(group, read.id)
+        views: list[RunView] = []
+        for examined, (group, candidate) in enumerate(runs, start=1):
+            if where and where.reads_step and candidate.live:
+                await self._lookup.wait_until_replayed(group, candidate.id)
                 self._routing.check_here(groups)
-            run = find(states[group], read.id)  # It may have changed since the merge read it.
-            if run and run.started_at == read.started_at and wanted.fits(states[group], run):
-                view = self._lookup.explained(self._lookup.view(group, run), run, wake=wake)
+            run = find(states[group], candidate.id)  # It may have changed since the merge read it.
+            if (
+                run
+                and run.started_at == candidate.started_at
+                and run_filter.fits(states[group], run)
+            ):
+                view = self._lookup.with_details(self._lookup.view(group, run), run, wake=wake)
                 if run.encrypted:
                     view = await self._routing.encryption.view(
                         view, needed=bool(where and where.cells)
                     )
                     self._routing.check_here(groups)
-                if where is None or where.fits(view, now):
-                    found.append(view)
-                if len(found) == limit:
+                if where is None or where.matches(view, now):
+                    views.append(view)
+                if len(views) == limit:
                     break
-            if seen % each == 0:
+            if examined % pause_every == 0:
                 await asyncio.sleep(pause)  # A long list must not delay heartbeats.
                 self._routing.check_here(groups)
-        return found
+        return views
 
-    def _sources(self, wanted: Filter, where: Where | None, now: Millis) -> Sequence[Range | RunId]:
+    def _sources(
+        self, run_filter: Filter, where: Where | None, now: Millis
+    ) -> Sequence[Range | RunId]:
         """Return index ranges and single run ids that together cover all matching runs."""
-        if where is None or wanted.cells:
-            return [wanted.range()]
+        if where is None or run_filter.cells:
+            return [run_filter.range()]
         from raftoral.runtime.visibility.planning import sources
 
         encryption, sealer = self._routing.encryption, None
         if where.cells and encryption.is_on:
             sealer = encryption.sealer()
-        return sources(wanted, where, now, sealer)
+        return sources(run_filter, where, now, sealer)
 
     async def _candidates(
         self,
         states: dict[GroupId, Reader],
         sources: Sequence[Range | RunId],
-        behind: Place | None,
+        start_after: Place | None,
         pause: float,
-        each: int,
+        pause_every: int,
     ) -> Iterator[tuple[GroupId, Run]]:
         """Merge the runs of all sources in list order, without duplicates. Pauses regularly between seeks."""
         scans: list[Iterable[tuple[GroupId, Run]]] = []
@@ -166,43 +173,55 @@ class Listing:
         for source in sources:
             is_id = isinstance(source, str)
             for group in {self._routing.group_of(str(source))} & {*states} if is_id else states:
-                scan = zip(repeat(group), _runs_of(states[group], source, behind), strict=False)
+                scan = zip(
+                    repeat(group), _runs_of(states[group], source, start_after), strict=False
+                )
                 if first := [*islice(scan, 1)]:
                     scans.append(chain(first, scan))
-                if (seeks := seeks + 1) % each == 0:
+                if (seeks := seeks + 1) % pause_every == 0:
                     await asyncio.sleep(pause)
                     self._routing.check_here([*states])
         runs = merge(*scans, key=_place_of, reverse=True)
         return runs if len(sources) == 1 else (next(same) for _, same in groupby(runs, _place_of))
 
-    async def _newest_of(
-        self, node: NodeId, groups: list[GroupId], wanted: Filter, limit: int, behind: Place | None
+    async def _list_remote(
+        self,
+        node: NodeId,
+        groups: list[GroupId],
+        run_filter: Filter,
+        limit: int,
+        start_after: Place | None,
     ) -> list[RunView]:
         """Fetch the newest matching runs of some groups from a peer."""
-        found: list[RunView] = []
-        while len(found) < limit:
-            marker: Value = None if behind is None else [*behind]
-            asked: list[Value] = [to_wire(groups), _plain(wanted), limit - len(found), marker]
-            answer = await self._routing.call(node, "run.list", asked)
-            page, more = cast("tuple[list[Value], bool]", answer)
-            found += [run_of(each) for each in page]
+        views: list[RunView] = []
+        while len(views) < limit:
+            cursor: Value = None if start_after is None else [*start_after]
+            request: list[Value] = [
+                to_wire(groups),
+                _filter_to_map(run_filter),
+                limit - len(views),
+                cursor,
+            ]
+            response = await self._routing.call(node, "run.list", request)
+            page, more = cast("tuple[list[Value], bool]", response)
+            views += [run_of(each) for each in page]
             if not more:
                 break
-            behind = _place(found[-1])
-        return found
+            start_after = _place(views[-1])
+        return views
 
     async def _serve_list(
         self,
         groups: int | list[int],
-        wanted: dict[str, Any],
+        run_filter: dict[str, Any],
         limit: int,
-        behind: list[Any] | None,
+        start_after: list[Any] | None,
     ) -> Value:
         """Return as many views as one message can hold, and whether there are more."""
-        place = None if behind is None else Place(*behind)
+        place = None if start_after is None else Place(*start_after)
         page: list[Value] = []
         size = 0
-        for view in await self._newest(from_wire(groups), Filter(**wanted), limit, place):
+        for view in await self._list_local(from_wire(groups), Filter(**run_filter), limit, place):
             plain = plain_run(view)
             size += len(pack_message(plain, 2 * PAGE_BYTES_MAX))
             if page and size > PAGE_BYTES_MAX:
@@ -217,10 +236,12 @@ def check_upgraded(routing: Routing, what: str) -> None:
         raise UsageError(f"{what} needs the end of the upgrade: `raftoral upgrade --finish`")
 
 
-def _runs_of(state: Reader, source: Range | RunId, behind: Place | None) -> Iterator[Run]:
+def _runs_of(state: Reader, source: Range | RunId, start_after: Place | None) -> Iterator[Run]:
     if isinstance(source, Range):
-        yield from listing.runs_in(state, source, behind)
-    elif (run := find(state, source)) and (behind is None or (run.started_at, run.id) < behind):
+        yield from listing.runs_in(state, source, start_after)
+    elif (run := find(state, source)) and (
+        start_after is None or (run.started_at, run.id) < start_after
+    ):
         yield run
 
 
@@ -232,16 +253,18 @@ def _place(view: RunView) -> Place:
     return Place(Millis(view.started_at), RunId(view.id))
 
 
-def _plain(wanted: Filter) -> Value:
+def _filter_to_map(run_filter: Filter) -> Value:
     """Convert a filter to a map. An empty ``where`` is omitted, because release 0.2 rejects that field."""
     return {
-        name: getattr(wanted, name) for name in Filter.__slots__ if name != "where" or wanted.where
+        name: getattr(run_filter, name)
+        for name in Filter.__slots__
+        if name != "where" or run_filter.where
     }
 
 
-def _where(wanted: Filter) -> Where | None:
-    if not wanted.where:
+def _where(run_filter: Filter) -> Where | None:
+    if not run_filter.where:
         return None
     from raftoral.runtime.visibility.filters import where_of  # Lazy import: it loads the parser.
 
-    return where_of(wanted.where)
+    return where_of(run_filter.where)

@@ -65,17 +65,17 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-FIRST_CELLS_S: Final = 2.0
+FIRST_CHECKPOINTS_S: Final = 2.0
 """How long a query waits for the checkpoints of a new generation. Bounded, because the owner may be down."""
 
-ATTEMPTS_SHOWN: Final = 20
-ERROR_SHOWN: Final = 500
+ATTEMPTS_SHOWN_MAX: Final = 20
+ERROR_LENGTH_MAX: Final = 500
 """The limits of a run's view: the number of attempts, and the characters of each error."""
 
-REPLAYED_FOR_LIST: Final = 200
+LIST_REPLAY_EVENTS_MAX: Final = 200
 """The longest history that is replayed only to show the run's current steps in a list."""
 
-ENDLESS: Final = 100_000
+UNLIMITED_ATTEMPTS: Final = 100_000
 """A retry policy with at least this many attempts is shown as unlimited."""
 
 _KINDS: Final = {ActivityEnded: "compute", ChildEnded: "call", CallbackEnded: "callback"}
@@ -104,20 +104,20 @@ class Lookup:
         With ``or_copy``, a group without a majority is not an error: a member returns its replica's state, marked
         as unconfirmed.
         """
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if self._routing.is_here(group):
             find = self.find if local else self.find_latest
             unconfirmed = False
             try:
-                run = await find(group, chosen)
+                run = await find(group, checked_id)
             except NoMajority:
-                copy = runs.find(self._routing.state(group), chosen) if or_copy else None
+                copy = runs.find(self._routing.state(group), checked_id) if or_copy else None
                 if copy is None:
                     raise
                 run, unconfirmed = copy, True
             if run.encrypted and run.live and not local:
-                await self._executors[group].decrypted(chosen)
+                await self._executors[group].decrypted(checked_id)
                 self._routing.check_here([group])
             # Call this first: it replays the run if this member is not following it yet.
             attempts = [] if local else self._attempts(group, run)
@@ -125,19 +125,19 @@ class Lookup:
             if unconfirmed or attempts:
                 view = replace(view, unconfirmed=unconfirmed, attempts=attempts)
             if run.live or not local:
-                view = self.explained(view, run, whole=not local)
+                view = self.with_details(view, run, whole=not local)
             return await self._routing.encryption.view(view) if run.encrypted else view
         # Nodes of older releases accept only one argument.
-        asked: list[Value] = [run_id, True] if or_copy else [run_id]
-        return run_of(await self._routing.ask(group, "run.show", asked))
+        request: list[Value] = [run_id, True] if or_copy else [run_id]
+        return run_of(await self._routing.ask(group, "run.show", request))
 
-    async def glance(self, run_id: RunId) -> RunView:
+    async def summary(self, run_id: RunId) -> RunView:
         """Return a run as a list shows it: with its pending steps, and possibly slightly stale."""
         group = self._routing.group_of(run_id)
         if not self._routing.is_here(group):
             return await self.show(run_id)
         run = await self.find(group, run_id)
-        view = self.explained(self.view(group, run), run, wake=True)
+        view = self.with_details(self.view(group, run), run, wake=True)
         return await self._routing.encryption.view(view)
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
@@ -150,11 +150,11 @@ class Lookup:
         return rules_of(cast("RunStarted", started).rules)
 
     async def _serve_rules(self, run_id: str) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             raise Unavailable(f"group {group} is not on this node")
-        return self.rules_of(group, await self.find(group, chosen)).number
+        return self.rules_of(group, await self.find(group, checked_id)).number
 
     async def plain_input(self, run_id: RunId) -> bytes:
         """Return the digest of a run's input, or empty bytes if the run is encrypted."""
@@ -171,13 +171,13 @@ class Lookup:
 
         With ``or_parked``, also return when the run is parked, unless it is parked only because no member is up.
         """
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
 
         async def ended() -> RunView | None:
             # Notifications for a local group come from this same replica, so reading it is enough.
             is_here = self._routing.is_here(group)
-            if is_here and (await self.find(group, chosen)).status == runs.RUNNING:
+            if is_here and (await self.find(group, checked_id)).status == runs.RUNNING:
                 return None
             view = await self.show(run_id, local=True)
             parked = or_parked and view.blocked
@@ -185,16 +185,16 @@ class Lookup:
                 view = await self.show(run_id)  # Confirm: it may have been retried since.
             return view if view.ended or (parked and view.status == runs.PARKED) else None
 
-        found = await self._subscriptions.until(Topic(group, chosen, STANDING), ended, timeout)
-        view = found if found is not None else await self.show(run_id, or_copy=True)
+        final = await self._subscriptions.until(Topic(group, checked_id, STANDING), ended, timeout)
+        view = final if final is not None else await self.show(run_id, or_copy=True)
         if view.ended and view.reason:
             raise CodecFailed(view.reason)  # Never return the "encrypted" placeholder as a result.
         return view
 
-    async def appeared(self, run_id: RunId, timeout: float) -> bool:
+    async def wait_until_exists(self, run_id: RunId, timeout: float) -> bool:
         """Wait up to ``timeout`` seconds for a requested run to exist, and return whether it does."""
 
-        async def there() -> bool | None:
+        async def poll() -> bool | None:
             try:
                 await self.show(run_id, local=True)
             except UnknownRun:
@@ -204,51 +204,51 @@ class Lookup:
             return True
 
         topic = Topic(self._routing.group_of(run_id), run_id, STANDING)
-        return bool(await self._subscriptions.until(topic, there, timeout))
+        return bool(await self._subscriptions.until(topic, poll, timeout))
 
     async def first_cells(self, group: GroupId, run_id: RunId) -> None:
         """Wait briefly until a new generation of a run in a local group has set its first checkpoints."""
 
-        async def there() -> bool | None:
+        async def poll() -> bool | None:
             run = runs.find(self._routing.state(group), run_id)
             return run is None or run.behind != "" or None
 
-        await self._subscriptions.until(Topic(group, run_id, STEPS), there, FIRST_CELLS_S)
+        await self._subscriptions.until(Topic(group, run_id, STEPS), poll, FIRST_CHECKPOINTS_S)
 
     async def watch(self, run_id: str) -> AsyncGenerator[RunView]:
         """Yield a run's state now, and after each change of status, owner or reason, until it ends."""
         view: RunView | None = None
         while view is None or not view.ended:
-            view = await self.next_standing(run_id, view)
+            view = await self.next_state(run_id, view)
             yield view
 
-    async def next_standing(self, run_id: str, last: RunView | None) -> RunView:
+    async def next_state(self, run_id: str, last: RunView | None) -> RunView:
         """Wait until a run's status, owner, generation or reason differs from ``last``, and return its state."""
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
 
-        async def another() -> RunView | None:
+        async def poll() -> RunView | None:
             view = await self.show(run_id, local=True)
-            return view if last is None or _standing(view) != _standing(last) else None
+            return view if last is None or _watched_fields(view) != _watched_fields(last) else None
 
-        found = await self._subscriptions.until(Topic(group, chosen, STANDING), another)
-        assert found is not None, "there is no limit of time"
-        return found
+        changed = await self._subscriptions.until(Topic(group, checked_id, STANDING), poll)
+        assert changed is not None, "there is no limit of time"
+        return changed
 
     # -------------------------------------------------------------- runs in local groups
     async def find(self, group: GroupId, run_id: RunId) -> runs.Run:
         """Return the run from the local replica. If it is not there, look again after a read barrier."""
         run = runs.find(self._routing.state(group), run_id)
-        return run if run is not None else await self._find_behind_barrier(group, run_id)
+        return run if run is not None else await self._find_after_barrier(group, run_id)
 
     async def find_latest(self, group: GroupId, run_id: RunId) -> runs.Run:
         """Return the run in a state at least as new as any that a caller has seen."""
         run = runs.find(self._routing.state(group), run_id)
         if run is not None and run.status == runs.COMPLETED:
             return run  # Completion is final.
-        return await self._find_behind_barrier(group, run_id)
+        return await self._find_after_barrier(group, run_id)
 
-    async def _find_behind_barrier(self, group: GroupId, run_id: RunId) -> runs.Run:
+    async def _find_after_barrier(self, group: GroupId, run_id: RunId) -> runs.Run:
         await self._routing.barrier(group)
         run = runs.find(self._routing.state(group), run_id)
         if run is None:
@@ -297,7 +297,7 @@ class Lookup:
             unassigned=is_unassigned(run.status, run.reason),
         )
 
-    def explained(
+    def with_details(
         self, view: RunView, run: runs.Run, *, wake: bool = False, whole: bool = False
     ) -> RunView:
         """Add the pending steps and the queue to a view; with ``whole``, also its owners and actions."""
@@ -309,7 +309,7 @@ class Lookup:
         state = self._routing.state(group)
         return replace(
             view,
-            standing=self.standing(group, run, wake=wake and run.length <= REPLAYED_FOR_LIST),
+            standing=self.standing(group, run, wake=wake and run.length <= LIST_REPLAY_EVENTS_MAX),
             declared=view.error is not None
             and self.declares(run.name, run.version, view.error.name),
             queue=run.queue[1] if queued_runs.waits(run) else "",
@@ -317,7 +317,7 @@ class Lookup:
             actions=[ActionView(*each) for each in audit.actions(state, run.id)] if whole else [],
         )
 
-    async def replayed(self, group: GroupId, run_id: RunId) -> None:
+    async def wait_until_replayed(self, group: GroupId, run_id: RunId) -> None:
         """Wait until this node has replayed a live run, however long its history is."""
         await self._executors[group].decrypted(run_id)
 
@@ -337,36 +337,36 @@ class Lookup:
                 event.path, _KINDS[type(event)], step_name(event), 0, run.ended_at
             )
             return [replace(failed, attempt=getattr(event, "attempts", 0), error=error)]
-        spots, found = executor.spots(run.id, wake=wake), []
-        is_busy = any(each.kind == "compute" for each in spots)
+        pending, steps = executor.spots(run.id, wake=wake), []
+        is_busy = any(each.kind == "compute" for each in pending)
         attempted = {wait.path: wait for wait, _ in executor.attempted(run.id)} if is_busy else {}
-        for path, kind, name, line, position in spots:
+        for path, kind, name, line, position in pending:
             due = keyspace.number_of(state.get(keyspace.timer_key(run.id, path)))
             step = StandingView(path, kind, name, line, runs.settled_at(state, run, position), due)
             if (wait := attempted.get(path)) is not None:
-                most = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
+                limit = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
                 last = wait.failure or ["", ""]
                 step = replace(
                     step,
                     due=wait.not_before or 0,
                     attempt=wait.attempt,
-                    of=most * (most < ENDLESS),
+                    of=limit * (limit < UNLIMITED_ATTEMPTS),
                     error=str(last[0]),
-                    message=str(last[1])[:ERROR_SHOWN],
+                    message=str(last[1])[:ERROR_LENGTH_MAX],
                     queue=executor.queue_of(wait),
                 )
-            found.append(step)
-        return found
+            steps.append(step)
+        return steps
 
     def _attempts(self, group: GroupId, run: runs.Run) -> list[AttemptView]:
         """Return the steps of a run that are being attempted, whichever node owns it."""
         executor = self._executors[group]
         attempted = executor.attempted(run.id) if run.live else []
         now = executor.now()
-        goes_on = run.status == runs.RUNNING
+        is_running = run.status == runs.RUNNING
         return [
-            _attempt(wait, since if goes_on else now, now, executor.queue_of(wait))
-            for wait, since in attempted[:ATTEMPTS_SHOWN]
+            _attempt(wait, since if is_running else now, now, executor.queue_of(wait))
+            for wait, since in attempted[:ATTEMPTS_SHOWN_MAX]
         ]
 
 
@@ -380,13 +380,13 @@ def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> Attem
         before + wait.attempt,
         max(0, now - since),
         max(0, since - now),
-        error[:ERROR_SHOWN],
+        error[:ERROR_LENGTH_MAX],
         wait.last_heartbeat,
         queue,
-        name[:ERROR_SHOWN],
+        name[:ERROR_LENGTH_MAX],
         traceback="" if failure is None else failure.traceback,
     )
 
 
-def _standing(view: RunView) -> tuple[object, ...]:
+def _watched_fields(view: RunView) -> tuple[object, ...]:
     return view.status, view.owner, view.epoch, view.generation, view.reason

@@ -30,40 +30,42 @@ _WITH_ERROR: Final = frozenset(runs.ENDED) - {runs.COMPLETED}
 _WITH_STEP: Final = frozenset((*runs.LIVE, runs.FAILED))
 
 
-def sources(wanted: Filter, where: Where, now: int, sealer: Sealer | None) -> list[Range | RunId]:
+def sources(
+    run_filter: Filter, where: Where, now: int, sealer: Sealer | None
+) -> list[Range | RunId]:
     """Return index ranges and run ids that cover all matching runs. Pass ``sealer`` in an encrypted cluster."""
-    given = [
-        Condition(field, sign, [value])
-        for field, sign, value in (
-            ("status", "in", wanted.status),
-            ("workflow", "in", wanted.name),
-            ("started", ">=", wanted.started_from),
-            ("started", "<", wanted.started_before),
+    base = [
+        Condition(field, op, [value])
+        for field, op, value in (
+            ("status", "in", run_filter.status),
+            ("workflow", "in", run_filter.name),
+            ("started", ">=", run_filter.started_from),
+            ("started", "<", run_filter.started_before),
         )
         if value is not None
     ]
-    found: dict[Range | RunId, None] = {}
+    chosen: dict[Range | RunId, None] = {}
     for conditions in where.alternatives:
-        found |= dict.fromkeys(_narrowest(given + conditions, now, sealer))
-        if Range(keyspace.EVERYTHING) in found or len(found) > FACETS_MAX:
-            return [wanted.range()]
-    return [*found]
+        chosen |= dict.fromkeys(_narrowest(base + conditions, now, sealer))
+        if Range(keyspace.EVERYTHING) in chosen or len(chosen) > FACETS_MAX:
+            return [run_filter.range()]
+    return [*chosen]
 
 
 def _narrowest(
     conditions: list[Condition], now: int, sealer: Sealer | None
 ) -> list[Range] | list[RunId]:
     """Return the narrowest sources that cover the runs that meet all ``conditions``."""
-    if (ids := _among(conditions, "id")) is not None:
+    if (ids := _allowed_values(conditions, "id")) is not None:
         return [RunId(each) for each in sorted(ids)]
-    first, behind = _period(conditions, now)
-    if first >= behind:
+    start, end = _period(conditions, now)
+    if start >= end:
         return []
-    period = first or None, None if behind == _NEVER else behind
+    period = start or None, None if end == _NEVER else end
     return [Range(facet, *period) for facet in _facets(conditions, sealer)]
 
 
-def _among(conditions: list[Condition], field: str) -> set[str] | None:
+def _allowed_values(conditions: list[Condition], field: str) -> set[str] | None:
     """Return the strings that a field may equal, or None if it is unconstrained."""
     sets = [{*each.values} for each in conditions if each[:2] == (field, "in")]
     return set.intersection(*sets) if sets else None
@@ -71,33 +73,33 @@ def _among(conditions: list[Condition], field: str) -> set[str] | None:
 
 def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
     """Return the half-open range of start times, in milliseconds, that a matching run can have."""
-    first, behind = 0, _NEVER
-    for field, sign, values in conditions:
+    start, end = 0, _NEVER
+    for field, op, values in conditions:
         if field not in ("started", "age") or not values:
             continue
         times = [now - millis_of(each) for each in values] if field == "age" else values
-        if sign == "in" or sign.startswith("<" if field == "age" else ">"):
-            first = max(first, min(times))
-        if sign == "in" or sign.startswith(">" if field == "age" else "<"):
-            behind = min(behind, max(times) + 1)
-    return first, behind
+        if op == "in" or op.startswith("<" if field == "age" else ">"):
+            start = max(start, min(times))
+        if op == "in" or op.startswith(">" if field == "age" else "<"):
+            end = min(end, max(times) + 1)
+    return start, end
 
 
 def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
     """Return the facets to scan. Like `Filter.facet`, prefers a checkpoint, then rare statuses, then workflows."""
     of_cells = [
         _cell_facets(field.removeprefix(CELL), values, sealer)
-        for field, sign, values in conditions
-        if sign == "in" and field.startswith(CELL)
+        for field, op, values in conditions
+        if op == "in" and field.startswith(CELL)
     ]
     if usable := [each for each in of_cells if each is not None and len(each) <= FACETS_MAX]:
         return min(usable, key=len)
-    statuses = _among(conditions, "status")
-    for field, sign, values in conditions:
-        if field == "error" or (field == "step" and sign == "in" and all(values)):
+    statuses = _allowed_values(conditions, "status")
+    for field, op, values in conditions:
+        if field == "error" or (field == "step" and op == "in" and all(values)):
             possible = _WITH_ERROR if field == "error" else _WITH_STEP
             statuses = {*possible} if statuses is None else statuses & possible
-    names = _among(conditions, "workflow")
+    names = _allowed_values(conditions, "workflow")
     if statuses is not None and (names is None or runs.COMPLETED not in statuses):
         return [keyspace.facet("status", each) for each in sorted(statuses)]
     if names is not None:
@@ -113,7 +115,7 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
         packed = [
             pack(form, floats=True)
             for value in values
-            for form in _forms(value, is_sealed=sealer is not None)
+            for form in _stored_forms(value, is_sealed=sealer is not None)
         ]
     except (RaftoralError, ArithmeticError):
         return None
@@ -122,7 +124,7 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
     return [search.facet(path, data) for data in (*packed, *sealed)]
 
 
-def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
+def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
     """Return every stored value that equals a literal, because an index compares only bytes.
 
     Raises `InvalidInput` if they cannot be enumerated.
@@ -147,12 +149,12 @@ def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
 
 def _decimals(number: Decimal) -> list[Decimal]:
     """Return a number with every count of trailing zeros that can be stored."""
-    sign, digits, exponent = number.as_tuple()
+    op, digits, exponent = number.as_tuple()
     significant = "".join(map(str, digits)).rstrip("0")
     if not significant or len(significant) > EXACT.prec:
         raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
     exponent = int(exponent) + len(digits) - len(significant)
     return [
-        Decimal(f"{'-' * sign}{significant}{'0' * zeros}E{exponent - zeros}")
+        Decimal(f"{'-' * op}{significant}{'0' * zeros}E{exponent - zeros}")
         for zeros in range(EXACT.prec - len(significant) + 1)
     ]

@@ -8,7 +8,12 @@ from typing import Any
 import pytest
 
 from raftoral.ids import Millis
-from raftoral.runtime.monitoring.health import LoggedWarnings, Seen, survives, warnings_of
+from raftoral.runtime.monitoring.health import (
+    ClusterSnapshot,
+    LoggedWarnings,
+    survives,
+    warnings_of,
+)
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from raftoral.storage.disk_space import GIB
 
@@ -34,80 +39,95 @@ EXPIRES = {"certificate_until": NOW + 29 * DAY, "authority_until": NOW + 400 * D
 
 
 @pytest.mark.parametrize(
-    ("seen", "found"),
+    ("cluster", "found"),
     [
-        (Seen(THREE, GROUPS, NOW), []),
+        (ClusterSnapshot(THREE, GROUPS, NOW), []),
         # nodes
-        (Seen([node(1)], [group(0, 1)], NOW), ["note few_nodes"]),
-        (Seen([node(1), node(2)], [group(0, 1, 2)], NOW), ["note few_nodes"]),
+        (ClusterSnapshot([node(1)], [group(0, 1)], NOW), ["note few_nodes"]),
+        (ClusterSnapshot([node(1), node(2)], [group(0, 1, 2)], NOW), ["note few_nodes"]),
         (
-            Seen([node(1), node(2, alive=False)], [group(0, 1, 2)], NOW),
+            ClusterSnapshot([node(1), node(2, alive=False)], [group(0, 1, 2)], NOW),
             ["error no_majority", "warning node_silent 2"],
         ),
-        (Seen([*THREE[:2], DEAD], GROUPS, NOW), ["warning node_silent 3", "warning no_spare"]),
         (
-            Seen([*THREE, node(4, alive=False)], GROUPS, NOW),
+            ClusterSnapshot([*THREE[:2], DEAD], GROUPS, NOW),
+            ["warning node_silent 3", "warning no_spare"],
+        ),
+        (
+            ClusterSnapshot([*THREE, node(4, alive=False)], GROUPS, NOW),
             ["warning node_silent 4"],
         ),
-        (Seen([*THREE, node(4, alive=False, leaving=True)], GROUPS, NOW), []),
-        (Seen([*THREE[:2], replace(DEAD, stopped=True)], GROUPS, NOW), []),
+        (ClusterSnapshot([*THREE, node(4, alive=False, leaving=True)], GROUPS, NOW), []),
+        (ClusterSnapshot([*THREE[:2], replace(DEAD, stopped=True)], GROUPS, NOW), []),
         (
-            Seen([node(1), replace(DEAD, stopped=True)], [group(0, 1, 3)], NOW),
+            ClusterSnapshot([node(1), replace(DEAD, stopped=True)], [group(0, 1, 3)], NOW),
             ["error no_majority"],
         ),
-        (Seen(THREE, [group(0, 1, 2, 3), group(1, 1)], NOW), ["warning no_spare"]),
+        (ClusterSnapshot(THREE, [group(0, 1, 2, 3), group(1, 1)], NOW), ["warning no_spare"]),
         (
-            Seen([node(1), node(2, alive=False), DEAD], GROUPS, NOW, "group 0 has no majority"),
+            ClusterSnapshot(
+                [node(1), node(2, alive=False), DEAD], GROUPS, NOW, "group 0 has no majority"
+            ),
             ["error no_majority", "warning node_silent 2", "warning node_silent 3"],
         ),
-        (Seen(THREE, GROUPS, NOW, "no leader is known for group 1"), ["error waiting"]),
+        (ClusterSnapshot(THREE, GROUPS, NOW, "no leader is known for group 1"), ["error waiting"]),
         # machines
         (
-            Seen([node(1, disk_free=9 * GIB, disk_size=100 * GIB), *THREE[1:]], GROUPS, NOW),
+            ClusterSnapshot(
+                [node(1, disk_free=9 * GIB, disk_size=100 * GIB), *THREE[1:]], GROUPS, NOW
+            ),
             ["warning disk_filling 1"],
         ),
         (
-            Seen([*THREE[:2], node(3, disk_free=1, disk_size=100 * GIB)], GROUPS, NOW),
+            ClusterSnapshot([*THREE[:2], node(3, disk_free=1, disk_size=100 * GIB)], GROUPS, NOW),
             ["error disk_full 3"],
         ),
         (
-            Seen([node(1), node(2, wrong_clock_ms=-60_000), node(3)], GROUPS, NOW),
+            ClusterSnapshot([node(1), node(2, wrong_clock_ms=-60_000), node(3)], GROUPS, NOW),
             ["warning clock_wrong 2"],
         ),
         (
-            Seen([node(1, **EXPIRES), *THREE[1:]], GROUPS, NOW),
+            ClusterSnapshot([node(1, **EXPIRES), *THREE[1:]], GROUPS, NOW),
             ["warning certificate_expires 1"],
         ),
         (
-            Seen([node(1, **EXPIRES | {"certificate_until": NOW}), *THREE[1:]], GROUPS, NOW),
+            ClusterSnapshot(
+                [node(1, **EXPIRES | {"certificate_until": NOW}), *THREE[1:]], GROUPS, NOW
+            ),
             ["error certificate_expires 1"],
         ),
         (
-            Seen([node(n, **EXPIRES | {"authority_until": NOW + DAY}) for n in (1, 2)], [], NOW),
+            ClusterSnapshot(
+                [node(n, **EXPIRES | {"authority_until": NOW + DAY}) for n in (1, 2)], [], NOW
+            ),
             ["warning authority_expires", "note few_nodes"],
         ),
         (
-            Seen([node(n, certificate_until=NOW + 31 * DAY) for n in (1, 2, 3)], GROUPS, NOW),
+            ClusterSnapshot(
+                [node(n, certificate_until=NOW + 31 * DAY) for n in (1, 2, 3)], GROUPS, NOW
+            ),
             [],
         ),
         (
-            Seen([node(1, release="0.2"), node(2, release="0.3"), node(3)], GROUPS, NOW),
+            ClusterSnapshot([node(1, release="0.2"), node(2, release="0.3"), node(3)], GROUPS, NOW),
             ["warning releases_differ"],
         ),
         (
-            Seen(THREE, GROUPS, NOW, upgrade="say `raftoral upgrade --finish`"),
+            ClusterSnapshot(THREE, GROUPS, NOW, upgrade="say `raftoral upgrade --finish`"),
             ["note upgrade_open"],
         ),
         # groups
         (
-            Seen(THREE, [GROUPS[0], group(1, 1, 2, 3, parked_runs=2, difference="odd")], NOW),
+            ClusterSnapshot(
+                THREE, [GROUPS[0], group(1, 1, 2, 3, parked_runs=2, difference="odd")], NOW
+            ),
             ["error state_differs 1", "warning runs_parked"],
         ),
     ],
 )
-def test_each_fact_has_its_warning(seen: Seen, found: list[str]) -> None:
+def test_each_fact_has_its_warning(cluster: ClusterSnapshot, found: list[str]) -> None:
     """Nothing else is warned of, the worst comes first, and each one says what to do."""
-    warnings = warnings_of(seen)
+    warnings = warnings_of(cluster)
     about = [
         f"{w.severity} {w.code}" + "".join(f" {n}" for n in (w.node, w.group) if n is not None)
         for w in warnings
@@ -119,7 +139,7 @@ def test_each_fact_has_its_warning(seen: Seen, found: list[str]) -> None:
 def test_many_groups_are_one_warning() -> None:
     """A cluster with 32 groups and a dead node has two warnings, not 34; they name the node to start."""
     groups = [group(number, 1, 2, 3) for number in range(33)]
-    silent, spare = warnings_of(Seen([*THREE[:2], DEAD], groups, NOW))
+    silent, spare = warnings_of(ClusterSnapshot([*THREE[:2], DEAD], groups, NOW))
     assert silent.text == "node 3 (c) does not answer"
     assert "groups 0, 1, 2, 3, 4 and 28 more can decide nothing" in spare.text
     assert spare.hint.startswith("Start node 3 (c) again")
@@ -131,14 +151,14 @@ def test_a_log_has_each_warning_once_when_it_begins_and_once_when_it_is_over() -
     def disk(text: str) -> WarningView:
         return WarningView("disk_filling", "warning", text, node=1)
 
-    told = LoggedWarnings()
+    logged = LoggedWarnings()
     silent = WarningView("node_silent", "warning", "node 2 does not answer", node=2)
-    assert told.look([disk("9 GB left"), silent]) == ([], [])
-    assert told.look([disk("8 GB left")]) == ([disk("8 GB left")], [])
-    assert told.look([disk("7 GB left")]) == ([], [])
-    assert told.look([]) == ([], [disk("8 GB left")])
-    assert told.look([disk("9 GB left")]) == ([], [])
-    assert told.look([disk("9 GB left")]) == ([disk("9 GB left")], [])
+    assert logged.update([disk("9 GB left"), silent]) == ([], [])
+    assert logged.update([disk("8 GB left")]) == ([disk("8 GB left")], [])
+    assert logged.update([disk("7 GB left")]) == ([], [])
+    assert logged.update([]) == ([], [disk("8 GB left")])
+    assert logged.update([disk("9 GB left")]) == ([], [])
+    assert logged.update([disk("9 GB left")]) == ([disk("9 GB left")], [])
 
 
 FIVE = [*THREE, node(4), node(5)]
@@ -159,11 +179,11 @@ ALL = group(0, 1, 2, 3, 4, 5)
 )
 def test_the_weakest_group_says_how_many_failures_are_survived(nodes, other, failures) -> None:
     """Only voters that are up count, also in group 0."""
-    assert survives(Seen(nodes, [ALL, other], NOW), {}) == failures
+    assert survives(ClusterSnapshot(nodes, [ALL, other], NOW), {}) == failures
 
 
 def test_a_node_that_enters_a_group_counts_the_voters_of_its_leader() -> None:
     """Its own copy has no voters yet, and the group must not be left out for that."""
-    seen = Seen(FIVE, [ALL, group(1, meant=[1, 2, 3, 4, 5])], NOW)
-    assert survives(seen, {1: [2, 3, 4, 5]}) == 1
-    assert survives(seen, {}) == 0
+    cluster = ClusterSnapshot(FIVE, [ALL, group(1, meant=[1, 2, 3, 4, 5])], NOW)
+    assert survives(cluster, {1: [2, 3, 4, 5]}) == 1
+    assert survives(cluster, {}) == 0

@@ -147,7 +147,7 @@ class _Routing:
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftoral.runtime.schedules.firing.PAUSE_S", 0.001)
-    monkeypatch.setattr("raftoral.runtime.schedules.firing.LOOK_S", 0.01)
+    monkeypatch.setattr("raftoral.runtime.schedules.firing.POLL_S", 0.01)
 
 
 def ids(schedule: str, *minutes: int) -> list[RunId]:

@@ -100,7 +100,7 @@ def test_a_filter_reads_only_the_runs_that_it_finds(tmp_path, monkeypatch, is_en
             at = datetime.fromtimestamp(everything[5].started_at / 1000, UTC).isoformat()
             for sign in ("<", "<=", "==", "!=", ">=", ">"):
                 for where in (f'started {sign} "{at}"', f'not started {sign} "{at}"'):
-                    expected = [run.id for run in everything if where_of(where).fits(run, 0)]
+                    expected = [run.id for run in everything if where_of(where).matches(run, 0)]
                     assert [run.id for run in await node.list(where=where)] == expected, where
 
     asyncio.run(main())
