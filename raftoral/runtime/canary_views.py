@@ -80,7 +80,7 @@ def verdict_line(view: ComparisonView) -> str:
     side = "within" if view.verdict == "within" else "beyond"
     line = f"{side} the limit of {view.max_failed:g} %: {failed}"
     if view.verdict == "outage":
-        return f"{line}, but {view.name}@{view.baseline.version} is beyond it too, so there is no rollback"
+        return f"{line}, but {view.name}@{view.baseline.version} exceeds it too, so there is no rollback"
     return f"{line}; it was rolled back" if view.rolled_back else line
 
 
@@ -97,6 +97,8 @@ def pinned_callers(views: Sequence[DefinitionView], name: str) -> Iterator[str]:
             if caller.name == name or (share := shares.get(called, 100)) == 100:
                 continue
             relation = (
-                f"always calls {called}, whatever its share" if share else f"still calls {called}"
+                f"always calls {called}, regardless of its share"
+                if share
+                else f"still calls {called}"
             )
             yield f"{caller.name}@{caller.version} {relation}: deploy a new version of it to change that"

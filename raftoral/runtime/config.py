@@ -116,7 +116,8 @@ class NodeConfig(IgnoredOptions):
         """Raise `UsageError` if an API at ``address`` would be exposed to the network without authentication."""
         if self.trust == "all" and not self.insecure and not is_loopback(split_address(address)[0]):
             raise UsageError(
-                f"with --trust all, everybody who reaches {address} can do everything; add --insecure if only your proxy can"
+                f"with --trust all, anyone who can reach {address} has full access; add --insecure if "
+                "only your proxy can reach it"
             )
 
     @property
@@ -148,8 +149,8 @@ class NodeConfig(IgnoredOptions):
             raise UsageError("--retention and --id-retention must be longer than 0")
         if self.dev and self.join:
             raise UsageError(
-                "a node for development (`dev`) replaces the code of versions, so it never joins a cluster; "
-                "leave `join` out"
+                "a development node (`dev`) replaces the code of deployed versions, so it never "
+                "joins a cluster; remove `join`"
             )
         if self.stop_grace < timedelta(0):
             raise UsageError("--stop-grace must be 0 or longer")
@@ -158,8 +159,8 @@ class NodeConfig(IgnoredOptions):
         lost = self.remove_lost_after
         if lost is not None and lost < LOST_AFTER_MIN:
             raise UsageError(
-                f"--remove-lost-after must be at least {LOST_AFTER_MIN.total_seconds():g} seconds, not "
-                f"{lost.total_seconds():g}: a node that restarts is not lost"
+                f"--remove-lost-after must be at least {LOST_AFTER_MIN.total_seconds():g} seconds, "
+                f"not {lost.total_seconds():g}: a restarting node would be mistaken for a lost one"
             )
         if (
             (self.tls is None or self.tls_mode != "require")
@@ -167,18 +168,18 @@ class NodeConfig(IgnoredOptions):
             and not is_loopback(split_address(self.listen)[0])
         ):
             raise UsageError(
-                f"{self.listen} is not a loopback address, and peers would talk in the clear. "
-                "Give the node a certificate by --tls (see `raftoral certs`), listen on 127.0.0.1, "
-                "or say --insecure if the network is trusted"
+                f"{self.listen} is not a loopback address, and peer traffic would be unencrypted. "
+                "Give the node a certificate with --tls (see `raftoral certs`), listen on 127.0.0.1, "
+                "or pass --insecure if the network is trusted"
             )
         self._check_access()
         return self
 
     def _check_access(self) -> None:
         if self.trust not in ("none", "user", "all"):
-            raise UsageError(f"--trust is none, user or all, not {self.trust!r}")
+            raise UsageError(f"--trust must be none, user or all, not {self.trust!r}")
         if self.tls_mode not in ("accept", "prefer", "require"):
-            raise UsageError(f"--tls-mode is accept, prefer or require, not {self.tls_mode!r}")
+            raise UsageError(f"--tls-mode must be accept, prefer or require, not {self.tls_mode!r}")
         if bool(self.https_cert) != bool(self.https_key) or (
             self.https and not (self.tls or self.https_cert)
         ):
@@ -186,17 +187,17 @@ class NodeConfig(IgnoredOptions):
         for origin in self.origins:
             if not re.fullmatch(r"https?://[^/*]+", origin):
                 raise UsageError(
-                    f"an origin is written like https://ops.example.com, not {origin!r}"
+                    f"an origin must look like https://ops.example.com, not {origin!r}"
                 )
 
     def _check_bootstrap(self, expect: int) -> None:
         if expect < 1 or not self.join:
             raise UsageError(
-                "--expect is the number of nodes that found a cluster, 1 or more, and needs --join with "
-                "the addresses of them all"
+                "--expect is the number of nodes that bootstrap a cluster; it must be 1 or more, and "
+                "needs --join with all their addresses"
             )
         if (ip := ip_of(split_address(self.reachable_at)[0])) is not None and ip.is_unspecified:
             raise UsageError(
-                f"other nodes cannot reach {self.reachable_at}; say --advertise HOST:PORT, another one on "
-                "each node"
+                f"other nodes cannot reach {self.reachable_at}; pass --advertise HOST:PORT, with each "
+                "node's own address"
             )

@@ -135,7 +135,7 @@ class Engine:
         self.incarnation = self._environment.unique()
         self.is_settled = False
         """Whether this node is registered in group 0 and running: startup has finished and shutdown has not started."""
-        self.phase = "this node opens its data"
+        self.phase = "it is opening its data"
         """Describes the current phase of startup or shutdown, for log lines and errors."""
         self._is_stopping = False
         """Whether a graceful stop has started."""
@@ -160,8 +160,8 @@ class Engine:
         tls = Tls(config.tls, datetime.now(UTC), config.tls_mode)
         if config.name not in ("", tls.name):
             raise UsageError(
-                f"the certificate {config.tls.cert} is that of {tls.name!r}, not of {config.name!r}; "
-                "leave --name out, or issue a certificate for that name"
+                f"the certificate {config.tls.cert} belongs to {tls.name!r}, not to {config.name!r}; "
+                "omit --name, or issue a certificate for that name"
             )
         if tls.key_is_open:
             key = config.tls.key
@@ -217,7 +217,7 @@ class Engine:
             self.is_settled, self._is_bootstrapping = True, False
         except asyncio.CancelledError:
             if self._start_task is None:
-                raise NodeStopped("this node was stopped while it started") from None
+                raise NodeStopped("this node was stopped during startup") from None
             raise
         finally:
             self._start_task = None
@@ -229,7 +229,7 @@ class Engine:
         while True:
             await asyncio.sleep(LOG_WAITING_EVERY_S)
             if (reason := self.waiting) != logged:
-                log.warning("this node waits: %s", reason)
+                log.warning("this node is waiting: %s", reason)
                 logged = reason
 
     @property
@@ -263,8 +263,9 @@ class Engine:
                 raise UsageError(_removed_message(identity))
             if self.config.tls is not None and identity.name != self.config.name:
                 raise UsageError(
-                    f"the data folder {self.config.data} is that of node {identity.name!r}, but the "
-                    f"certificate is that of {self.config.name!r}; give each node its own of both"
+                    f"the data folder {self.config.data} belongs to node {identity.name!r}, but the "
+                    f"certificate belongs to {self.config.name!r}; give each node its own folder and "
+                    "certificate"
                 )
             if self.config.join:
                 await joining.check_same_cluster(identity, self._seeds, self.config)
@@ -272,8 +273,8 @@ class Engine:
                 return joining.Membership(identity, {})
             if not self.config.join:
                 raise UsageError(
-                    f"the node in {self.config.data} had not heard from its cluster when it was "
-                    "stopped, so it does not know the others yet; start it with --join once more"
+                    f"the node in {self.config.data} was stopped before it had finished joining its "
+                    "cluster, so it has no peer addresses; start it with --join again"
                 )
             # Joining again with the stored nonce returns the same id, and the peers' addresses.
         if self.config.join:
@@ -388,7 +389,7 @@ class Engine:
         )
 
     async def _register(self, identity: Identity) -> None:
-        self.phase = "the cluster does not know yet that it is here"
+        self.phase = "it is registering with the cluster"
         await settle_in(self.host, identity, self.config, len(self.executors))
         if self._is_bootstrapping:
             await until_copied(self.host, cast("int", self.config.expect), self._set_phase)
@@ -573,7 +574,7 @@ class Engine:
             message = ". ".join(filter(None, (each.text, each.hint)))
             log.log(levels[each.severity], "%s [%s]", message, each.code)
         for each in resolved:
-            log.info("this is over: %s [%s]", each.text, each.code)
+            log.info("resolved: %s [%s]", each.text, each.code)
 
     def _every(self, seconds: float, work: Any) -> None:
         async def repeat() -> None:
@@ -583,7 +584,7 @@ class Engine:
                 except Exception as error:
                     # A node that continued without this task would look healthy but never take over runs.
                     trace = None if isinstance(error, RaftoralError) else error
-                    log.critical("this node stops: %s", error, exc_info=trace)
+                    log.critical("this node is stopping: %s", error, exc_info=trace)
                     self.host.stop()
                     self._fail(error)
                     return
@@ -606,7 +607,10 @@ class Engine:
         if is_only_node and not any(each.under_way() for each in self.executors.values()):
             return
         linger_s = LINGER_S if is_only_node or is_exiting() else math.inf
-        self.is_settled, self.phase = False, "it stops, and gives its runs to other nodes"
+        self.is_settled, self.phase = (
+            False,
+            "it is stopping and handing its runs over to other nodes",
+        )
         self._is_stopping = True
         grace_s = self.config.stop_grace.total_seconds()
         self._wind_down_task = asyncio.current_task()
@@ -680,7 +684,10 @@ class Engine:
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await self.services.removal.ask(self.node)
         except (RaftoralError, TimeoutError) as error:
-            log.warning("the others will miss this node for a minute, then forget it: %s", error)
+            log.warning(
+                "this node could not leave the cluster; its peers will remove it after a minute: %s",
+                error,
+            )
         else:
             log.info("this node has no data folder, so it has left the cluster")
 
@@ -689,12 +696,12 @@ def _renew_certificate(tls: Tls) -> None:
     try:
         tls.renew(datetime.now(UTC))
     except UsageError as error:
-        log.warning("this node goes on with its old certificate: %s", error)
+        log.warning("this node keeps using its old certificate: %s", error)
 
 
 def _removed_message(identity: Identity) -> str:
     return (
-        f"node {identity.node} ({identity.name}) was removed from cluster {identity.cluster}, which "
-        "goes on without it; its data folder is of no more use. To join as a new node, start with "
-        "--join and an empty --data folder"
+        f"node {identity.node} ({identity.name}) was removed from cluster {identity.cluster}, and its "
+        "data folder can no longer be used. To join as a new node, start with --join and an empty "
+        "--data folder"
     )

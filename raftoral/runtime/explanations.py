@@ -43,19 +43,27 @@ def why(run: RunView, now: int) -> Why:
     if run.ended:
         return _explain_ended(run, f"{took(now - (run.ended_at or now))} ago")
     if run.status == "parked" and not run.owner:
-        return Why("parked", "No node can run it", run.reason, "It goes on by itself once one can.")
+        return Why(
+            "parked",
+            "No node can run it",
+            run.reason,
+            "It continues automatically as soon as a node can.",
+        )
     if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
         then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."
         return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":
-        then = "Nothing is undone. It waits until you correct its code, resume it or cancel it."
+        then = "Nothing is compensated. It stays parked until you fix its code, resume it or cancel it."
         return Why("parked", "It is parked", run.reason, then)
     if run.queue:
         return Why(
-            "running", f"It waits in queue {run.queue}", "", "It begins when it is its turn."
+            "running",
+            f"It is waiting in queue {run.queue}",
+            "",
+            "It starts when the queue admits it.",
         )
     if run.status == "paused":
-        return Why("paused", "It is paused", run.reason, "No step begins until you resume it.")
+        return Why("paused", "It is paused", run.reason, "No step starts until you resume it.")
     if run.reason or not run.standing:
         return Why("running", "It is running", run.reason or run.waiting_for)
     return _explain_waiting(run.standing, now)
@@ -70,12 +78,12 @@ def _explain_ended(run: RunView, ago: str) -> Why:
         return Why("ended", f"It was {run.status}", message, f"It ended {ago}.")
     message = f"{message} {fields_text(run.error.details)}".strip()
     if run.declared:
-        then = "The workflow declares this error, so nobody has to look."
+        then = "The workflow declares this error, so it needs no attention."
         return Why("ended", f"It ended with {name}", message, then)
     title = "It failed"
     for step in run.standing:
         title = f"{step.name} failed" + (f" {step.attempt:,} times" if step.attempt > 1 else "")
-    then = f"It gave up {ago}, and stays failed until you retry it."
+    then = f"It failed {ago}, and stays failed until you retry it."
     return Why("failed", title, _joined(name, message), then)
 
 
@@ -83,25 +91,27 @@ def _explain_waiting(steps: list[StandingView], now: int) -> Why:
     if signals := awaited(steps):
         names = " or ".join(dict.fromkeys(each.name for each in signals))
         due = min((each.due for each in steps if each.due), default=0)
-        end = f"Without an answer it stops waiting in {took(due - now)}."
-        then = f"It has waited for {took(now - signals[0].since)}. {end if due else 'There is no time limit.'}"
-        return Why("waits", f"It waits for the signal {names}", "", then)
+        end = f"The wait times out in {took(due - now)}."
+        then = f"It has been waiting for {took(now - signals[0].since)}. {end if due else 'There is no time limit.'}"
+        return Why("waits", f"It is waiting for the signal {names}", "", then)
     step = max(steps, key=lambda each: (each.attempt, each.kind == "call"))
-    since = f"The step began {took(now - step.since)} ago."
+    since = f"The step started {took(now - step.since)} ago."
     if step.error:
         of = f" of {step.of:,}" if step.of else ""
-        when = f"begins in {took(step.due - now)}" if step.due > now else "is running"
+        when = f"starts in {took(step.due - now)}" if step.due > now else "is running"
         title = f"Attempt {step.attempt:,}{of} of {step.name} {when}"
-        then = f"{since} It is tried again by itself."
+        then = f"{since} It is retried automatically."
         kind = "failing" if failing(steps) else "running"
         return Why(kind, title, _joined(step.error, step.message), then)
     title = {
-        "compute": f"{step.name} {f'waits in queue {step.queue}' if step.queue else 'is running'}",
-        "call": f"It waits for a run of {step.name}",
-        "sleep": "It sleeps",
-    }.get(step.kind, f"It waits for the {step.kind} {step.name}")
-    others = ", beside other steps" * (sum(each.kind in ("compute", "call") for each in steps) > 1)
-    end = f" It goes on in {took(step.due - now)} at the latest." * (step.due > now)
+        "compute": f"{step.name} {f'is waiting in queue {step.queue}' if step.queue else 'is running'}",
+        "call": f"It is waiting for a run of {step.name}",
+        "sleep": "It is sleeping",
+    }.get(step.kind, f"It is waiting for the {step.kind} {step.name}")
+    others = ", in parallel with other steps" * (
+        sum(each.kind in ("compute", "call") for each in steps) > 1
+    )
+    end = f" It continues in {took(step.due - now)} at the latest." * (step.due > now)
     return Why("running", title + others, "", since + end)
 
 
@@ -137,12 +147,12 @@ def headline(view: AttentionView) -> str:
     """Return a summary of how many causes need attention."""
     number = len(view.causes)
     things = "1 thing needs" if number == 1 else f"{'More than ' * view.more}{number} things need"
-    parts = [f"{things} a person"] * bool(number)
+    parts = [f"{things} attention"] * bool(number)
     if view.silent:
         parts.append(
-            f"No answer from node {', '.join(map(str, view.silent))}, so runs may be missing here"
+            f"No response from node {', '.join(map(str, view.silent))}, so runs may be missing here"
         )
-    return ". ".join(parts) or "Nothing needs a person"
+    return ". ".join(parts) or "Nothing needs attention"
 
 
 def took(ms: int) -> str:

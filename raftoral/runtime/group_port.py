@@ -50,7 +50,7 @@ class GroupPort:
     ) -> None:
         """Propose a command to the group, and pass the result or error to the callback."""
         if self._is_full():
-            on_result(ProposalDropped("the disks of the group are full; this is tried again"))
+            on_result(ProposalDropped("the group's disks are full; the command will be retried"))
             return
         self._host.submit(
             self._group, command, self._timeout_s, _TimedCallback(self, on_result), quiet

@@ -48,7 +48,7 @@ async def migrate_in_thread(path: str, claim: Claim, report: Callable[[str], Non
 
     def progress(text: str) -> None:
         if stopping.is_set():
-            raise NodeStopped("this node was stopped while it migrated its data folder")
+            raise NodeStopped("this node was stopped while migrating its data folder")
         report(text)
 
     work = asyncio.get_running_loop().run_in_executor(None, migrate, path, claim, progress)
@@ -80,13 +80,15 @@ def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: N
         kept = legacy.finish(folder)
     except (OSError, StorageFailed) as error:
         raise StorageFailed(
-            f"cannot migrate {path}: {error}. No data is lost. The migration needs room for a "
-            "second copy of the folder; start the node again when the disk has it"
+            f"cannot migrate {path}: {error}. No data is lost. The migration needs disk space for a "
+            "second copy of the folder; free some and start the node again"
         ) from error
     except CorruptionError as error:
         raise CorruptionError(f"cannot migrate {path}, which is unchanged: {error}") from error
     log.warning(
-        "%s is migrated. The original is in %s; delete that once you will not go back", path, kept
+        "%s has been migrated. The original is in %s; delete it once you are sure that you will not downgrade",
+        path,
+        kept,
     )
 
 
@@ -120,7 +122,7 @@ class _Progress:
         self._logged_at = monotonic()
 
     def batch_written(self) -> None:
-        self._report("it migrates its data folder")
+        self._report("it is migrating its data folder")
         if monotonic() - self._logged_at >= LOG_EVERY_S:
             self.log()
 

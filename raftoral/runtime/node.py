@@ -134,7 +134,7 @@ class Node(Calls):
         config: NodeConfig | None = None,
     ) -> None:
         if role not in (None, "server", "client"):
-            raise UsageError(f'role is "server" or "client", not {role!r:.40}')
+            raise UsageError(f'role must be "server" or "client", not {role!r:.40}')
         self.role = role
         self.registry = registry if registry is not None else Registry()
         self.config = config or NodeConfig(
@@ -207,8 +207,9 @@ class Node(Calls):
             )
         if MAIN in sys.modules:
             raise UsageError(
-                "this script starts a node when it is imported. Its activities with `process=True`, and the replays "
-                'of the console, run in other processes, which import it: put what starts the node behind `if __name__ == "__main__":`'
+                "this script starts a node when it is imported. Activities with `process=True` and "
+                "the console's replays run in other processes, which import the script: start the "
+                'node under `if __name__ == "__main__":`'
             )
         if self._process == os.getpid():
             raise UsageError("this node is already started")
@@ -344,7 +345,7 @@ class Node(Calls):
                 failure = await self.failed()
         except TimeoutError:
             raise Unavailable(
-                f"this node has not left within {timeout:g} s; it continues to leave, see `nodes`"
+                f"this node has not left within {timeout:g} s; its removal continues, see `nodes`"
             ) from None
         if not isinstance(failure, NodeRemoved):
             raise failure

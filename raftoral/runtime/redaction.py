@@ -143,14 +143,14 @@ def _definition(view: DefinitionView) -> DefinitionView:
 
 @restate.register
 def _warning(view: WarningView) -> WarningView:
-    return replace(view, text=f"run {view.run} stops on this node") if view.run else view
+    return replace(view, text=f"run {view.run} is stuck on this node") if view.run else view
 
 
 _REPLAY_FAULTS: Final = {
     "encrypted": "The run is encrypted, and this node does not have its keys",
     "no_code": "This node cannot load the deployed code",
-    "raised": "The replay has failed",
-    "diverged": "The code leaves the history",
+    "raised": "The replay failed",
+    "diverged": "The code diverges from the history",
 }
 
 

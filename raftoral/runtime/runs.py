@@ -116,7 +116,7 @@ def result_in(view: RunView, kind: Any, timeout: float | None) -> Any:
     if view.status == "parked":
         raise RunParked(f"run {view.id} is parked").quoting(view.reason)
     if not view.ended:
-        raise TimeoutError(f"run {view.id} has not ended within {timeout} s; it goes on")
+        raise TimeoutError(f"run {view.id} has not ended within {timeout} s; it continues")
     if view.error is not None:
         error = view.error
         raise WorkflowFailed(

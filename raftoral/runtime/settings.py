@@ -93,12 +93,12 @@ def _http(given: Any) -> str:
     return _text(given) if _text(given).startswith("unix:/") else _address(given)
 
 
-TEXT: Final = Kind("a text", "TEXT", _text)
-TEXTS: Final = Kind("a list of texts, or one with commas", "HOST:PORT", _texts)
+TEXT: Final = Kind("a string", "TEXT", _text)
+TEXTS: Final = Kind("a list of strings, or a comma-separated string", "HOST:PORT", _texts)
 FLAG: Final = Kind("true or false", "", _flag)
-COUNT: Final = Kind("a whole number from 1 on", "NUMBER", _count)
+COUNT: Final = Kind("a whole number, 1 or more", "NUMBER", _count)
 SECONDS: Final = Kind("a number of seconds, 0 or more", "SECONDS", _seconds)
-SPAN: Final = Kind("a time such as 12h or 7d", "SPAN", _span)
+SPAN: Final = Kind("a duration such as 12h or 7d", "SPAN", _span)
 ADDRESS: Final = Kind("HOST:PORT, such as 127.0.0.1:7400", "HOST:PORT", _address)
 HTTP_ADDRESS: Final = Kind("HOST:PORT, such as 127.0.0.1:7480, or unix:/PATH", "HOST:PORT", _http)
 PATH: Final = TEXT._replace(metavar="PATH")
@@ -163,8 +163,8 @@ SETTINGS: Final = (
         "join",
         TEXTS,
         None,
-        "The nodes of the cluster (repeatable, or separated by commas), or a DNS name that stands for all of "
-        "them; the same for every node.",
+        "The nodes of the cluster (repeatable, or separated by commas), or a DNS name that resolves "
+        "to all of them; the same for every node.",
     ),
     Setting(
         "expect",
@@ -218,7 +218,7 @@ SETTINGS: Final = (
         "plain_cells",
         TEXTS._replace(metavar="CELL"),
         None,
-        "Searchable cells that are not encrypted; the same on every node.",
+        "Searchable checkpoints that are not encrypted; the same on every node.",
     ),
     Setting("insecure", FLAG, False, "Allow unencrypted connections to other machines."),
     Setting(
@@ -300,7 +300,7 @@ def _read(setting: Setting, value: Any, label: str, source: str) -> Found:
     try:
         return Found(setting, setting.kind.read(value), source)
     except (ValueError, TypeError, OverflowError):
-        raise UsageError(f"{label} is {setting.kind.what}, not {value!r:.100}") from None
+        raise UsageError(f"{label} must be {setting.kind.what}, not {value!r:.100}") from None
 
 
 def _load_file(path: Path) -> dict[str, object]:
@@ -328,7 +328,7 @@ def _load_file(path: Path) -> dict[str, object]:
             suggestion = "".join(
                 f"; did you mean {each}?" for each in get_close_matches(key, names, 1)
             )
-            raise UsageError(f"{path} has {key!r:.60}, which is no setting{suggestion}")
+            raise UsageError(f"{path} has an unknown setting {key!r:.60}{suggestion}")
     return table
 
 
@@ -351,9 +351,9 @@ def arguments(resolved: list[Found]) -> dict[str, Any]:
     files = {name: values.pop(name) for name in ("ca", "cert", "key") if name in values}
     if files:
         if "tls" in values:
-            raise UsageError("say either --tls DIR, or --ca, --cert and --key")
+            raise UsageError("pass either --tls DIR, or --ca, --cert and --key")
         if len(files) < 3:
-            raise UsageError("--ca, --cert and --key go together")
+            raise UsageError("--ca, --cert and --key must be given together")
         from raftoral.security.tls import TlsFiles
 
         values["tls"] = TlsFiles(**files)

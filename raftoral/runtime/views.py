@@ -377,9 +377,9 @@ class CheckView:
     @property
     def summary(self) -> str:
         """A description of the replayed runs and the result."""
-        one = self.runs == 1
-        which = f"{self.runs} run{'s' * (not one)} of version {self.version}, {self.events} events"
-        result = f"fit{'s' * one}" if self.fits else f"do{'es' * one} not fit"
+        runs = f"{self.runs} run{'s' * (self.runs != 1)}"
+        which = f"{runs} of version {self.version}, {self.events} events"
+        result = "compatible" if self.fits else "incompatible"
         return ": ".join(filter(None, (f"{which}, such as {self.example}", result, self.misfit)))
 
     @property

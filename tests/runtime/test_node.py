@@ -128,7 +128,7 @@ def test_a_node_that_crashed_while_joining_joins_again_under_the_same_id(
         async with Node(_registry(), data=tmp_path / "a", listen=address) as first:
             await asyncio.to_thread(_crash_while_joining, folder, (await first.status()).cluster)
             lost = Node(_registry(), data=folder, listen=f"127.0.0.1:{free_port()}")
-            with pytest.raises(UsageError, match="start it with --join once more"):
+            with pytest.raises(UsageError, match="start it with --join again"):
                 await lost.start()
             async with Node(
                 _registry(), data=folder, listen=f"127.0.0.1:{free_port()}", join=[address]
@@ -263,7 +263,7 @@ def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: 
             assert (await fourth.show("p-3")).result == {"amount": amount, "note": "x" * 150_000}
             assert await fourth.list() == await first.list()
             assert (await fourth.history("p-3")).sha256 == (await first.history("p-3")).sha256
-            with pytest.raises(UsageError, match="no member of group 1"):
+            with pytest.raises(UsageError, match="not a member of group 1"):
                 await fourth.history("p-3", local=True)
 
     asyncio.run(main())
@@ -386,11 +386,13 @@ def test_nobody_answers_a_dead_seed(
         with pytest.raises(Unavailable, match=r"is starting: no node .* answers \(127\.0\.0\.1:1 "):
             await node.status()
         await node.stop()
-        with pytest.raises(NodeStopped, match="stopped while it started"):
+        with pytest.raises(NodeStopped, match="stopped during startup"):
             await starting
 
     asyncio.run(main())
-    told = [each.getMessage() for each in caplog.records if "this node waits" in each.getMessage()]
+    told = [
+        each.getMessage() for each in caplog.records if "this node is waiting" in each.getMessage()
+    ]
     assert len(told) == 1
 
 

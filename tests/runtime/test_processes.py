@@ -179,7 +179,7 @@ def test_a_removed_node_leaves_though_the_leaders_are_killed_in_the_middle(tmp_p
         assert [node["id"] for node in cluster.get(asked, "/v1/nodes")["nodes"]] == staying
         leaver.start()
         assert leaver.process.wait(timeout=20) == 2
-        assert "its data folder is of no more use" in leaver.log.read_text()
+        assert "its data folder can no longer be used" in leaver.log.read_text()
 
 
 @pytest.mark.long

@@ -81,13 +81,21 @@ def test_the_defaults_are_those_of_a_node() -> None:
 @pytest.mark.parametrize(
     ("variable", "text", "said"),
     [
-        ("STOP_GRACE", "soon", "RAFTORAL_STOP_GRACE is a number of seconds, 0 or more, not 'soon'"),
-        ("EXPECT", "0", "RAFTORAL_EXPECT is a whole number from 1 on, not '0'"),
-        ("INSECURE", "maybe", "RAFTORAL_INSECURE is true or false, not 'maybe'"),
-        ("LISTEN", "here", "RAFTORAL_LISTEN is HOST:PORT, such as 127.0.0.1:7400, not 'here'"),
-        ("RETENTION", "7 years", "RAFTORAL_RETENTION is a time such as 12h or 7d, not '7 years'"),
+        (
+            "STOP_GRACE",
+            "soon",
+            "RAFTORAL_STOP_GRACE must be a number of seconds, 0 or more, not 'soon'",
+        ),
+        ("EXPECT", "0", "RAFTORAL_EXPECT must be a whole number, 1 or more, not '0'"),
+        ("INSECURE", "maybe", "RAFTORAL_INSECURE must be true or false, not 'maybe'"),
+        ("LISTEN", "here", "RAFTORAL_LISTEN must be HOST:PORT, such as 127.0.0.1:7400, not 'here'"),
+        (
+            "RETENTION",
+            "7 years",
+            "RAFTORAL_RETENTION must be a duration such as 12h or 7d, not '7 years'",
+        ),
         ("CONFIG", "/no/such", "cannot read the settings in /no/such: No such file or directory"),
-        ("KEY", "node.key", "--ca, --cert and --key go together"),
+        ("KEY", "node.key", "--ca, --cert and --key must be given together"),
     ],
 )
 def test_a_value_that_cannot_be_used_is_named(variable: str, text: str, said: str) -> None:
@@ -99,10 +107,13 @@ def test_a_value_that_cannot_be_used_is_named(variable: str, text: str, said: st
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("stopgrace = 3", "has 'stopgrace', which is no setting; did you mean stop_grace?"),
-        ("stop_grace = '3 s'", "stop_grace in FILE is a number of seconds, 0 or more, not '3 s'"),
-        ("listen = 7400", "listen in FILE is HOST:PORT, such as 127.0.0.1:7400, not 7400"),
-        ("expect = true", "expect in FILE is a whole number from 1 on, not True"),
+        ("stopgrace = 3", "has an unknown setting 'stopgrace'; did you mean stop_grace?"),
+        (
+            "stop_grace = '3 s'",
+            "stop_grace in FILE must be a number of seconds, 0 or more, not '3 s'",
+        ),
+        ("listen = 7400", "listen in FILE must be HOST:PORT, such as 127.0.0.1:7400, not 7400"),
+        ("expect = true", "expect in FILE must be a whole number, 1 or more, not True"),
         ("listen", "is not a TOML file: "),
     ],
 )

@@ -61,7 +61,7 @@ def test_a_move_waits_for_a_long_attempt_and_names_its_run():
     assert moved[0][0] == "ok"
     views = cluster.ask(spare, lambda engine: engine.view())
     cluster.until(lambda: bool(views))
-    assert f"node {owner.id} waits for the activities of run r" in views[0].plan.splitlines()
+    assert f"node {owner.id} is waiting for the activities of run r" in views[0].plan.splitlines()
     assert numbers(cluster, 20) == [1]
     cluster.until(lambda: owner.member(gid) is None)
 

@@ -66,7 +66,7 @@ class DefinitionService:
         if any(each.severity == "error" for each in compiled.diagnostics):
             raise DefinitionRefused(render_all(compiled.diagnostics, Source(path, text)))
         if not compiled.units:
-            raise DefinitionRefused(f"{path} holds no workflow, so there is nothing to deploy")
+            raise DefinitionRefused(f"{path} contains no workflow, so there is nothing to deploy")
         return await self._deploy_all(
             list(map(rwf_definition, compiled.units)), [], "", "", (), share
         )
@@ -136,7 +136,7 @@ class DefinitionService:
             for node, reason in nodes.items():
                 if not is_mismatch(reason):
                     continue
-                text = f"{each} does not fit the activities of node {node}: {reason}"
+                text = f"{each} does not match the activities of node {node}: {reason}"
                 deployed = catalog.find(self._routing.topology, each.name, each.version)
                 if self._edits is None and (
                     deployed is None or deployed.meaning_hash != each.meaning_hash
@@ -180,7 +180,8 @@ class DefinitionService:
         self._routing.check_room(MANAGEMENT)
         if share != ALL and not self._routing.supports("rollback"):
             raise DefinitionRefused(
-                "a deploy to a share needs the end of the upgrade: `raftoral upgrade` shows what is missing"
+                "deploying to a share of new runs needs the upgrade to be finished: `raftoral "
+                "upgrade` shows what is missing"
             )
         definitions = [*map(self._as_deployed, definitions)]
         await self._check_activity_signatures(definitions)
@@ -192,8 +193,8 @@ class DefinitionService:
         encoded = [each.encode() for each in definitions]
         if sum(map(len, encoded)) > DEPLOY_BYTES_MAX:
             raise LimitExceeded(
-                f"one deploy takes at most {DEPLOY_BYTES_MAX // 2**20} MiB of definitions; deploy these "
-                "files in several steps"
+                f"one deploy can contain at most {DEPLOY_BYTES_MAX // 2**20} MiB of definitions; "
+                "deploy these files in several steps"
             )
         edited = await self._apply_edits(definitions)
         command = DeployAll(
@@ -302,14 +303,19 @@ def _unknown_message(reader: Reader, name: str, version: int | None) -> str:
         newest = max(each.version for each in definitions if each.name == name)
         if version is None and catalog.standing(reader, name, newest).state == catalog.DRAFT:
             return (
-                f"{name} version {newest} is a draft: new runs can begin once two nodes of each group have "
-                "its code. `raftoral nodes` shows which lack it"
+                f"{name} version {newest} is a draft: new runs can start once two nodes of each group "
+                "have its code. `raftoral nodes` shows which nodes lack it"
             )
         if version is None:
             return (
-                f"no version of workflow {name} is active, so it takes no new runs. To change that: "
-                f"`raftoral versions activate {name}@{newest}`"
+                f"no version of workflow {name} is active, so it accepts no new runs. To activate "
+                f"one: `raftoral versions activate {name}@{newest}`"
             )
         return f"workflow {name} has no version {version}; the newest is {newest}"
-    deployed = f"deployed are: {', '.join(names[:10])}" if names else "nothing is deployed yet"
-    return f"no workflow is called {name!r}; {deployed}. Deploy it with `raftoral deploy FILE`, or give it to a node in its Registry"
+    deployed = (
+        f"deployed workflows: {', '.join(names[:10])}" if names else "nothing is deployed yet"
+    )
+    return (
+        f"no workflow is called {name!r}; {deployed}. Deploy it with `raftoral deploy FILE`, or add it to "
+        "a node's Registry"
+    )

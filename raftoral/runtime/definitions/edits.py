@@ -50,7 +50,9 @@ class Edit(NamedTuple):
                 len(self.incompatible) > LISTED_RUNS_MAX
             )
             outcome = (
-                "keep the old code" if self.old.kind == "rwf" else "wait for code that fits them"
+                "keep the old code"
+                if self.old.kind == "rwf"
+                else "are parked until the code is compatible"
             )
             text += f"; live runs that {outcome}: {listed}"
         log.log(logging.WARNING if self.incompatible else logging.INFO, "%s", text)

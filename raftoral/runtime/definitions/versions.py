@@ -164,8 +164,8 @@ class Versions:
             if runs:
                 ids = ", ".join(run.id for run in runs)
                 raise DefinitionRefused(
-                    f"{name} version {version} has runs whose histories need it, for example {ids}. Remove it "
-                    "once they are forgotten; `raftoral list` shows them all"
+                    f"{name} version {version} has runs whose histories need it, for example {ids}. "
+                    "Remove it after their retention time; `raftoral list` shows them all"
                 )
         command = SetStanding(
             name, version, state, by, note, share.percent, [*share.limit]

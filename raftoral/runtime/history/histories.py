@@ -82,7 +82,7 @@ class Histories:
         if not self._routing.is_here(group):
             if local:
                 raise UsageError(
-                    f"this node is no member of group {group}, so it keeps no history of {run_id}"
+                    f"this node is not a member of group {group}, so it keeps no history of {run_id}"
                 )
             return await self._fetch_history(group, checked_id, generation)
         if local:
@@ -94,7 +94,7 @@ class Histories:
         state = self._routing.state(group)
         events = [*map(without_secrets, _events(state, run, generation))]
         started = decode(events[0])
-        assert isinstance(started, RunStarted), "a history begins with the start"
+        assert isinstance(started, RunStarted), "a history starts with RunStarted"
         # The run may have been migrated to other code since it started.
         code = run if generation in (None, run.generation) else started
         return self._with_source(
@@ -198,7 +198,7 @@ class Histories:
             return steps if steps.events or steps.complete else None
 
         result = await self._subscriptions.until(topic, poll)
-        assert result is not None, "there is no limit of time"
+        assert result is not None, "there is no timeout"
         return result
 
     async def public_page(
@@ -237,8 +237,8 @@ def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
     events = runs.history(state, run.id, generation=generation)
     if not events:
         raise ResultExpired(
-            f"the history of generation {generation} of run {run.id} was removed after its time; the "
-            f"oldest that is there is that of generation {runs.oldest_generation(state, run)}"
+            f"the history of generation {generation} of run {run.id} was deleted after its retention "
+            f"time; the oldest remaining is generation {runs.oldest_generation(state, run)}"
         )
     return events
 

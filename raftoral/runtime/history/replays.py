@@ -64,7 +64,7 @@ class Replays:
         last = last or first
         if not 0 < first <= last < first + WINDOW_MAX:
             raise InvalidInput(
-                f"ask for 1 to {WINDOW_MAX} events, counted from 1, not {first} to {last}"
+                f"request 1 to {WINDOW_MAX} events, counted from 1, not {first} to {last}"
             )
         definition = await self._definitions.find(run.name, run.version)
         key = [str(definition), run.id, run.generation, run.started_at]
@@ -76,7 +76,7 @@ class Replays:
                     GroupId(run.group), RunId(run.id), run.generation, loaded
                 )
                 if steps.generation != run.generation or not steps.events:
-                    raise Unavailable(f"run {run_id} has just begun again; try again")
+                    raise Unavailable(f"run {run_id} has just started a new generation; try again")
                 (loaded,) = unpack_record(
                     await process.request("extend", steps.events, steps.times)
                 )
@@ -86,7 +86,7 @@ class Replays:
     def _process_for(self, definition: Definition) -> _Process:
         """Return a process with ``definition`` loaded. Changed code needs a new process, as modules import once."""
         if self._closed:
-            raise NodeStopped("this node stops; ask another one")
+            raise NodeStopped("this node is stopping; use another node")
         name, process = str(definition), self._process
         if process is not None and (
             process.has_exited or process.definitions.get(name, definition) != definition
@@ -171,7 +171,7 @@ class _Process:
             ) from None
         except OSError:
             self.close()
-            raise Unavailable("the process for replays has ended; try again") from None
+            raise Unavailable("the replay process has exited; try again") from None
 
     async def _read(self, count: int) -> bytes:
         data = bytearray()

@@ -86,7 +86,7 @@ class EndedRunReporter:
     def _drop(self, reason: str) -> None:
         if self._pending:
             log.warning(
-                "the interceptors %s: %d ended runs are not given to them here",
+                "the interceptors %s: %d ended runs were not reported to them on this node",
                 reason,
                 len(self._pending),
             )
@@ -103,7 +103,7 @@ class EndedRunReporter:
                     await asyncio.to_thread(each.ended, history)
                 except Exception:
                     log.exception(
-                        "%s.ended fails", type(each).__name__, extra={"run": ended.run_id}
+                        "%s.ended failed", type(each).__name__, extra={"run": ended.run_id}
                     )
 
     async def drain(self) -> None:

@@ -88,10 +88,10 @@ def read_rhx(data: bytes) -> HistoryView:
     try:
         record = unpack_record(data) if b"rhx" in data[:8] else []
     except CorruptionError:
-        raise CorruptionError("the export is cut off or damaged; export the run again") from None
+        raise CorruptionError("the export is truncated or damaged; export the run again") from None
     match record:
         case ["rhx", int(number), *_] if number != FORMAT:
-            raise CorruptionError(f"the export has format {number}; this version reads {FORMAT}")
+            raise CorruptionError(f"the export has format {number}; this release reads {FORMAT}")
         case ["rhx", _, *values] if len(values) == FIELDS_MIN - 1:
             values.insert(NAMES.index("times"), [])
             return _upgraded(_checked(values))

@@ -35,7 +35,7 @@ async def handover_delays(engine: Observed) -> list[str]:
         return []
     responses = await routing.ask_all("node.busy", partial(serve_busy, engine), [])
     return [
-        f"node {node} waits for the activities of {'run' if count == 1 else f'{count:,} runs:'} "
+        f"node {node} is waiting for the activities of {'run' if count == 1 else f'{count:,} runs:'} "
         + ", ".join([*run_ids, "..."] if count > len(run_ids) else run_ids)
         for node, (count, *run_ids) in sorted(responses.items())
         if count

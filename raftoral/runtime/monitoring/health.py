@@ -58,17 +58,16 @@ def _majorities(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         yield WarningView(
             "no_majority",
             "error",
-            f"{_groups(lost)} can decide nothing, since most of their nodes do not answer: "
-            f"{_names(missing)}",
-            "Start these nodes again. If their disks are lost for ever, `raftoral recover` goes on with "
-            "what is left",
+            f"{_groups(lost)} cannot commit, because a majority of the voters is not responding: {_names(missing)}",
+            "Restart these nodes. If their disks are permanently lost, `raftoral recover` rebuilds "
+            "the cluster from the remaining data",
         )
     elif cluster.waiting:
         yield WarningView(
             "waiting",
             "error",
             f"this node cannot serve requests yet: {cluster.waiting}",
-            "This should pass within seconds; if it does not, see the logs of the nodes",
+            "This should resolve within seconds; if it does not, check the nodes' logs",
         )
 
 
@@ -78,9 +77,8 @@ def _unresponsive_nodes(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             yield WarningView(
                 "node_silent",
                 "warning",
-                f"{_name(node)} does not answer",
-                f"Start it again. If it is lost for ever, say `raftoral nodes remove {node.id}` and let a "
-                "new node join",
+                f"{_name(node)} is not responding",
+                f"Restart it. If it is permanently lost, run `raftoral nodes remove {node.id}` and add a new node",
                 node=node.id,
             )
 
@@ -92,10 +90,10 @@ def _spares(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         yield WarningView(
             "few_nodes",
             "note",
-            "the cluster has one node, so it stops with that node"
+            "the cluster has one node, so it stops if that node fails"
             if len(staying) == 1
             else "the cluster has two nodes, and needs both of them",
-            "This is fine to try things out. Three nodes go on when one fails: start more with "
+            "This is fine for trying things out. Three nodes survive one failure: start more with "
             f"`raftoral start --join {staying[0].address}`",
         )
         return
@@ -106,11 +104,11 @@ def _spares(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         yield WarningView(
             "no_spare",
             "warning",
-            f"if one more node fails, {_groups(at_risk)} can decide nothing",
-            f"Start {_names(unresponsive)} again, or remove it and let a new node join"
+            f"if one more node fails, {_groups(at_risk)} will have no majority",
+            f"Restart {_names(unresponsive)}, or remove it and add a new node"
             if unresponsive
             else "Each group needs three nodes with a data folder. If there are three, `raftoral groups "
-            "--why` shows what still moves",
+            "--why` shows the pending moves",
         )
 
 
@@ -123,8 +121,8 @@ def _replicas(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         yield WarningView(
             "few_replicas",
             "warning",
-            f"the cluster is to keep {cluster.replicas} replicas, and has voting nodes for only {voters}",
-            f"Let {cluster.replicas - voters} more join with data folders, or run `raftoral replicas 3`",
+            f"the cluster is set to {cluster.replicas} replicas, but has voting nodes for only {voters}",
+            f"Add {cluster.replicas - voters} more with data folders, or run `raftoral replicas 3`",
         )
 
 
@@ -169,9 +167,9 @@ def _disks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             "warning" if level is Level.FILLING else "error",
             usage
             if level is Level.FILLING
-            else f"{usage}; groups that need this node take no new runs, signals or workflows",
-            "Remove other files from that disk, or make it larger; the node goes on by itself then. Runs that "
-            "have ended are removed after their retention",
+            else f"{usage}; groups that need this node accept no new runs, signals or workflows",
+            "Free space on that disk or enlarge it; the node then recovers automatically. Runs that "
+            "have ended are deleted after their retention time",
             node=node.id,
         )
 
@@ -183,8 +181,9 @@ def _clocks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
                 "clock_wrong",
                 "warning",
                 f"the clock of {_name(node)} is {abs(off_by) / 1_000:.1f} s "
-                f"{'ahead of' if off_by > 0 else 'behind'} the median of all nodes, so the node leads nothing",
-                "Set the clock of that machine, and keep it right with NTP: `timedatectl set-ntp true`",
+                f"{'ahead of' if off_by > 0 else 'behind'} the median of all nodes, so the node "
+                "cannot lead a group",
+                "Correct that machine's clock, and keep it synchronized with NTP: `timedatectl set-ntp true`",
                 node=node.id,
             )
 
@@ -196,10 +195,9 @@ def _certificates(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         yield WarningView(
             "authority_expires",
             "error" if authority <= cluster.now else "warning",
-            f"the certificate of the authority {_expiry(authority, cluster.now)}; no node can talk to another one "
-            "without it",
-            "Make a new authority with `raftoral certs init --dir NEW`, issue each node a certificate from it, "
-            "and start all nodes again together",
+            f"the CA certificate {_expiry(authority, cluster.now)}; nodes cannot connect to each other without it",
+            "Create a new CA with `raftoral certs init --dir NEW`, issue each node a certificate "
+            "from it, and restart all nodes together",
         )
         return  # The nodes' certificates become invalid with the CA's.
     for node in cluster.nodes:
@@ -207,10 +205,10 @@ def _certificates(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             yield WarningView(
                 "certificate_expires",
                 "error" if node.certificate_until <= cluster.now else "warning",
-                f"the certificate of {_name(node)} {_expiry(node.certificate_until, cluster.now)}; other nodes "
-                "refuse it then",
-                f"Issue a new one with `raftoral certs issue {node.name} --force` and its --host options, copy "
-                "it to the node, and start the node again",
+                f"the certificate of {_name(node)} {_expiry(node.certificate_until, cluster.now)}; "
+                "other nodes refuse an expired certificate",
+                f"Issue a new one with `raftoral certs issue {node.name} --force` and its --host "
+                "options, copy it to the node, and restart the node",
                 node=node.id,
             )
 
@@ -225,7 +223,7 @@ def _releases(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             "releases_differ",
             "warning",
             f"the nodes run different releases: {', '.join(names)}",
-            cluster.upgrade or "Install the newest of them on every node, one after the other",
+            cluster.upgrade or "Install the newest of them on every node, one node at a time",
         )
     elif cluster.upgrade:
         yield WarningView("upgrade_open", "note", "an upgrade is not finished", cluster.upgrade)
@@ -258,7 +256,7 @@ def _keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             yield WarningView(
                 "key_missing",
                 "error",
-                f"{_name(node)} lacks {_key_names(missing)}; runs with values encrypted by it wait there",
+                f"{_name(node)} lacks {_key_names(missing)}; runs encrypted with it cannot continue on that node",
                 "Start it with --encryption and the cluster's key file"
                 if no_codec
                 else _MERGE_KEYS_HINT,
@@ -268,7 +266,7 @@ def _keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             yield WarningView(
                 "key_waiting",
                 "warning",
-                f"the new {_key_names(waiting)} cannot encrypt until {_name(node)} has reported it",
+                f"the new {_key_names(waiting)} cannot be used for encryption until {_name(node)} has reported it",
                 _MERGE_KEYS_HINT
                 if node.alive
                 else f"Start that node, or remove it. {_MERGE_KEYS_HINT}",
@@ -305,8 +303,8 @@ def _parked(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         yield WarningView(
             "runs_parked",
             "warning",
-            f"{parked} runs have stopped until a person helps them",
-            "`raftoral list --status parked` shows them, and `raftoral show RUN` what helps",
+            f"{parked} runs are parked and need attention",
+            "`raftoral list --status parked` lists them, and `raftoral show RUN` says what to do",
         )
 
 
@@ -317,7 +315,7 @@ def _queues(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             yield WarningView(
                 "queue_undeclared",
                 "warning",
-                f"work waits in queues that are not declared, and so let nothing start: {', '.join(names[:5])}{more}",
+                f"work is waiting in undeclared queues, which admit nothing: {', '.join(names[:5])}{more}",
                 "Add each to `Registry(queues=...)`, or give it limits: `raftoral queues set NAME --concurrency N`",
                 group=group.id,
             )

@@ -47,7 +47,9 @@ async def metrics_of(engine: Observed) -> str:
     )
     warning_counts = Counter((each.code, each.severity) for each in warnings)
     doctor = _metric(
-        "warnings code severity", "What raftoral doctor reports on this node.", warning_counts
+        "warnings code severity",
+        "Warnings that raftoral doctor reports on this node.",
+        warning_counts,
     )
     registry.register(
         _StaticCollector(
@@ -85,19 +87,21 @@ def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
     ended = _from_zero(product(workflows, ENDED), counters.ended)
     by_error = _from_zero(product(activities, ["other"]), counters.failures)
     times = dict.fromkeys(activities, Times()) | counters.attempts
-    yield _metric("runs_started_total workflow", "Runs that began.", started)
+    yield _metric("runs_started_total workflow", "Runs that started.", started)
     yield _metric("runs_ended_total workflow status", "Runs that ended.", ended)
     yield _metric(
         "steps_total workflow", "Activities whose result or last failure is settled.", steps
     )
     yield _metric(
-        "attempts_running activity", "Attempts under way.", _from_zero(activities, running)
+        "attempts_running activity", "Attempts in flight.", _from_zero(activities, running)
     )
     yield _metric(
         "attempts_failed_total activity", "Attempts that failed.", _from_zero(activities, failed)
     )
-    yield _metric("attempt_failures_total activity error", "The same, by error.", by_error)
-    yield _histogram("attempt_seconds activity", "How long attempts took.", times)
+    yield _metric(
+        "attempt_failures_total activity error", "Attempts that failed, by error.", by_error
+    )
+    yield _histogram("attempt_seconds activity", "Duration of attempts.", times)
 
 
 def _from_zero(labels: Iterable[Any], counted: Mapping[Any, int]) -> dict[Any, int]:
@@ -112,37 +116,39 @@ def _node_metrics(engine: Observed) -> Iterator[Metric]:
     )
     lag = max((each.last - match for each in groups for match in each.match.values()), default=0)
     yield _metric(
-        "runs_taken_over_total", "Runs that came from another owner.", counters.taken_over
+        "runs_taken_over_total", "Runs taken over from another owner.", counters.taken_over
     )
     yield _histogram(
         "commit_seconds",
-        "From an owner's proposal until it is applied here.",
+        "Time from an owner's proposal until this node applies it.",
         {"": counters.commits},
     )
     yield _metric(
         "requests_waiting lane",
-        "Requests that wait for admission.",
+        "Requests waiting for admission.",
         {name: lane.waiting for name, lane in engine.lanes.items()},
     )
     yield _metric("ready", "1 if this node can serve requests.", not engine.waiting)
     yield _metric(
-        "peers", "Nodes that this one is connected to.", len(engine.transport.connected())
+        "peers", "Peers that this node is connected to.", len(engine.transport.connected())
     )
     yield _metric(
         "groups_led", "Groups that this node leads.", sum(each.is_leader for each in groups)
     )
     yield _metric(
         "groups_without_leader",
-        "Its groups without a leader.",
+        "Groups on this node that have no leader.",
         sum(not each.leader for each in groups),
     )
-    yield _metric("elections_won_total", "Times that it became a leader.", counters.elections)
-    yield _metric("follower_lag_entries", "What its slowest follower lacks.", lag)
+    yield _metric("elections_won_total", "Elections that this node has won.", counters.elections)
+    yield _metric(
+        "follower_lag_entries", "Log entries that the slowest follower of this node lacks.", lag
+    )
     yield _metric(
         "slow_syncs_total", "Syncs longer than half an election timeout.", engine.host.slow_syncs
     )
-    yield _metric("disk_free_bytes", "Free room on the disk of its data.", disk_space.free)
-    yield _metric("disk_size_bytes", "The size of that disk.", disk_space.size)
+    yield _metric("disk_free_bytes", "Free space on the data disk.", disk_space.free)
+    yield _metric("disk_size_bytes", "Size of the data disk.", disk_space.size)
 
 
 async def _cluster_metrics(engine: Observed) -> list[Metric]:
@@ -169,7 +175,7 @@ async def _cluster_metrics(engine: Observed) -> list[Metric]:
         metrics.append(
             _metric(
                 "queue_waiting queue",
-                "Calls and runs that wait.",
+                "Calls and runs waiting for a permit.",
                 {q.name: q.waiting for q in queues},
             )
         )

@@ -110,7 +110,7 @@ class ReplicaChecker:
         try:
             await self.compare(group)
         except RaftoralError as error:
-            log.debug("the states of group %d are not compared now: %s", group, error)
+            log.debug("could not compare the replicas of group %d: %s", group, error)
 
     async def _record_result(self, group: GroupId, difference: str) -> Value:
         if difference:
@@ -138,8 +138,9 @@ def _difference(digest_by_node: dict[NodeId, bytes], index: int) -> str:
             "Stop them, keep their data folders, and compare `raftoral recover --data` with a backup"
         )
     return (
-        f"the state of node {_names(others)} at entry {index} differs from that of {_names(sorted(largest))}. "
-        f"Remove it with `raftoral nodes remove {others[0]}`, and let it join with an empty data folder"
+        f"the state of node {_names(others)} at entry {index} differs from that of "
+        f"{_names(sorted(largest))}. Remove it with `raftoral nodes remove {others[0]}`, and have it "
+        "rejoin with an empty data folder"
     )
 
 

@@ -221,8 +221,9 @@ def waiting_for(engine: Observed) -> str:
         ]
         if missing:
             return (
-                f"group {group} has no majority until more nodes run; missing: {', '.join(missing)}. "
-                "If they run at other addresses now, start this node with those in --join"
+                f"group {group} has no majority until more nodes are up; missing: "
+                f"{', '.join(missing)}. If their addresses have changed, restart this node with the "
+                "new ones in --join"
             )
         return f"no leader is known for group {group}"
     return "" if engine.is_settled else engine.phase
@@ -231,7 +232,7 @@ def waiting_for(engine: Observed) -> str:
 def _plan(engine: Observed, reader: Reader) -> str:
     """Describe the planner's next move, based on this node's view."""
     if not supports(management.cluster_format(reader), MoveMember.tag):
-        return "nothing moves before the end of the upgrade; see `raftoral upgrade`"
+        return "no replica moves until the upgrade is finished; see `raftoral upgrade`"
     staying = management.staying(reader)
     host, me = engine.host, engine.node
     responsive = [each for each in staying if each == me or host.heard(each) < HEARD_WITHIN_S]
@@ -239,7 +240,7 @@ def _plan(engine: Observed, reader: Reader) -> str:
     if (move := plan.move) is None:
         return plan.why
     if not move.out:
-        return f"group {move.group} grows by node {move.into}: {plan.why}"
+        return f"group {move.group} adds node {move.into}: {plan.why}"
     if not move.into:
         return f"group {move.group} drops node {move.out}: {plan.why}"
     return f"group {move.group} moves from node {move.out} to node {move.into}: {plan.why}"
@@ -271,7 +272,7 @@ def warnings_now(engine: Observed) -> list[WarningView]:
 def _local_warnings(engine: Observed) -> list[WarningView]:
     """Return the warnings that only this node has: those from startup, and those about runs stuck here."""
     stuck = [
-        WarningView("run_stuck", "warning", f"run {run} stops on this node: {problem}", run=run)
+        WarningView("run_stuck", "warning", f"run {run} is stuck on this node: {problem}", run=run)
         for executor in engine.executors.values()
         for run, cached in executor.live.items()
         if (problem := cached.core.stuck or (cached.vault and cached.vault.problem))
@@ -310,8 +311,8 @@ def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
     """Return a note if this node's ``replicas`` differs from the cluster's, which a restart must not change."""
     if (configured := engine.config.replicas) in (None, replicas):
         return []
-    text = f"this node has the setting replicas = {configured}, and the cluster keeps {replicas}"
-    hint = f"The setting counts only for a new cluster; `raftoral replicas {configured}` changes this one"
+    text = f"this node has the setting replicas = {configured}, but the cluster keeps {replicas}"
+    hint = f"The setting applies only to a new cluster; `raftoral replicas {configured}` changes this one"
     return [WarningView("replicas_differ", "note", text, hint, node=engine.node)]
 
 

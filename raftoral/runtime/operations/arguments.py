@@ -90,7 +90,7 @@ def short(maximum: int) -> Callable[[Any], str]:
 
     def check(value: object) -> str:
         if len(string := text(value)) > maximum:
-            raise ValueError(f"may have {maximum:,} characters, not {len(string):,}")
+            raise ValueError(f"must have at most {maximum:,} characters, not {len(string):,}")
         return string
 
     return check
@@ -122,7 +122,7 @@ def _run_id(value: object) -> str:
 
 def _request(value: object) -> str:
     if not (string := short(ID_LENGTH_MAX)(value)):
-        raise ValueError("must not be empty; leave it out to have one generated")
+        raise ValueError("must not be empty; omit it to have one generated")
     return string
 
 
@@ -250,7 +250,7 @@ def _fields(value: object) -> dict[str, Any]:
 
 def _attributes(value: object) -> dict[str, Any]:
     if len(pack_message(cells := _fields(value), INT_MAX)) > QUERY_BYTES_MAX:
-        raise ValueError(f"may take {QUERY_BYTES_MAX:,} bytes")
+        raise ValueError(f"must take at most {QUERY_BYTES_MAX:,} bytes")
     return cells
 
 

@@ -30,7 +30,7 @@ def _decoded(value: object) -> "stored.Definition":
     try:
         return _class().decode(b64decode(arguments.text(value), validate=True))
     except (ValueError, CorruptionError):
-        raise ValueError("holds no stored definition in base64") from None
+        raise ValueError("must be a stored definition in base64") from None
 
 
 def _from_hex(value: object) -> bytes:

@@ -226,8 +226,8 @@ class History(
         events = [*map(_stored, response.events)]
         if sha256(b"".join(events)).hexdigest() != response.sha256:
             raise CorruptionError(
-                f"the history of run {response.run_id} arrived incomplete or damaged. Nodes before 0.4 "
-                "truncate that of a retried run: upgrade them, or use `follow`"
+                f"the history of run {response.run_id} arrived incomplete or damaged. Nodes before "
+                "0.4 truncate the history of a retried run: upgrade them, or use `follow`"
             )
         return HistoryView(
             **{name: getattr(response, name) for name in _HEAD},
@@ -358,8 +358,8 @@ class Update(
     def result_of(self, response: responses.UpdateResult) -> Any:
         if not response.answered:
             raise TimeoutError(
-                f"run {self.run_id} has not answered update {self.id} within {self.timeout} s; "
-                "ask again with the same id"
+                f"run {self.run_id} has not responded to update {self.id} within {self.timeout} s; "
+                "send it again with the same id"
             )
         return response.value
 

@@ -178,8 +178,8 @@ def warning_of(when: str, zone: str) -> str:
         for field, (unit, size) in zip(fields[::-1], _FIELD_SIZES[::-1], strict=False):
             if any(int(step) > size for step in re.findall(r"/([0-9]+)", field)):
                 return (
-                    f"{field} is no interval: a cron step starts again after {size} {unit}, so only its "
-                    "first value matches. Write an interval such as 'every 90m'"
+                    f"{field} is not an interval: a cron step restarts after {size} {unit}, so only "
+                    "its first value matches. Write an interval such as 'every 90m'"
                 )
         return ""
     warnings = ["M means minutes here, not months"] if _MONTHS.search(when) else []
@@ -214,5 +214,5 @@ def _every(text: str) -> tuple[int, int]:
     except ValueError as error:
         raise UsageError(f"{text!r} is not a schedule: {error}") from None
     if span < SHORTEST:
-        raise UsageError(f"a schedule can start one run a second at most, not {text!r}")
+        raise UsageError(f"a schedule can start at most one run a second, not {text!r}")
     return millis_of(span), millis_of(offset) % millis_of(span)

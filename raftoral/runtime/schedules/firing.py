@@ -94,7 +94,9 @@ class _GroupScheduleLoop:
                 pause_s = await self._fire()
             except Exception as error:
                 level = logging.DEBUG if isinstance(error, Unavailable) else logging.ERROR
-                log.log(level, "group %d: its schedules wait: %s", self._group, error)
+                log.log(
+                    level, "group %d: cannot fire its schedules, will retry: %s", self._group, error
+                )
                 await asyncio.sleep(PAUSE_S)
                 continue
             with suppress(TimeoutError):

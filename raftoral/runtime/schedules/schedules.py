@@ -293,7 +293,7 @@ class Schedules:
         """Start a run now, regardless of overlap, and return its id. The same ``at`` starts only one run."""
         timestamp = Millis(at) if at is not None else self._now()
         if timestamp < 0:
-            raise UsageError("the moment that names a run is not before 1970")
+            raise UsageError("the time of a triggered run must not be before 1970")
         if timestamp > self._now():
             await self._check_unused(schedule, timestamp)
         await self._start(schedule, lambda _view: [timestamp])
@@ -306,8 +306,9 @@ class Schedules:
             return
         if (ahead := timestamp - self._now()) > SKEW_MS:
             raise UsageError(
-                f"schedule {schedule} is due at {instant_of(timestamp).isoformat()}, and would start no run "
-                "then if one had that id already; trigger it without a time, or with a past one"
+                f"schedule {schedule} is due at {instant_of(timestamp).isoformat()}, and triggering "
+                "it for that time would take the id of that run; trigger it without a time, or with "
+                "a past one"
             )
         await asyncio.sleep(ahead / 1_000)
 
@@ -319,8 +320,8 @@ class Schedules:
         """
         if start > self._now() + SKEW_MS:
             raise UsageError(
-                f"a backfill starts the runs of past times, and {instant_of(start).isoformat()} has not "
-                "come; to start a run now, trigger the schedule"
+                f"a backfill starts the runs of past times, and {instant_of(start).isoformat()} is in "
+                "the future; to start a run now, trigger the schedule"
             )
         end = min(end, self._now())
 
@@ -342,8 +343,8 @@ class Schedules:
         for run_id in run_ids:
             if not await self._lookup.wait_until_exists(run_id, self._routing.timeout_s):
                 raise Unavailable(
-                    f"run {run_id} has not started yet; if it stays away, the log of the node that leads "
-                    "the schedule's group says why"
+                    f"run {run_id} has not started yet; if it does not start, the log of the node "
+                    "that leads the schedule's group says why"
                 )
         return run_ids
 

@@ -78,7 +78,7 @@ class Counts:
             rows = [(status, name, "", v, 0, number) for status, name, v, number in await stored]
         else:
             raise InvalidInput(
-                "count by status, workflow, version or step; step goes with neither status nor a filter"
+                "count by status, workflow, version or step; step cannot be combined with status or a filter"
             )
         selected = [name in by for name in ("status", "workflow", "step", "version", "version")]
         totals: Counter[tuple[Any, ...]] = Counter()

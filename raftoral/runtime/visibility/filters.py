@@ -48,10 +48,10 @@ _FIELDS: Final[dict[str, tuple[type, Callable[[RunView, int], object]]]] = {
     "age": (timedelta, lambda run, now: span_of(now - run.started_at)),
 }
 _EXAMPLES: Final = {
-    str: '"a text"',
+    str: '"a string"',
     int: "a whole number",
     datetime: '"2026-11-25T09:00Z"',
-    timedelta: "a span like 2h",
+    timedelta: "a duration such as 2h",
 }
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "==": operator.eq, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
@@ -77,7 +77,7 @@ class Where:
         """The checkpoints that it compares with ``<``, ``<=``, ``>`` or ``>=``."""
         self.reads_step = False
         if len(text) > LENGTH_MAX:
-            raise InvalidInput(f"a filter has at most {LENGTH_MAX:,} characters")
+            raise InvalidInput(f"a filter can have at most {LENGTH_MAX:,} characters")
         diagnostics, tree = Diagnostics(), None
         with suppress(Enough):
             tree = parse_expression(Source("", text), diagnostics)
@@ -113,7 +113,7 @@ class Where:
             case ast.Binary(_, op, left, right) if op in _OPERATORS:
                 return self._comparison(op, left, right)
             case _:
-                raise _invalid("each part compares a field with a value")
+                raise _invalid("each part must compare a field with a value")
 
     def _comparison(self, op: str, left: ast.Expr, right: ast.Expr) -> Predicate:
         match left:
@@ -175,7 +175,7 @@ def _cell(name: str, run: RunView, _now: int) -> object:
 
 def _invalid(problem: str) -> InvalidInput:
     return InvalidInput(
-        f'this is no filter: {problem}. An example: status == "failed" and cells.total > 100'
+        f'invalid filter: {problem}. Example: status == "failed" and cells.total > 100'
     )
 
 
@@ -186,17 +186,17 @@ def _literal(node: ast.Expr) -> Any:
         case ast.Unary(_, "-", ast.Literal(_, int() | Decimal() as number)):
             return -number
         case _:
-            raise _invalid("on the right is a value, and a text has double quotes")
+            raise _invalid("the right side must be a literal value; strings need double quotes")
 
 
 def _typed(name: str, value: Any) -> Any:
     kind = _FIELDS[name][0]
     if name == "status" and value not in get_args(Status):
-        raise _invalid(f"a status is one of {', '.join(get_args(Status))}")
+        raise _invalid(f"a status must be one of {', '.join(get_args(Status))}")
     if kind is datetime and isinstance(value, str) and (at := instant_in(value)) is not None:
         return at
     if type(value) is not kind:
-        raise _invalid(f"{name} is compared with {_EXAMPLES[kind]}")
+        raise _invalid(f"{name} must be compared with {_EXAMPLES[kind]}")
     return value
 
 

@@ -91,7 +91,7 @@ class Listing:
             and (hidden := where.ranged - {*encryption.sealer().plain_cells})
         ):
             raise InvalidInput(
-                f"cell {min(hidden)} is encrypted: compare it with == or in, or name it in --plain-cells"
+                f"checkpoint {min(hidden)} is encrypted: compare it with == or in, or name it in --plain-cells"
             )
         views = await self._scan(groups, run_filter, where, limit, start_after)
         if run_filter.cells and encryption.is_on:
@@ -233,7 +233,7 @@ class Listing:
 def check_upgraded(routing: Routing, what: str) -> None:
     """Raise `UsageError` while the cluster may have nodes of release 0.2, which do not support ``what``."""
     if not routing.supports("filters"):
-        raise UsageError(f"{what} needs the end of the upgrade: `raftoral upgrade --finish`")
+        raise UsageError(f"{what} needs the upgrade to be finished: `raftoral upgrade --finish`")
 
 
 def _runs_of(state: Reader, source: Range | RunId, start_after: Place | None) -> Iterator[Run]:

@@ -232,7 +232,7 @@ class Lookup:
             return view if last is None or _watched_fields(view) != _watched_fields(last) else None
 
         changed = await self._subscriptions.until(Topic(group, checked_id, STANDING), poll)
-        assert changed is not None, "there is no limit of time"
+        assert changed is not None, "there is no timeout"
         return changed
 
     # -------------------------------------------------------------- runs in local groups
@@ -262,7 +262,7 @@ class Lookup:
         error: ErrorView | None = None
         if not run.live:
             last = decode(runs.last_event(self._routing.state(group), run))
-            assert isinstance(last, RunEnded), "a run that has ended has an end"
+            assert isinstance(last, RunEnded), "the last event of an ended run is RunEnded"
             if run.status == runs.COMPLETED:
                 result = last.value
             else:

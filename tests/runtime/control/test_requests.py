@@ -342,7 +342,7 @@ def test_earlier_generations_are_read_on_any_node(monkeypatch: pytest.MonkeyPatc
                     await node.history("a", generation=3)
             await nodes[0].start_run(lasting, [True], id="l")
             error = await gone(partial(nodes[0].history, "l", generation=0))
-            assert "the oldest that is there is that of generation 1" in str(error)
+            assert "the oldest remaining is generation 1" in str(error)
 
     asyncio.run(main())
 
@@ -450,7 +450,7 @@ def test_an_update_is_answered_refused_and_asked_for_again() -> None:
             assert caught.value.details == {"number": -3}
             asked = [other.update("u", "add", 2, id="one"), member.update("u", "add", 2, id="one")]
             assert await asyncio.gather(*asked) == [20, 20]
-            with pytest.raises(TimeoutError, match="ask again with the same id"):
+            with pytest.raises(TimeoutError, match="send it again with the same id"):
                 await other.update("u", "nothing", id="late", timeout=0.2)
             assert await member.update("u", "add", 5) == 50
             assert await run.result(10) == 7

@@ -162,7 +162,7 @@ def test_times_that_have_not_come_are_not_used_up(client):
     view = client.put_schedule("ahead", idle, when=f"every 1d offset {offset}")
     day = timedelta(days=1)
     assert len(client.backfill_schedule("ahead", now - day, now + 5 * day)) == 1
-    with pytest.raises(UsageError, match="has not come"):
+    with pytest.raises(UsageError, match="is in the future"):
         client.backfill_schedule("ahead", now + day, now + 5 * day)
     with pytest.raises(UsageError, match="is due at"):
         client.trigger_schedule("ahead", at=datetime.fromtimestamp(view.next_at / 1000, UTC))

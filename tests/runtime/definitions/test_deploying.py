@@ -35,7 +35,7 @@ def test_a_text_is_compiled_in_another_thread_than_the_loops(
         definitions = deploying.DefinitionService(
             cast("Any", SimpleNamespace(check_room=lambda _group: None))
         )
-        with pytest.raises(DefinitionRefused, match="holds no workflow"):
+        with pytest.raises(DefinitionRefused, match="contains no workflow"):
             await definitions.deploy_text("empty.rwf", "const A = 1")
 
     asyncio.run(deploy())

@@ -72,7 +72,7 @@ def test_an_edit_takes_effect_at_once_and_live_runs_that_fit_continue(
     assert [line for line in caplog.messages if "has new code" in line] == [
         "told version 1 has new code",
         f"{name}.written` changed); live runs that continue with it: 2",
-        f"{name}.edited` changed); live runs that wait for code that fits them: b",
+        f"{name}.edited` changed); live runs that are parked until the code is compatible: b",
         f"{name}.renamed` changed); live runs that continue with it: 1",
     ]
     assert not any("than this application has" in line for line in caplog.messages)

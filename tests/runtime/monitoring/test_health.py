@@ -140,9 +140,9 @@ def test_many_groups_are_one_warning() -> None:
     """A cluster with 32 groups and a dead node has two warnings, not 34; they name the node to start."""
     groups = [group(number, 1, 2, 3) for number in range(33)]
     silent, spare = warnings_of(ClusterSnapshot([*THREE[:2], DEAD], groups, NOW))
-    assert silent.text == "node 3 (c) does not answer"
-    assert "groups 0, 1, 2, 3, 4 and 28 more can decide nothing" in spare.text
-    assert spare.hint.startswith("Start node 3 (c) again")
+    assert silent.text == "node 3 (c) is not responding"
+    assert "groups 0, 1, 2, 3, 4 and 28 more will have no majority" in spare.text
+    assert spare.hint.startswith("Restart node 3 (c),")
 
 
 def test_a_log_has_each_warning_once_when_it_begins_and_once_when_it_is_over() -> None:
@@ -152,7 +152,7 @@ def test_a_log_has_each_warning_once_when_it_begins_and_once_when_it_is_over() -
         return WarningView("disk_filling", "warning", text, node=1)
 
     logged = LoggedWarnings()
-    silent = WarningView("node_silent", "warning", "node 2 does not answer", node=2)
+    silent = WarningView("node_silent", "warning", "node 2 is not responding", node=2)
     assert logged.update([disk("9 GB left"), silent]) == ([], [])
     assert logged.update([disk("8 GB left")]) == ([disk("8 GB left")], [])
     assert logged.update([disk("7 GB left")]) == ([], [])

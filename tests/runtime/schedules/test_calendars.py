@@ -128,7 +128,7 @@ def test_a_calendar_may_have_an_end() -> None:
         ("every", "UTC", "write 'every 15m'"),
         ("every 10 minutes", "UTC", "write 'every 15m'"),
         ("every 10x", "UTC", "a duration is written like"),
-        ("every 500ms", "UTC", "one run a second at most"),
+        ("every 500ms", "UTC", "at most one run a second"),
         ("* " * 200, "UTC", "at most 200 characters"),
         ("* * * * *", "Europe/Atlantis", "this system has no time zone 'Europe/Atlantis'"),
         ("* * * * *", "../../etc/passwd", "no time zone"),
