@@ -92,10 +92,10 @@ FEATURES: Final = {
     "revisions": 2,  # An amended definition keeps its earlier code.
     "run_actors": 2,  # `RunView.owners` and `RunView.actors`.
     "schedule_recent": 2,  # `ScheduleView.recent`.
-    "attempt_details": 3,  # The newer fields of `AttemptView`.
     "check_fields": 3,  # The compatibility checks of a deploy, as fields instead of text.
     "code_reach": 3,  # `Definition.reach`, and the line numbers of `.rwf` functions.
     "idle_frames": 3,  # See `raftoral.groups.sleep`.
+    "tolerant_peers": 4,  # Nodes ignore unknown fields in the responses of peers.
     "rwf:after until": 2,
     "rwf:compute ... limit": 2,
     "rwf:on newest": 2,
@@ -110,6 +110,45 @@ FEATURES: Final = {
 }
 """The first format of each feature that is not a command or event: behaviour, peer messages, `.rwf` syntax."""
 
+PEER_FIELDS: Final[dict[str, dict[int, str]]] = {
+    "RunView": {
+        1: "id name version status group owner epoch events started_at ended_at result error reason waiting_for "
+        "generation parent attributes set_aside attempts",
+        2: "unconfirmed standing declared queue owners actions",
+        3: "unassigned",
+    },
+    "ErrorView": {1: "name message details where", 3: "traceback"},
+    "AttemptView": {
+        1: "path activity attempt running_ms next_ms error heartbeat",
+        2: "queue",
+        3: "error_name traceback",
+    },
+    "StandingView": {2: "path kind name line since due attempt of error message queue"},
+    "OwnerView": {2: "position node at"},
+    "ActionView": {2: "at by what"},
+    "HistoryView": {
+        1: "run_id name version meaning_hash node events times sha256 kind source ir",
+        2: "stored",
+    },
+    "Steps": {1: "generation position events times complete"},
+    "Answer": {1: "ok value"},
+    "ScheduleView": {
+        1: "id spec revision next_at paused reason current waiting_at last_at fired left_out missed",
+        2: "recent",
+        3: "warning",
+    },
+    "SpecView": {1: "name when input version zone overlap start_at end_at catch_up_ms"},
+    "RecentView": {2: "id status"},
+    "QueueView": {2: "name concurrency rate per_ms per_key running waiting declared"},
+    "Cause": {2: "kind workflow version step detail"},
+    "StepCountKey": {2: "workflow version step line need name error"},
+}
+"""The fields that releases 0.2 to 0.4 accept in a peer's response, in order, by class and first format.
+
+Those releases reject any other field. This table describes released code, so never add a new field to it.
+`GroupView` is absent because every release that requests it ignores extra fields.
+"""
+
 
 def first_format(feature: str) -> int:
     """Return the first format that has ``feature``, a key of `NEEDS` or `FEATURES`."""
@@ -119,6 +158,17 @@ def first_format(feature: str) -> int:
 def supports(cluster_format: int, feature: str) -> bool:
     """Return whether a cluster of that format may use ``feature``, a key of `NEEDS` or `FEATURES`."""
     return cluster_format >= first_format(feature)
+
+
+def accepted_fields(cluster_format: int, record: str) -> tuple[str, ...] | None:
+    """Return the fields of a class in `PEER_FIELDS` that every node of such a cluster accepts; None for any."""
+    if supports(cluster_format, "tolerant_peers"):
+        return None
+    by_format = PEER_FIELDS[record]
+    # A release that predates the class never requests it.
+    oldest_reader = max(cluster_format, min(by_format))
+    accepted = (names for number, names in by_format.items() if number <= oldest_reader)
+    return tuple(" ".join(accepted).split())
 
 
 def upgrade_required(needed: int) -> str:

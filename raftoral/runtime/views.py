@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import asdict, astuple, dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias, cast
+from dataclasses import astuple, dataclass, field, fields, replace
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - read at run time
+from raftoral.runtime.peer_records import read_response
 
 if TYPE_CHECKING:
     from raftoral.errors import WorkflowFailed
@@ -81,13 +82,9 @@ class AttemptView:
     traceback: Secret[str] = ""
 
     def plain(self, *, newest: bool = False) -> dict[str, Any]:
-        """Return the fields as a map; see `plain_run`."""
-        plain = {each.name: getattr(self, each.name) for each in fields(self)}
-        if not newest:
-            del plain["error_name"], plain["traceback"]
-        if not self.queue:
-            del plain["queue"]  # Release 0.2 rejects this field.
-        return plain
+        """Return the fields as a map: ``queue`` only if set, ``error_name`` and ``traceback`` only if ``newest``."""
+        omitted = [] if newest else ["error_name", "traceback"]
+        return _fields_except(self, *omitted, *([] if self.queue else ["queue"]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,41 +194,21 @@ def is_unassigned(status: str, reason: str) -> bool:
     return reason == NOBODY_YET
 
 
-_LISTS: dict[str, type] = {"standing": StandingView, "owners": OwnerView, "actions": ActionView}
-
-
-def plain_run(view: RunView, *, newest: bool = False) -> Value:
-    """Convert a view to a map for a peer message. The fields of format 3 are included only if ``newest``."""
-    # Not `asdict`, which would turn a `Money` in the result into a dict.
-    plain: dict[str, Any] = {each.name: getattr(view, each.name) for each in fields(view)}
-    if view.error is not None:
-        plain["error"] = {each.name: getattr(view.error, each.name) for each in fields(view.error)}
-        if not view.error.traceback:
-            del plain["error"]["traceback"]  # Release 0.2 rejects this field.
-    plain["attempts"] = [each.plain(newest=newest) for each in view.attempts]
-    del plain["unassigned"]  # The receiver derives it from the reason.
-    for name in _LISTS:
-        plain[name] = [*map(asdict, plain[name])]
-    for name in ("unconfirmed", "declared", "queue", *_LISTS):
-        if not plain[name]:
-            del plain[name]  # Release 0.2 rejects these fields.
-    return plain
-
-
-def run_of(plain: Value) -> RunView:
-    """Convert a map from `plain_run` back to a view."""
-    known = dict(cast("dict[str, Any]", plain))
-    error = known["error"]
-    known["error"] = None if error is None else ErrorView(**error)
-    names = {each["path"]: each["error"] for each in known.get("standing", ())}
-    known["attempts"] = [
-        AttemptView(**{"error_name": names.get(each["path"], ""), **each})
-        for each in known["attempts"]
+def run_of(data: Any) -> RunView:
+    """Decode a peer's view of a run, and derive the fields that releases before 0.4 do not send."""
+    view = read_response(RunView, data)
+    errors = {step.path: step.error for step in view.standing}
+    attempts = [
+        each if each.error_name else replace(each, error_name=errors.get(each.path, ""))
+        for each in view.attempts
     ]
-    known["unassigned"] = is_unassigned(known["status"], known["reason"])
-    for name, kind in _LISTS.items():
-        known[name] = [kind(**each) for each in known.get(name, ())]
-    return RunView(**known)
+    return replace(view, attempts=attempts, unassigned=is_unassigned(view.status, view.reason))
+
+
+def _fields_except(view: Any, *omitted: str) -> dict[str, Any]:
+    return {
+        each.name: getattr(view, each.name) for each in fields(view) if each.name not in omitted
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +234,7 @@ class SpecView:
 
     def plain(self) -> dict[str, Any]:
         """Return the fields as a map."""
-        return {each.name: getattr(self, each.name) for each in fields(self)}
+        return _fields_except(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,11 +289,8 @@ class ScheduleView:
     warning: Public[str] = ""
 
     def plain(self) -> dict[str, Any]:
-        """Return the fields as maps."""
-        plain = {each.name: getattr(self, each.name) for each in fields(self)}
-        del plain["recent"]  # The runs are stored in other groups.
-        del plain["warning"]  # The receiver derives it from the spec.
-        return {**plain, "spec": self.spec.plain()}
+        """Return the fields as maps, without ``recent`` and ``warning``."""
+        return {**_fields_except(self, "recent", "warning"), "spec": self.spec.plain()}
 
 
 class Steps(NamedTuple):

@@ -80,11 +80,11 @@ class _RunStats:
         return [dict(self.statuses), self.durations, errors]
 
     def merge(self, row: list[Any]) -> None:
-        statuses, durations, errors = row
+        statuses, durations, errors, *_ = row
         self.statuses.update(statuses)
         self.durations += durations
-        for each in errors:
-            self._add_error(*each)
+        for error, step, number, example, *_ in errors:
+            self._add_error(error, step, number, example)
 
     def outcomes(self) -> canary.Outcomes:
         bad = self.statuses[runs.FAILED] + self.statuses[runs.PARKED]

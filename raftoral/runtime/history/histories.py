@@ -7,17 +7,18 @@ read its events as stored.
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.codec import may_be_sealed
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
 from raftoral.ids import GroupId, RunId
-from raftoral.machines import runs
+from raftoral.machines import management, runs
 from raftoral.replay.history import RunStarted, decode, without_secrets
 from raftoral.runtime.base.sealing import is_encrypted, with_events
 from raftoral.runtime.base.subscriptions import STEPS, Topic
+from raftoral.runtime.peer_records import read_response, to_map, to_row
 from raftoral.runtime.views import HistoryView, Steps
 
 if TYPE_CHECKING:
@@ -128,17 +129,15 @@ class Histories:
         while True:
             request: list[Value] = [run_id, len(events), generation]
             response = await self._routing.ask(group, "run.history", request)
-            head, page, page_times, total = cast(
-                "tuple[dict[str, Any], list[bytes], list[int], int]", response
-            )
+            head, page, page_times, total, *_ = cast("list[Any]", response)
             events += page
             times += page_times
             if len(events) >= total or not page:
                 if len(times) != len(events):  # Before 0.4, a retried run has wrong times here.
                     times = await self._times(group, run_id, generation, len(events))
                 digest = sha256(b"".join(events)).hexdigest()
-                whole = HistoryView(**{**head, "events": events, "times": times, "sha256": digest})
-                return self._with_source(whole)
+                view = read_response(HistoryView, head)
+                return self._with_source(replace(view, events=events, times=times, sha256=digest))
 
     async def _times(self, group: GroupId, run_id: RunId, generation: int, count: int) -> list[int]:
         times: list[int] = []
@@ -154,8 +153,8 @@ class Histories:
 
     async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
         view = await self.stored(run_id, local=False, generation=generation)
-        head = {**asdict(view), "events": [], "times": [], "source": "", "ir": b""}
-        del head["stored"]  # Releases before 0.4 reject this field.
+        empty = replace(view, events=[], times=[], source="", ir=b"")
+        head = to_map(empty, management.cluster_format(self._routing.topology))
         page = _first_page(view.events[start:])
         times = view.times[start : start + len(page)]
         return cast("Value", [head, page, times, len(view.events)])
@@ -213,7 +212,7 @@ class Histories:
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
         if not self._routing.is_here(group):
             response = await self._routing.ask(group, "run.steps", [run_id, generation, position])
-            return Steps(*cast("Any", response))
+            return read_response(Steps, response)
         run = await self._lookup.find(group, run_id)
         start = position if run.generation == generation else 0
         events, times = runs.page(self._routing.state(group), run, start, PAGE_EVENTS_MAX)
@@ -225,7 +224,8 @@ class Histories:
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
         await self._lookup.find_latest(group, checked_id)
-        return cast("Value", [*await self._steps(group, checked_id, generation, position)])
+        steps = await self._steps(group, checked_id, generation, position)
+        return to_row(steps, management.cluster_format(self._routing.topology))
 
 
 def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from dataclasses import astuple, fields, replace
+from dataclasses import astuple, replace
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
@@ -21,6 +21,7 @@ from raftoral.runtime.cluster.members import HEARD_WITHIN_S
 from raftoral.runtime.cluster.node_reports import Condition
 from raftoral.runtime.monitoring.handovers import handover_delays
 from raftoral.runtime.monitoring.health import ClusterSnapshot, survives, warnings_of
+from raftoral.runtime.peer_records import read_response
 from raftoral.runtime.views import ClusterView, GroupView, NodeView, WarningView
 
 if TYPE_CHECKING:
@@ -58,11 +59,10 @@ async def all_groups(engine: Observed) -> Groups:
     with suppress(RaftoralError, TimeoutError):
         async with asyncio.timeout(PEER_TIMEOUT_S):
             responses = await routing.ask_nodes(fetch, filter(routing.reachable_members, remote))
-            for values, owners in chain.from_iterable(cast("list[Any]", responses)):
-                # A newer release may add fields.
-                view = GroupView(*values[: len(fields(GroupView))])
+            for values, owners, *_ in chain.from_iterable(cast("list[Any]", responses)):
+                view = read_response(GroupView, values)
                 views[GroupId(view.id)] = replace(view, member=False)
-                owned.update(dict(owners))
+                owned.update({node: count for node, count, *_ in owners})
     return Groups([*views.values()], owned)
 
 
@@ -326,11 +326,14 @@ async def cluster_view(engine: Observed) -> ClusterView:
         engine.services.routing.ask_all("group.voters", partial(serve_voters, engine), []),
         handover_delays(engine),
     )
-    lag_by_member = {(group, node): lag for group, node, lag in chain.from_iterable(lags.values())}
+    lag_by_member = {
+        (group, node): lag for group, node, lag, *_ in chain.from_iterable(lags.values())
+    }
     for view in groups.views:
         keys = [(view.id, node) for node in (*view.members, *view.learners)]
         if all(each in lag_by_member for each in keys):
             view.behind.extend(lag_by_member[each] for each in keys)
+    voters_by_group = {group: nodes for group, nodes, *_ in chain.from_iterable(voters.values())}
     cluster = _snapshot(engine, groups, gaps)
     return ClusterView(
         cluster=engine.cluster,
@@ -346,5 +349,5 @@ async def cluster_view(engine: Observed) -> ClusterView:
         format=management.cluster_format(reader),
         upgrade=cluster.upgrade,
         replicas=cluster.replicas,
-        survives=survives(cluster, dict(chain.from_iterable(voters.values()))),
+        survives=survives(cluster, voters_by_group),
     )

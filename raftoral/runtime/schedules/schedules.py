@@ -27,7 +27,7 @@ from raftoral.errors import (
     UsageError,
 )
 from raftoral.ids import Index, Millis
-from raftoral.machines import runs, scheduled_runs, schedules
+from raftoral.machines import management, runs, scheduled_runs, schedules
 from raftoral.machines.commands import (
     Backfill,
     DropSchedule,
@@ -38,6 +38,7 @@ from raftoral.machines.commands import (
 from raftoral.machines.schedules import Spec
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.base.sealing import hidden
+from raftoral.runtime.peer_records import read_response, to_map, to_row
 from raftoral.runtime.schedules.calendars import Calendar, warning_of
 from raftoral.runtime.views import RecentView, ScheduleView, SpecView
 from raftoral.values import instant_of
@@ -113,8 +114,11 @@ class Schedules:
             arguments = hidden(view.spec.input)
         return replace(view, spec=replace(view.spec, input=arguments))
 
+    def _cluster_format(self) -> int:
+        return management.cluster_format(self._routing.topology)
+
     async def _serve_show(self, schedule: str) -> Value:
-        return (await self.show(schedule)).plain()
+        return to_map(await self.show(schedule), self._cluster_format())
 
     async def all(self) -> list[ScheduleView]:
         """Return the schedules of all groups, sorted by id."""
@@ -132,7 +136,8 @@ class Schedules:
             return await self._routing.call(node, "schedule.runs", [[*groups], schedule])
 
         responses = await self._routing.ask_nodes(fetch, self._routing.groups())
-        return [RecentView(*each) for each in sorted(chain.from_iterable(responses))[-RECENT_RUNS:]]
+        views = [read_response(RecentView, each) for each in chain.from_iterable(responses)]
+        return sorted(views, key=lambda view: view.id)[-RECENT_RUNS:]
 
     async def _serve_recent(self, groups: list[GroupId], schedule: str) -> Value:
         """Return a schedule's newest runs. Their ids end with the scheduled time, so the last ids are the newest."""
@@ -143,7 +148,8 @@ class Schedules:
             runs.find(state(self._routing.group_of(each)), each)
             for each in islice(ids, RECENT_RUNS)
         )
-        return [[run.id, run.status] for run in recent if run is not None]
+        views = (RecentView(run.id, run.status) for run in recent if run is not None)
+        return [to_row(view, self._cluster_format()) for view in views]
 
     async def _list_on_node(self, node: NodeId, groups: list[GroupId]) -> list[ScheduleView]:
         if node == self._routing.node:
@@ -163,7 +169,7 @@ class Schedules:
 
     async def _serve_list(self, groups: int | list[int], after: str) -> Value:
         listed = islice(self._by_id(from_wire(groups), after), PAGE_MAX)
-        return [self._view(each).plain() for each in listed]
+        return [to_map(self._view(each), self._cluster_format()) for each in listed]
 
     # -------------------------------------------------------------- changing
     async def put(self, schedule: str, spec: SpecView) -> ScheduleView:
@@ -405,7 +411,7 @@ def _spec_view(spec: Spec) -> SpecView:
     )
 
 
-def _view_of(plain: Value) -> ScheduleView:
-    fields = cast("dict[str, Any]", plain)
-    spec = SpecView(**fields["spec"])
-    return ScheduleView(**{**fields, "spec": spec, "warning": warning_of(spec.when, spec.zone)})
+def _view_of(data: Value) -> ScheduleView:
+    """Decode a peer's view of a schedule, and derive the warning, which earlier releases do not send."""
+    view = read_response(ScheduleView, data)
+    return replace(view, warning=warning_of(view.spec.when, view.spec.zone))

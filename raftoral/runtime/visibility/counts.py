@@ -11,7 +11,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
 from raftoral.ids import RunId
@@ -23,11 +23,12 @@ from raftoral.runtime.base.routing import to_wire
 from raftoral.runtime.execution.step_counts import StepCountKey, StepCounts
 from raftoral.runtime.explanations import awaited, failing, literal, main_step
 from raftoral.runtime.pagination import cursor_of
+from raftoral.runtime.peer_records import read_response, to_row
 from raftoral.runtime.views import AttentionView, CauseView, CountView, QueueView
 from raftoral.runtime.visibility.listing import LIST_MAX, check_upgraded
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.kv import Reader
@@ -41,6 +42,10 @@ CAUSES_MAX: Final = 100
 EXAMPLES: Final = 5
 KINDS: Final = ("failed", "parked", "failing", "waits", "paused")
 """The kinds of cause that need attention, most urgent first."""
+
+_Key = TypeVar("_Key")
+_CauseRow: TypeAlias = tuple[Cause, int, list[Any]]
+"""A cause, its number of runs, and the [time, id] pairs of the oldest ones."""
 
 
 class Counts:
@@ -75,7 +80,9 @@ class Counts:
                 if has_counters
                 else self._count_by_listing(where)
             )
-            rows = [(status, name, "", v, 0, number) for status, name, v, number in await stored]
+            rows = [
+                (status, name, "", v, 0, number) for status, name, v, number, *_ in await stored
+            ]
         else:
             raise InvalidInput(
                 "count by status, workflow, version or step; step cannot be combined with status or a filter"
@@ -91,18 +98,19 @@ class Counts:
     async def attention(self) -> AttentionView:
         """Return the causes that need attention; see `Node.attention`."""
         step_counts, silent = await self._step_counts()
-        rows: list[Any] = [
-            [[key.need, key.workflow, key.version, key.name, key.error], *rest]
-            for key, *rest in step_counts
+        rows: list[_CauseRow] = [
+            (Cause(key.need, key.workflow, key.version, key.name, key.error), number, oldest)
+            for key, number, oldest in step_counts
             if key.need
         ]
-        merged = _merged([*rows, *await self._gather_rows("run.causes", self._causes)])
-        causes = [await self._view(Cause(*cause), *rest) for cause, *rest in merged[:CAUSES_MAX]]
+        rows += _read_rows(Cause, await self._gather_rows("run.causes", self._causes))
+        merged = _merged(rows)
+        causes = [await self._view(*row) for row in merged[:CAUSES_MAX]]
         return AttentionView(causes, len(merged) > CAUSES_MAX, silent)
 
     async def _view(self, cause: Cause, number: int, oldest: list[Any]) -> CauseView:
         """Build the view of a cause, with the message and due time of its oldest run."""
-        kind, workflow, version, step, detail = cause
+        kind, workflow, version, step, detail, *_ = cause
         error = detail if kind in ("failed", "failing") else ""
         equal = {
             "workflow": workflow,
@@ -161,8 +169,8 @@ class Counts:
         return [[*key, number] for key, number in totals.items()]
 
     async def _causes(self, groups: list[GroupId]) -> list[Any]:
-        rows: list[Any] = []
-        waiting: dict[str, list[Any]] = {}
+        rows: list[_CauseRow] = []
+        waiting: dict[str, list[_CauseRow]] = {}
         for group in groups:
             await self._finish_counting(group)
             state = self._routing.state(group)
@@ -172,13 +180,17 @@ class Counts:
                     continue
                 oldest = [*islice(counters.runs_of(state, cause), EXAMPLES)]
                 queue = _queue_of(state, oldest) if cause.kind == runs.PAUSED else ""
-                (waiting.setdefault(queue, []) if queue else rows).append([cause, number, oldest])
+                (waiting.setdefault(queue, []) if queue else rows).append((cause, number, oldest))
                 if len(rows) == row_limit:
                     break
         for queue, queue_rows in waiting.items():
             if await self._is_undeclared(queue):
                 rows += queue_rows
-        return _merged(rows)
+        cluster_format = management.cluster_format(self._routing.topology)
+        return [
+            [to_row(cause, cluster_format), number, oldest]
+            for cause, number, oldest in _merged(rows)
+        ]
 
     def _is_expected(self, cause: Cause) -> bool:
         is_failed = cause.kind == runs.FAILED
@@ -191,7 +203,7 @@ class Counts:
             return queue is not None and queue.limits is None
         with suppress(Unavailable):
             listed: Any = await self._routing.ask(group, "queue.list", [to_wire([group])])
-            views = (QueueView(*each) for each in listed)
+            views = (read_response(QueueView, each) for each in listed)
             return any(each.name == name and not each.declared for each in views)
         return False
 
@@ -211,10 +223,11 @@ class Counts:
         rows = chain.from_iterable(responses.values())
         nodes = management.nodes(self._routing.topology)
         silent = [int(each.id) for each in nodes if each.id not in responses]
-        return [(StepCountKey(*key), number, oldest) for key, number, oldest in rows], silent
+        return _read_rows(StepCountKey, rows), silent
 
     async def _local_step_counts(self) -> list[Any]:
         rows: dict[StepCountKey, list[Any]] = {}
+        cluster_format = management.cluster_format(self._routing.topology)
         for group, executor in [*self._executors.items()]:
             step_counts = executor.census()
             for index, run_id in enumerate([*step_counts.stale]):
@@ -225,7 +238,7 @@ class Counts:
             step_counts.sort()
             for key, waiting_since in step_counts.stands.items():
                 if waiting_since:
-                    row = rows.setdefault(key, [[*key], 0, []])
+                    row = rows.setdefault(key, [to_row(key, cluster_format), 0, []])
                     first = [[at, run_id] for run_id, at in islice(waiting_since.items(), EXAMPLES)]
                     row[1:] = row[1] + len(waiting_since), sorted(row[2] + first)[:EXAMPLES]
         return sorted(rows.values(), key=lambda row: -row[1])[:LIST_MAX]
@@ -255,11 +268,19 @@ def _queue_of(state: Reader, oldest: list[Any]) -> str:
     return next((run.queue[1] for run in first if run and queued_runs.waits(run)), "")
 
 
-def _merged(rows: list[Any]) -> list[Any]:
-    """Merge [cause, count, oldest runs] rows that have the same cause, and sort them by urgency."""
-    by_cause: dict[Cause, list[Any]] = {}
+def _read_rows(kind: type[_Key], rows: Iterable[Any]) -> list[tuple[_Key, int, list[Any]]]:
+    """Decode the [key, count, oldest runs] rows of a response."""
+    return [
+        (read_response(kind, key), number, [[at, run_id] for at, run_id, *_ in oldest])
+        for key, number, oldest, *_ in rows
+    ]
+
+
+def _merged(rows: list[_CauseRow]) -> list[_CauseRow]:
+    """Merge the rows that have the same cause, and sort them by urgency."""
+    by_cause: dict[Cause, _CauseRow] = {}
     for cause, number, oldest in rows:
-        row = by_cause.setdefault(Cause(*cause), [[*cause], 0, []])
-        row[1:] = row[1] + number, sorted([*row[2], *map(list, oldest)])[:EXAMPLES]
-    ordered = sorted(by_cause.values(), key=lambda row: (KINDS.index(row[0][0]), -row[1], row[2]))
+        _, total, examples = by_cause.get(cause, (cause, 0, []))
+        by_cause[cause] = cause, total + number, sorted([*examples, *map(list, oldest)])[:EXAMPLES]
+    ordered = sorted(by_cause.values(), key=lambda row: (KINDS.index(row[0].kind), -row[1], row[2]))
     return ordered[: CAUSES_MAX + 1]

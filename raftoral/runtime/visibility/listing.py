@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftoral.codec import pack_message
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.ids import Millis, RunId
-from raftoral.machines import listing
+from raftoral.machines import listing, management
 from raftoral.machines.listing import Filter, Range
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.pagination import Place, place_of
-from raftoral.runtime.views import RunView, plain_run, run_of
+from raftoral.runtime.peer_records import read_request, to_map, to_request
+from raftoral.runtime.views import RunView, run_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
@@ -198,12 +199,12 @@ class Listing:
             cursor: Value = None if start_after is None else [*start_after]
             request: list[Value] = [
                 to_wire(groups),
-                _filter_to_map(run_filter),
+                to_request(run_filter),
                 limit - len(views),
                 cursor,
             ]
             response = await self._routing.call(node, "run.list", request)
-            page, more = cast("tuple[list[Value], bool]", response)
+            page, more, *_ = cast("list[Any]", response)
             views += [run_of(each) for each in page]
             if not more:
                 break
@@ -218,11 +219,13 @@ class Listing:
         start_after: list[Any] | None,
     ) -> Value:
         """Return as many views as one message can hold, and whether there are more."""
-        place = None if start_after is None else Place(*start_after)
+        place = None if start_after is None else read_request(Place, start_after)
+        requested = read_request(Filter, run_filter)
+        cluster_format = management.cluster_format(self._routing.topology)
         page: list[Value] = []
         size = 0
-        for view in await self._list_local(from_wire(groups), Filter(**run_filter), limit, place):
-            plain = plain_run(view)
+        for view in await self._list_local(from_wire(groups), requested, limit, place):
+            plain = to_map(view, cluster_format)
             size += len(pack_message(plain, 2 * PAGE_BYTES_MAX))
             if page and size > PAGE_BYTES_MAX:
                 return [page, True]
@@ -251,15 +254,6 @@ def _place_of(pair: tuple[GroupId, Run]) -> Place:
 
 def _place(view: RunView) -> Place:
     return Place(Millis(view.started_at), RunId(view.id))
-
-
-def _filter_to_map(run_filter: Filter) -> Value:
-    """Convert a filter to a map. An empty ``where`` is omitted, because release 0.2 rejects that field."""
-    return {
-        name: getattr(run_filter, name)
-        for name in Filter.__slots__
-        if name != "where" or run_filter.where
-    }
 
 
 def _where(run_filter: Filter) -> Where | None:

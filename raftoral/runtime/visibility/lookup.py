@@ -20,6 +20,7 @@ from raftoral.machines import (
     counters,
     keyspace,
     mail,
+    management,
     purged_runs,
     queued_runs,
     runs,
@@ -42,6 +43,7 @@ from raftoral.replay.history import (
 from raftoral.replay.rules import Rules, rules_of
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STANDING, STEPS, Topic
+from raftoral.runtime.peer_records import to_map
 from raftoral.runtime.views import (
     ActionView,
     AttemptView,
@@ -50,7 +52,6 @@ from raftoral.runtime.views import (
     RunView,
     StandingView,
     is_unassigned,
-    plain_run,
     run_of,
 )
 
@@ -141,8 +142,12 @@ class Lookup:
         return await self._routing.encryption.view(view)
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
-        newest = self._routing.supports("attempt_details")
-        return plain_run(await self.show(run_id, or_copy=or_copy), newest=newest)
+        view = await self.show(run_id, or_copy=or_copy)
+        data = to_map(view, management.cluster_format(self._routing.topology))
+        if view.unconfirmed:
+            # Send this in every format: it is set only with `or_copy`, which release 0.2 never passes.
+            data["unconfirmed"] = True
+        return data
 
     def rules_of(self, group: GroupId, run: runs.Run) -> Rules:
         """Return the `Rules` that a run in a local group was started with."""

@@ -1,0 +1,338 @@
+"""Nodes read the responses of newer releases, send older ones only what they accept, and refuse unknown requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, fields, is_dataclass, make_dataclass
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import pytest
+
+from raftoral import (
+    Compute,
+    Flow,
+    InvalidInput,
+    Money,
+    Node,
+    Queue,
+    Registry,
+    Update,
+    WorkflowFailed,
+    activity,
+    workflow,
+)
+from raftoral.formats import NEWEST, OLDEST, PEER_FIELDS, accepted_fields, supports
+from raftoral.machines import counters, management
+from raftoral.machines.listing import Filter
+from raftoral.runtime import views
+from raftoral.runtime.control import requests
+from raftoral.runtime.execution import step_counts
+from raftoral.runtime.peer_records import read_request, read_response, to_map, to_request, to_row
+from raftoral.runtime.visibility import lookup
+from raftoral.transport.tcp import TcpTransport
+from tests.bench.processes import free_port
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+STRICT = [number for number in range(OLDEST, NEWEST + 1) if not supports(number, "tolerant_peers")]
+NEW = "from a newer release"
+
+RUN = views.RunView(
+    *("r", "w", 1, "failed", 1, 1, 1, 3, 1_000),
+    result={"total": Money(Decimal("1.50"), "EUR")},
+    error=views.ErrorView("Declined", "no", traceback="in charge"),
+    attempts=[views.AttemptView("p", "a", 2, queue="q", error_name="Busy", traceback="in a")],
+    standing=[views.StandingView("p", "compute", "a", error="Busy")],
+    owners=[views.OwnerView(0, 1, 1_000)],
+    actions=[views.ActionView(2_000, "ann", "retry")],
+)
+
+
+def _record_class(name: str) -> Any:
+    modules = views, counters, step_counts, requests
+    return next(getattr(each, name) for each in modules if hasattr(each, name))
+
+
+def _names(kind: Any) -> tuple[str, ...]:
+    return tuple(each.name for each in fields(kind)) if is_dataclass(kind) else kind._fields
+
+
+# ------------------------------------------------------------------ sending
+@pytest.mark.parametrize("name", PEER_FIELDS)
+def test_the_released_fields_are_the_first_fields_of_their_class(name: str) -> None:
+    """Rows are positional, so a field may only be appended, and never renamed or removed."""
+    for cluster_format in STRICT:
+        accepted = accepted_fields(cluster_format, name)
+        assert accepted
+        assert _names(_record_class(name))[: len(accepted)] == accepted
+    assert accepted_fields(NEWEST, name) is None
+
+
+@pytest.mark.parametrize("name", PEER_FIELDS)
+def test_a_field_added_to_a_record_is_sent_only_once_no_strict_release_is_left(name: str) -> None:
+    """The author of the field has nothing to remember."""
+    known = _names(_record_class(name))
+    record = make_dataclass(name, [(each, str) for each in (*known, "added")])(*known, NEW)
+    for cluster_format in STRICT:
+        assert "added" not in to_map(record, cluster_format)
+        assert NEW not in to_row(record, cluster_format)
+    assert to_map(record, NEWEST)["added"] == NEW
+    assert to_row(record, NEWEST) == [*known, NEW]
+
+
+def test_nested_views_are_filtered_for_each_release() -> None:
+    """Values of the application stay as they are."""
+    sent = {number: to_map(RUN, number) for number in STRICT}
+    assert ["standing" in each for each in sent.values()] == [False, True, True]
+    assert ["queue" in each["attempts"][0] for each in sent.values()] == [False, True, True]
+    assert ["traceback" in each["attempts"][0] for each in sent.values()] == [False, False, True]
+    assert ["traceback" in each["error"] for each in sent.values()] == [False, False, True]
+    assert all(views.run_of(each).result == RUN.result for each in sent.values())
+    assert views.run_of(sent[2]).attempts[0].error_name == "Busy"
+    assert views.run_of(to_map(RUN, NEWEST)) == RUN
+
+
+def test_a_request_omits_defaults_and_is_refused_for_an_unknown_field() -> None:
+    """Release 0.2 has no ``where``. A filter that was silently ignored would select too many runs."""
+    run_filter = Filter(name="w", started_before=0)
+    assert to_request(run_filter) == {"name": "w", "started_before": 0}
+    assert read_request(Filter, to_request(run_filter)) == run_filter
+    with pytest.raises(InvalidInput, match="does not support the field 'owner' in a Filter"):
+        read_request(Filter, {"name": "w", "owner": 3})
+
+
+def test_a_field_that_an_older_peer_does_not_send_takes_its_default() -> None:
+    """In a map and in a row."""
+
+    class Row(NamedTuple):
+        old: int
+        added: int = 7
+
+    assert read_response(Row, [1]) == read_response(Row, {"old": 1}) == Row(1, 7)
+
+
+# ------------------------------------------------------------------ between real nodes
+def _row(*items: Callable[[Any], Any] | None) -> Callable[[Any], Any]:
+    """Return a function that appends an item to a row, after applying ``items`` to its first items."""
+
+    def extend(row: Any) -> Any:
+        if row is None:
+            return None
+        head = [each(value) if each else value for each, value in zip(items, row, strict=False)]
+        return [*head, *row[len(head) :], NEW]
+
+    return extend
+
+
+def _map(**nested: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Return a function that adds a field to a map, after applying ``nested`` to the fields of those names."""
+    return lambda data: (
+        data and {**data, **{name: each(data[name]) for name, each in nested.items()}, "added": NEW}
+    )
+
+
+def _each(extend: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    return lambda items: [*map(extend, items)]
+
+
+_ROWS, _MAPS = _each(_row()), _each(_map())
+_RUN = _map(error=_map(), attempts=_MAPS, standing=_MAPS, owners=_MAPS, actions=_MAPS)
+EXTEND: dict[str, Callable[[Any], Any]] = {
+    "run.show": _RUN,
+    "run.list": _row(_each(_RUN)),
+    "run.history": _row(_map()),
+    "run.steps": _row(),
+    "run.answer": _row(),
+    "run.count": _ROWS,
+    "run.causes": _each(_row(_row(), None, _ROWS)),
+    "run.waits": _each(_row(_row(), None, _ROWS)),
+    "schedule.show": _map(spec=_map()),
+    "schedule.list": _each(_map(spec=_map())),
+    "schedule.runs": _ROWS,
+    "queue.list": _ROWS,
+    "version.tally": _each(_each(_row(None, None, _ROWS))),
+    "group.show": _each(_row(_row(), _ROWS)),
+    "group.lag": _ROWS,
+    "group.voters": _ROWS,
+    "backup.hold": _row(),
+    "cluster.join": _row(None, None, None, _ROWS),
+    "cluster.meet": _row(),
+    "cluster.names": _ROWS,
+    "log.remembered": _ROWS,
+    "node.condition": _row(),
+    "release.tell": _row(),
+}
+"""For each peer method, how a newer release could add a field to every record in its response."""
+
+WITHOUT_FIELDS = """
+    access.confirm backup.chunk backup.digest backup.drop backup.read backup.renew backup.take cluster.id
+    definition.gaps definition.missing log.remember node.busy queues.permitted release.use run.check run.input
+    run.migrate run.plain run.query run.rules schedule.live state.compared topics.changed topics.open
+"""
+"""The methods that return nothing, one value, or a list of any length."""
+
+
+@activity("busy")
+async def busy() -> None:
+    """Always fail."""
+    raise WorkflowFailed("Busy", "try later")
+
+
+@workflow("job", version=1)
+def job(attempts: int) -> Flow[None]:
+    """Fail after some attempts, an hour apart."""
+    yield from Compute("work", busy).retry(attempts, first="1h", longest="1h")
+
+
+@workflow("job", version=2)
+def job_2(attempts: int) -> Flow[None]:
+    """The same, to compare with version 1."""
+    yield from Compute("work", busy).retry(attempts, first="1h", longest="1h")
+
+
+def _same(text: str) -> str:
+    return text
+
+
+@workflow("echo", version=1)
+def echo() -> Flow[None]:
+    """Respond to one update."""
+    yield from Update("echo", str, _same)
+
+
+@asynccontextmanager
+async def _cluster() -> AsyncIterator[tuple[Node, Node]]:
+    """Yield a member of the only execution group, and a node that must call its peers for everything."""
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(4)]
+    async with AsyncExitStack() as stack:
+        nodes = []
+        for address in addresses:
+            registry = Registry(
+                workflows=[job, job_2, echo], activities=[busy], queues=[Queue("q", concurrency=2)]
+            )
+            seeds = addresses[:1] if nodes else []
+            node = Node(registry, listen=address, join=seeds, groups=1)
+            nodes.append(await stack.enter_async_context(node))
+        yield nodes[0], nodes[3]
+
+
+def _intercept(
+    monkeypatch: pytest.MonkeyPatch, change: Callable[[str, Any], Any]
+) -> dict[str, list[Any]]:
+    """Pass the response of every peer call through ``change``; return the results by method."""
+    call, responses = TcpTransport.call, defaultdict(list)
+
+    async def changed(self: Any, target: Any, method: str, body: Any, timeout: float) -> Any:
+        response = change(method, await call(self, target, method, body, timeout))
+        responses[method].append(response)
+        return response
+
+    monkeypatch.setattr(TcpTransport, "call", changed)
+    return responses
+
+
+@pytest.mark.processes
+@pytest.mark.xdist_group("processes")
+def test_a_node_reads_every_response_with_an_added_field(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node without the group reads through its peers what a member reads locally."""
+    responses = _intercept(monkeypatch, lambda method, data: EXTEND.get(method, lambda d: d)(data))
+
+    async def main() -> None:
+        async with asyncio.timeout(120), _cluster() as (member, outsider):
+            served = {*member._engine.transport.rpc._methods}
+            assert served == {*EXTEND, *WITHOUT_FIELDS.split()}, "classify each new peer method"
+
+            await outsider.start("job", 1, id="failed")
+            await outsider.start("job", 5, id="retrying")
+            await outsider.start("echo", id="echo")
+            await outsider.pause("retrying", by="ann")
+            await outsider.resume("retrying")
+            assert await outsider.update("echo", "echo", "hello") == "hello"
+            await outsider.put_schedule("nightly", "job", [1], when="0 0 1 1 *")
+            scheduled = await outsider.trigger_schedule("nightly")
+            for run_id in ("failed", "echo", scheduled):
+                await member.wait(run_id)
+            while not any(each.error for each in (await member.show("retrying")).attempts):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+
+            failed, retrying = await outsider.show("failed"), await outsider.show("retrying")
+            assert failed == await member.show("failed")
+            assert (failed.error.name, failed.owners[0].position) == ("Busy", 0)
+            assert retrying.standing[0].name == retrying.attempts[0].activity == "busy"
+            assert retrying.actions[0].by == "ann"
+            assert await outsider.list("failed") == await member.list("failed") != []
+            events = (await member.history("failed")).events
+            assert (await outsider.history("failed")).events == events
+            assert [
+                each async for steps in outsider.follow("failed") for each in steps.events
+            ] == events
+            assert (await outsider.schedule("nightly")).spec == (
+                await member.schedule("nightly")
+            ).spec
+            (listed,) = await outsider.schedules()
+            assert (listed.id, listed.recent) == (
+                "nightly",
+                [views.RecentView(scheduled, "failed")],
+            )
+            assert await outsider.queues() == [views.QueueView("q", concurrency=2)]
+            assert await outsider.count("status") == await member.count("status") != []
+            assert [each.step for each in await outsider.count("step")] == ["compute work"]
+            (cause,) = (await outsider.attention()).causes
+            assert (cause.error, cause.examples) == ("Busy", ["failed", scheduled])
+            assert (await outsider.compare_versions("job")).only_in_canary[0].runs == 2
+            status = await outsider.status()
+            assert (status.groups[1].live_runs, status.groups[1].member) == (1, False)
+            assert status.groups[1].behind
+            assert status.survives is not None
+            await outsider.finish_upgrade()
+            assert [chunk async for chunk in outsider.backup()]
+
+    asyncio.run(main())
+    # These two are called only with TLS and only with data folders.
+    assert EXTEND.keys() - responses.keys() <= {"cluster.names", "log.remembered"}
+
+
+@pytest.mark.processes
+@pytest.mark.xdist_group("processes")
+def test_a_node_filters_by_the_format_of_its_cluster_and_refuses_unknown_requests(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """`RunView` gains a field, as it might in the next release."""
+
+    @dataclass(frozen=True)
+    class RunView(views.RunView):
+        added: str = NEW
+
+    monkeypatch.setattr(lookup, "RunView", RunView)
+    responses = _intercept(monkeypatch, lambda _method, data: data)
+
+    async def main() -> None:
+        async with asyncio.timeout(120), _cluster() as (member, outsider):
+            await outsider.start("job", 1, id="r")
+            await outsider.wait("r")
+
+            async def sent_fields() -> list[set[str]]:
+                assert (await outsider.show("r")).error.name == "Busy"
+                assert [run.id for run in await outsider.list()] == ["r"]
+                return [{*responses["run.show"][-1]}, {*responses["run.list"][-1][0][0]}]
+
+            assert all("added" in each for each in await sent_fields())
+            for number in STRICT:
+                with monkeypatch.context() as patch:
+                    patch.setattr(management, "cluster_format", lambda _, number=number: number)
+                    assert await sent_fields() == [{*accepted_fields(number, "RunView")}] * 2
+
+            call = outsider._engine.services.routing.call
+            for body, problem in [
+                ([1, {"owner": 3}, 10, None], "the field 'owner' in a Filter"),
+                ([1, {}, 10, [0, "r", NEW]], "3 fields in a Place"),
+                ([1, {}, 10, None, NEW], "this number of arguments in run.list"),
+            ]:
+                with pytest.raises(InvalidInput, match=f"does not support {problem}"):
+                    await outsider._call(call(member.id, "run.list", body))
+
+    asyncio.run(main())
