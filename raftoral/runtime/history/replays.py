@@ -95,10 +95,8 @@ class Replays:
         if process is None or process.has_exited:
             process = self._process = _Process()
         if name not in process.definitions:
-            workflow, location = (
-                self._loader.own(definition.name, definition.version),
-                ["", "", "", 1],
-            )
+            workflow = self._loader.own(definition.name, definition.version)
+            location = ["", "", "", 1]
             if workflow is not None and definition.kind == "python":
                 function = inspect.unwrap(workflow.function)
                 code = function.__code__
