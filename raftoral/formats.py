@@ -1,12 +1,12 @@
-"""Format numbers: which release reads which, and which format each feature needs.
+"""Format numbers: which release reads which format, and which format each feature needs.
 
 Nodes of two releases run together during a rolling upgrade, so a node must write nothing that another cannot
 read. Group 0 stores the cluster's *format*. It increases only when every node can read the next one and an
 operator has finished the upgrade (`raftoral.runtime.cluster.releases`).
 
-Enter a new command, event or field in `NEEDS` under the next format, as ``tag``, ``tag.field``, ``event:tag`` or
-``event:tag.field``. A field counts only where it is written: trailing fields with default values are omitted.
-Enter anything else in `FEATURES`. Code asks `supports` by name and never compares format numbers.
+Add a new command, event or field to `NEEDS` under the next format, as ``tag``, ``tag.field``, ``event:tag`` or
+``event:tag.field``. A field counts only where it is written: trailing fields with default values are omitted. Add
+anything else to `FEATURES`. Code calls `supports` with a name and never compares format numbers.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ RELEASES: Final = {1: "0.2", 2: "0.3", 3: "0.4", 4: "0.5"}
 """The first release that reads each format."""
 
 MIGRATED_TO: Final = 3
-"""The format that the unnumbered one of commit a8fbda7 is migrated to, by this and every later release."""
+"""The format that commit a8fbda7's unnumbered data is migrated to, by this and every later release."""
 
 MIGRATED: Final = "+migrated"
-"""What the nodes of a migrated cluster append to its id when they connect, so that old nodes stay apart."""
+"""Suffix that a migrated cluster's nodes add to the cluster id, so that unmigrated nodes cannot connect."""
 
 NEEDS: Final = {
     "node.replaces": 2,
@@ -79,7 +79,7 @@ NEEDS: Final = {
     "backfill.tracked": 3,
     "reportend": 3,
     "scheduledlive": 3,
-    # These begin a format, so they are only written where every node can read it.
+    # These set the format, so they are written only when every node can read it.
     "form.format": OLDEST,
     "form.replicas": OLDEST,
     "format": OLDEST,
@@ -92,10 +92,10 @@ FEATURES: Final = {
     "revisions": 2,  # An amended definition keeps its earlier code.
     "run_actors": 2,  # `RunView.owners` and `RunView.actors`.
     "schedule_recent": 2,  # `ScheduleView.recent`.
-    "attempt_details": 3,  # The newer fields of `AttemptView`.
     "check_fields": 3,  # The compatibility checks of a deploy, as fields instead of text.
     "code_reach": 3,  # `Definition.reach`, and the line numbers of `.rwf` functions.
     "idle_frames": 3,  # See `raftoral.groups.sleep`.
+    "tolerant_peers": 4,  # Nodes ignore unknown fields in the responses of peers.
     "rwf:after until": 2,
     "rwf:compute ... limit": 2,
     "rwf:on newest": 2,
@@ -108,7 +108,46 @@ FEATURES: Final = {
     "rwf:retry ... never": 3,
     "rwf:xs[a:b]": 3,
 }
-"""The first format for what is neither a command nor an event: behaviour, peer messages and `.rwf` syntax."""
+"""The first format of each feature that is not a command or event: behaviour, peer messages, `.rwf` syntax."""
+
+PEER_FIELDS: Final[dict[str, dict[int, str]]] = {
+    "RunView": {
+        1: "id name version status group owner epoch events started_at ended_at result error reason waiting_for "
+        "generation parent attributes set_aside attempts",
+        2: "unconfirmed standing declared queue owners actions",
+        3: "unassigned",
+    },
+    "ErrorView": {1: "name message details where", 3: "traceback"},
+    "AttemptView": {
+        1: "path activity attempt running_ms next_ms error heartbeat",
+        2: "queue",
+        3: "error_name traceback",
+    },
+    "StandingView": {2: "path kind name line since due attempt of error message queue"},
+    "OwnerView": {2: "position node at"},
+    "ActionView": {2: "at by what"},
+    "HistoryView": {
+        1: "run_id name version meaning_hash node events times sha256 kind source ir",
+        2: "stored",
+    },
+    "Steps": {1: "generation position events times complete"},
+    "Answer": {1: "ok value"},
+    "ScheduleView": {
+        1: "id spec revision next_at paused reason current waiting_at last_at fired left_out missed",
+        2: "recent",
+        3: "warning",
+    },
+    "SpecView": {1: "name when input version zone overlap start_at end_at catch_up_ms"},
+    "RecentView": {2: "id status"},
+    "QueueView": {2: "name concurrency rate per_ms per_key running waiting declared"},
+    "Cause": {2: "kind workflow version step detail"},
+    "StepCountKey": {2: "workflow version step line need name error"},
+}
+"""The fields that releases 0.2 to 0.4 accept in a peer's response, in order, by class and first format.
+
+Those releases reject any other field. This table describes released code, so never add a new field to it.
+`GroupView` is absent because every release that requests it ignores extra fields.
+"""
 
 
 def first_format(feature: str) -> int:
@@ -119,6 +158,17 @@ def first_format(feature: str) -> int:
 def supports(cluster_format: int, feature: str) -> bool:
     """Return whether a cluster of that format may use ``feature``, a key of `NEEDS` or `FEATURES`."""
     return cluster_format >= first_format(feature)
+
+
+def accepted_fields(cluster_format: int, record: str) -> tuple[str, ...] | None:
+    """Return the fields of a class in `PEER_FIELDS` that every node of such a cluster accepts; None for any."""
+    if supports(cluster_format, "tolerant_peers"):
+        return None
+    by_format = PEER_FIELDS[record]
+    # A release that predates the class never requests it.
+    oldest_reader = max(cluster_format, min(by_format))
+    accepted = (names for number, names in by_format.items() if number <= oldest_reader)
+    return tuple(" ".join(accepted).split())
 
 
 def upgrade_required(needed: int) -> str:

@@ -1,6 +1,6 @@
-"""What one node takes from the machine that it runs on: clocks, chance, network, disk.
+"""A node's dependencies on its machine: clock, randomness, network and disk.
 
-Owns the choice between the real ones and those of a simulator; nothing above asks which they are.
+The simulator supplies its own `Environment`. No other code checks whether it is real or simulated.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.node")
 
 STEP_SHARE: Final = 0.8
-"""How much of the shortest election timeout one step of a workflow may take."""
+"""The fraction of the shortest election timeout that one step of workflow code may take."""
 
 
 class Network(Transport, Protocol):
-    """A transport that asks for the names of nodes; see `raftoral.transport.tcp`."""
+    """A transport with callbacks that look up the names and states of peers; see `raftoral.transport.tcp`."""
 
     name_of: Callable[[NodeId], str | None]
     on_unknown: Callable[[NodeId], None]
@@ -49,32 +49,34 @@ class Network(Transport, Protocol):
     has_stopped: Callable[[NodeId], object]
 
     def names_changed(self) -> None:
-        """Look again at which node has which name."""
+        """Recheck the peers' names, which may have changed."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The machine around one node. Each text that ``unique`` makes is a new one."""
+    """The real or simulated machine that a node runs on. ``unique`` returns a new id on every call."""
 
     clock: Clock
-    chance: Callable[[int], int]
+    random_below: Callable[[int], int]
     unique: Callable[[], str]
     watchdog: Watchdog
     transport: Network
     open_store: Callable[[], NodeStore]
-    room: Callable[[], DiskSpace] = DiskSpace
-    """How much room the disk has."""
-    give_back: Callable[[], object] = bool
-    """Gives memory that is free back to the system."""
+    disk_space: Callable[[], DiskSpace] = DiskSpace
+    """Measures the disk space."""
+    trim_memory: Callable[[], object] = bool
+    """Returns free memory to the operating system."""
     open_folder: Callable[[Callable[[str], None]], Awaitable[NodeStore]] | None = None
-    """Replaces ``open_store`` for a data folder, which may take long; reports what it does meanwhile."""
+    """Used instead of ``open_store`` for a data folder. Opening can be slow, so it takes a progress callback."""
 
 
 async def open_folder(path: str, claim: Claim | None, report: Callable[[str], None]) -> NodeStore:
     """Open the store in a folder; migrate it first if commit a8fbda7 wrote it."""
     claim = claim or Claim(path)
-    with closing(claim.copy()) as held:  # A store that fails to open closes its claim.
+    with closing(
+        claim.copy()
+    ) as held:  # A store that fails to open closes its claim, so keep a copy.
         with suppress(MigrationNeeded):
             return RocksNodeStore(path, claim)
         from raftoral.runtime.migration import migrate_in_thread
@@ -83,13 +85,15 @@ async def open_folder(path: str, claim: Claim | None, report: Callable[[str], No
         return RocksNodeStore(path, held.copy())
 
 
-def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) -> Environment:
-    """Return the clock, the chance, the sockets and the disk of this machine.
+def real_environment(
+    config: NodeConfig, tls: Tls | None, claim: Claim | None = None
+) -> Environment:
+    """Return the environment of this machine: its clock, random source, sockets and disk.
 
-    ``claim`` is that to the data folder, if this process has it already.
+    ``claim`` is the lock on the data folder, if this process already holds it.
     """
     clock = SystemClock()
-    chance = random.SystemRandom().randrange
+    random_below = random.SystemRandom().randrange
 
     def open_store() -> NodeStore:
         log.warning("no data folder is set: this node keeps its data in memory only")
@@ -97,29 +101,29 @@ def real_parts(config: NodeConfig, tls: Tls | None, claim: Claim | None = None) 
 
     return Environment(
         clock,
-        chance,
+        random_below,
         lambda: uuid4().hex[:12],
         Watchdog(STEP_SHARE * config.election_timeout_s),
         TcpTransport(
             Local("", NodeId(0), config.name),
             config.listen,
             wall=clock.wall,
-            chance=chance,
+            chance=random_below,
             tls=tls,
             insecure=config.insecure,
         ),
         open_store,
         DiskSpace if config.data is None else partial(room_of, config.data),
-        _give_back(),
+        _memory_trimmer(),
         None if config.data is None else partial(open_folder, config.data, claim),
     )
 
 
-def _give_back() -> Callable[[], object]:
-    """Return a function that makes the C library return what it does not use.
+def _memory_trimmer() -> Callable[[], object]:
+    """Return a function that makes the C library release unused memory to the operating system.
 
-    What RocksDB and Python allocate in the node's thread leaves gaps: within an hour glibc held 35 MB of which 10
-    were in use. Other C libraries need no help, or give none.
+    RocksDB and Python fragment the heap of the node's thread: within an hour glibc held 35 MB, of which 10 MB
+    were in use. Other C libraries either do not need this or do not offer it.
     """
     try:
         return partial(ctypes.CDLL(None).malloc_trim, 0)

@@ -1,4 +1,4 @@
-"""Why a run stands where it stands, in words. The command line and the console both take them from here."""
+"""Sentences that explain the state of a run, shared by the command line and the console."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from raftoral.replay.text import short
 if TYPE_CHECKING:
     from raftoral.runtime.views import AttentionView, CauseView, RunView, StandingView
 
-FAILING_FROM: Final = 5
-"""From which attempt on a step that is still tried needs a person."""
+FAILING_FROM_ATTEMPT: Final = 5
+"""The attempt number from which a step that is still being retried needs attention."""
 
 
 class Why(NamedTuple):
-    """The answer, what a run or a person has said (an error, a reason, a result), and what happens if nobody acts.
+    """An explanation of a run's state.
 
-    ``kind`` is that of a `CauseView`, or running, completed or ended.
+    ``title`` summarizes the state, ``detail`` quotes an error, reason or result, and ``then`` says what happens
+    next. ``kind`` is a kind of `CauseView`, or ``running``, ``completed`` or ``ended``.
     """
 
     kind: str
@@ -30,7 +31,7 @@ class Why(NamedTuple):
 
     @property
     def line(self) -> str:
-        """The answer for a list."""
+        """The title and detail on one line, for lists."""
         return _joined(self.title, self.detail)
 
     def __str__(self) -> str:
@@ -38,29 +39,37 @@ class Why(NamedTuple):
 
 
 def why(run: RunView, now: int) -> Why:
-    """Return why a run is where it is; ``now`` is in milliseconds since 1970."""
+    """Explain the state of a run. ``now`` is in milliseconds since the Unix epoch."""
     if run.ended:
-        return _ended(run, f"{took(now - (run.ended_at or now))} ago")
+        return _explain_ended(run, f"{took(now - (run.ended_at or now))} ago")
     if run.status == "parked" and not run.owner:
-        return Why("parked", "No node can run it", run.reason, "It goes on by itself once one can.")
+        return Why(
+            "parked",
+            "No node can run it",
+            run.reason,
+            "It continues automatically as soon as a node can.",
+        )
     if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
         then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."
         return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":
-        then = "Nothing is undone. It waits until you correct its code, resume it or cancel it."
+        then = "Nothing is compensated. It stays parked until you fix its code, resume it or cancel it."
         return Why("parked", "It is parked", run.reason, then)
     if run.queue:
         return Why(
-            "running", f"It waits in queue {run.queue}", "", "It begins when it is its turn."
+            "running",
+            f"It is waiting in queue {run.queue}",
+            "",
+            "It starts when the queue admits it.",
         )
     if run.status == "paused":
-        return Why("paused", "It is paused", run.reason, "No step begins until you resume it.")
+        return Why("paused", "It is paused", run.reason, "No step starts until you resume it.")
     if run.reason or not run.standing:
         return Why("running", "It is running", run.reason or run.waiting_for)
-    return _waiting(run.standing, now)
+    return _explain_waiting(run.standing, now)
 
 
-def _ended(run: RunView, ago: str) -> Why:
+def _explain_ended(run: RunView, ago: str) -> Why:
     if run.error is None:
         result = "" if run.result is None else short(run.result, 200)
         return Why("completed", "It completed", result, f"It ended {ago}.")
@@ -69,84 +78,85 @@ def _ended(run: RunView, ago: str) -> Why:
         return Why("ended", f"It was {run.status}", message, f"It ended {ago}.")
     message = f"{message} {fields_text(run.error.details)}".strip()
     if run.declared:
-        then = "The workflow declares this error, so nobody has to look."
+        then = "The workflow declares this error, so it needs no attention."
         return Why("ended", f"It ended with {name}", message, then)
     title = "It failed"
     for step in run.standing:
         title = f"{step.name} failed" + (f" {step.attempt:,} times" if step.attempt > 1 else "")
-    then = f"It gave up {ago}, and stays failed until you retry it."
+    then = f"It failed {ago}, and stays failed until you retry it."
     return Why("failed", title, _joined(name, message), then)
 
 
-def _waiting(steps: list[StandingView], now: int) -> Why:
-    if answers := awaited(steps):
-        names = " or ".join(dict.fromkeys(each.name for each in answers))
+def _explain_waiting(steps: list[StandingView], now: int) -> Why:
+    if signals := awaited(steps):
+        names = " or ".join(dict.fromkeys(each.name for each in signals))
         due = min((each.due for each in steps if each.due), default=0)
-        end = f"Without an answer it stops waiting in {took(due - now)}."
-        then = f"It has waited for {took(now - answers[0].since)}. {end if due else 'There is no time limit.'}"
-        return Why("waits", f"It waits for the signal {names}", "", then)
+        end = f"The wait times out in {took(due - now)}."
+        then = f"It has been waiting for {took(now - signals[0].since)}. {end if due else 'There is no time limit.'}"
+        return Why("waits", f"It is waiting for the signal {names}", "", then)
     step = max(steps, key=lambda each: (each.attempt, each.kind == "call"))
-    since = f"The step began {took(now - step.since)} ago."
+    since = f"The step started {took(now - step.since)} ago."
     if step.error:
         of = f" of {step.of:,}" if step.of else ""
-        when = f"begins in {took(step.due - now)}" if step.due > now else "is running"
+        when = f"starts in {took(step.due - now)}" if step.due > now else "is running"
         title = f"Attempt {step.attempt:,}{of} of {step.name} {when}"
-        then = f"{since} It is tried again by itself."
+        then = f"{since} It is retried automatically."
         kind = "failing" if failing(steps) else "running"
         return Why(kind, title, _joined(step.error, step.message), then)
     title = {
-        "compute": f"{step.name} {f'waits in queue {step.queue}' if step.queue else 'is running'}",
-        "call": f"It waits for a run of {step.name}",
-        "sleep": "It sleeps",
-    }.get(step.kind, f"It waits for the {step.kind} {step.name}")
-    beside = ", beside other steps" * (sum(each.kind in ("compute", "call") for each in steps) > 1)
-    end = f" It goes on in {took(step.due - now)} at the latest." * (step.due > now)
-    return Why("running", title + beside, "", since + end)
+        "compute": f"{step.name} {f'is waiting in queue {step.queue}' if step.queue else 'is running'}",
+        "call": f"It is waiting for a run of {step.name}",
+        "sleep": "It is sleeping",
+    }.get(step.kind, f"It is waiting for the {step.kind} {step.name}")
+    others = ", in parallel with other steps" * (
+        sum(each.kind in ("compute", "call") for each in steps) > 1
+    )
+    end = f" It continues in {took(step.due - now)} at the latest." * (step.due > now)
+    return Why("running", title + others, "", since + end)
 
 
 def main_step(steps: list[StandingView]) -> StandingView:
-    """Return the step that a run is counted and found by: one that may need a person, else the oldest."""
+    """Return the step that counts and filters use for a run: a failing step, an awaited signal, or the oldest."""
     return (failing(steps) or awaited(steps) or steps)[0]
 
 
 def awaited(steps: list[StandingView]) -> list[StandingView]:
-    """Return the signals that a run waits for, unless work of it is under way."""
+    """Return the signal steps that a run is waiting for; empty while an activity or a child is in flight."""
     is_busy = any(each.kind in ("compute", "call") for each in steps)
     return [] if is_busy else [each for each in steps if each.kind == "signal"]
 
 
 def failing(steps: list[StandingView]) -> list[StandingView]:
-    """Return the steps that have failed often and are still tried."""
-    return [each for each in steps if each.error and each.attempt >= FAILING_FROM]
+    """Return the steps that keep failing and are still being retried."""
+    return [each for each in steps if each.error and each.attempt >= FAILING_FROM_ATTEMPT]
 
 
 def cause_line(cause: CauseView) -> str:
-    """Return in one line what some runs have in common."""
+    """Describe a cause that several runs share, in one line."""
     title = {
         "failed": f"{cause.step or cause.workflow} failed",
         "failing": f"{cause.step or cause.workflow} keeps failing",
         "waits": f"Waiting for the signal {cause.step}",
     }.get(cause.kind, cause.kind.capitalize())
-    message = re.sub(
-        r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message
-    )  # The file's name is enough.
+    # Drop the directory; the file name is enough.
+    message = re.sub(r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message)
     return _joined(title, cause.error, message)
 
 
-def headline(found: AttentionView) -> str:
-    """Return how much needs a person."""
-    number = len(found.causes)
-    things = "1 thing needs" if number == 1 else f"{'More than ' * found.more}{number} things need"
-    parts = [f"{things} a person"] * bool(number)
-    if found.silent:
+def headline(view: AttentionView) -> str:
+    """Return a summary of how many causes need attention."""
+    number = len(view.causes)
+    things = "1 thing needs" if number == 1 else f"{'More than ' * view.more}{number} things need"
+    parts = [f"{things} attention"] * bool(number)
+    if view.silent:
         parts.append(
-            f"No answer from node {', '.join(map(str, found.silent))}, so runs may be missing here"
+            f"No response from node {', '.join(map(str, view.silent))}, so runs may be missing here"
         )
-    return ". ".join(parts) or "Nothing needs a person"
+    return ". ".join(parts) or "Nothing needs attention"
 
 
 def took(ms: int) -> str:
-    """Return milliseconds as people say them, such as ``312 ms`` or ``2 h 18 min``; less than 0 is 0."""
+    """Format a duration in milliseconds, such as ``312 ms`` or ``2 h 18 min``. Negative durations become 0."""
     minutes = ms // 60_000
     if ms < 60_000:
         return f"{max(ms, 0)} ms" if ms < 1_000 else f"{ms // 1_000} s"
@@ -161,7 +171,7 @@ def plural(number: int, noun: str) -> str:
 
 
 def literal(value: object) -> str:
-    """Return a text or a number as a filter has it."""
+    """Format a string or a number as a filter literal."""
     return json.dumps(value, ensure_ascii=False).replace("{", r"\{").replace("}", r"\}")
 
 

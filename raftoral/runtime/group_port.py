@@ -1,4 +1,4 @@
-"""One execution group of a running node, as its executor sees it."""
+"""Connects an executor to its execution group on a running node."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class GroupPort:
-    """`raftoral.runtime.execution.port.Port` over the host of a node."""
+    """Implements `raftoral.runtime.execution.port.Port` on top of the node's host."""
 
     def __init__(self, engine: Engine, group: GroupId) -> None:
         self._engine = engine
@@ -35,7 +35,7 @@ class GroupPort:
         self._group = group
         self._timeout_s = engine.config.request_timeout_s
         self.clock = asyncio.get_running_loop().time
-        self.commits = engine.tally.commits
+        self.commits = engine.counters.commits
 
     @property
     def reader(self) -> Reader:
@@ -43,20 +43,25 @@ class GroupPort:
         return self._host.groups[self._group].state
 
     def submit(
-        self, command: bytes, tell: Callable[[Result | RaftoralError], None], quiet: bool = False
+        self,
+        command: bytes,
+        on_result: Callable[[Result | RaftoralError], None],
+        quiet: bool = False,
     ) -> None:
-        """Put a command on its way into the group's log."""
+        """Propose a command to the group, and pass the result or error to the callback."""
         if self._is_full():
-            tell(ProposalDropped("the disks of the group are full; this is tried again"))
+            on_result(ProposalDropped("the group's disks are full; the command will be retried"))
             return
-        self._host.submit(self._group, command, self._timeout_s, _Timed(self, tell), quiet)
+        self._host.submit(
+            self._group, command, self._timeout_s, _TimedCallback(self, on_result), quiet
+        )
 
     def now(self) -> Millis:
-        """Return the group's clock."""
+        """Return the current time on the group's clock."""
         return self._host.stamp_now(self._group)
 
     def connected(self) -> bool:
-        """Return whether the group's leader was heard within an election timeout, and can write."""
+        """Return whether the group can write, and its leader was in contact within the last election timeout."""
         leader = self._host.groups[self._group].raw.leader
         if not leader or self._is_full():
             return False
@@ -64,35 +69,35 @@ class GroupPort:
         return leader == host.node or host.heard(leader) <= self._engine.config.election_timeout_s
 
     def _is_full(self) -> bool:
-        """Return whether the group writes nothing until its disks have room again."""
-        short = self._engine.services.conditions.short
+        """Return whether the group has stopped writing because its disks are full."""
+        short = self._engine.services.node_reports.short
         return self._group in short and short[self._group] is Level.LAST
 
     def published(self) -> bool:
-        """Return whether the group has applied this start's `Publish`."""
+        """Return whether the group has applied the `Publish` of this node's current incarnation."""
         if self._engine.config.dev and not self._engine.is_settled:
-            return False  # Its runs would be parked for code that is about to be replaced.
-        # Also if it is marked as down by now: only its owner can hand a run over without a loss.
-        known = runs.members(self.reader).get(self._engine.node)
-        return known is not None and known[0] == self._engine.incarnation
+            return False  # Runs would be parked because of code that is about to be replaced.
+        # True even if the node has since been marked down: only the owner can hand a run over without losing work.
+        member = runs.members(self.reader).get(self._engine.node)
+        return member is not None and member[0] == self._engine.incarnation
 
     def supports(self, feature: str) -> bool:
         """Return whether the cluster's format allows ``feature``; see `raftoral.formats.supports`."""
-        # The host refuses nothing once the cluster has the newest format. This is called for every step.
+        # Fast path, as this runs for every step: in the newest format the host refuses nothing.
         return self._host.refusal is None or self._engine.services.routing.supports(feature)
 
     def ask_permit(
-        self, place: Place, since: Millis, told: Callable[[Permit, bool], None]
+        self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Have a call wait in a queue."""
-        return self._engine.services.permits.ask(place, since, told)
+        """Request a queue permit for a call."""
+        return self._engine.services.permits.ask(place, since, on_change)
 
     def definition(self, run: Run) -> Definition | None:
-        """Return the definition that the run is pinned to; None while the registry is behind."""
-        registry = self._host.groups[MANAGEMENT].state
-        found = catalog.revision(registry, run.name, run.version, run.meaning_hash)
-        if found is not None and found.runs(run.meaning_hash):
-            return found
+        """Return the definition that the run is pinned to, or None if this node's catalog is still behind."""
+        topology = self._host.groups[MANAGEMENT].state
+        definition = catalog.revision(topology, run.name, run.version, run.meaning_hash)
+        if definition is not None and definition.runs(run.meaning_hash):
+            return definition
         if self._host.groups[MANAGEMENT].store.applied < run.catalog_index:
             return None
         raise UnknownDefinition(
@@ -101,28 +106,30 @@ class GroupPort:
         )
 
     def newest(self, run: Run) -> tuple[Definition | None, Index]:
-        """Return what a new run would take, and the index of group 0 that knew it."""
-        zero = self._host.groups[MANAGEMENT]
-        return catalog.for_new_runs(zero.state, run.name, run.id), zero.store.applied
+        """Return the definition that a new run would use, and the applied index of group 0."""
+        group_zero = self._host.groups[MANAGEMENT]
+        return catalog.for_new_runs(group_zero.state, run.name, run.id), group_zero.store.applied
 
     def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
-        """Return the newest code of the run's own version, and the index of group 0 that knew it."""
-        zero = self._host.groups[MANAGEMENT]
-        return catalog.find(zero.state, run.name, run.version), zero.store.applied
+        """Return the newest revision of the run's own version, and the applied index of group 0."""
+        group_zero = self._host.groups[MANAGEMENT]
+        return catalog.find(group_zero.state, run.name, run.version), group_zero.store.applied
 
     def sealer(self) -> Sealer:
-        """Return the codec of the cluster."""
+        """Return the cluster's sealer, which encrypts and decrypts values."""
         return self._engine.services.routing.encryption.sealer()
 
 
-class _Timed:
-    """Counts how long a commit took. A closure would be five objects for the collector, for each entry."""
+class _TimedCallback:
+    """A result callback that records commit latency. A closure would add five GC-tracked objects per entry."""
 
-    __slots__ = ("_began", "_port", "_tell")
+    __slots__ = ("_on_result", "_port", "_started_at")
 
-    def __init__(self, port: GroupPort, tell: Callable[[Result | RaftoralError], None]) -> None:
-        self._port, self._tell, self._began = port, tell, port.clock()
+    def __init__(
+        self, port: GroupPort, on_result: Callable[[Result | RaftoralError], None]
+    ) -> None:
+        self._port, self._on_result, self._started_at = port, on_result, port.clock()
 
-    def __call__(self, answer: Result | RaftoralError) -> None:
-        self._port.commits.add(self._port.clock() - self._began)
-        self._tell(answer)
+    def __call__(self, result: Result | RaftoralError) -> None:
+        self._port.commits.add(self._port.clock() - self._started_at)
+        self._on_result(result)

@@ -1,4 +1,4 @@
-"""Which service of a node executes each operation, and the way there from the application's loop."""
+"""Maps each operation to the service that executes it, and carries calls over to the node's event loop."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 CATCH_UP: Final = "7d"
-"""How late the run of a schedule may start by default."""
+"""The default for how late a scheduled run may start."""
 
 
 LANES: Final[dict[type, str]] = {
@@ -48,99 +48,99 @@ LANES: Final[dict[type, str]] = {
     )
     for kind in kinds
 }
-"""The operations that applications send in bursts."""
+"""The admission lane of each operation that applications send in bursts."""
 
 
 def lane_of(op: Operation[Any]) -> str | None:
-    """Return where an operation waits for admission; None if it needs none, as for waiting for a result."""
+    """Return the admission lane of an operation, or None if it bypasses admission, as waiting for a result does."""
     if isinstance(op, runs.Show) and (op.timeout or op.local):
         return None
     return LANES.get(type(op))
 
 
 class Handlers:
-    """The transport of a caller that is in the node's loop already."""
+    """The transport for callers that already run on the node's loop."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
 
     @cached_property
     def table(self) -> dict[type, Any]:
-        """The handler of each operation. The engine has its services only once it has started."""
+        """The handler of each operation. Built lazily, because the engine has no services until it starts."""
         return _table(self.engine)
 
     async def call(self, op: Operation[R]) -> R:
-        """Return the result."""
+        """Execute an operation and return its result."""
         return cast("R", await self.table[type(op)](op))
 
     async def call_admitted(self, op: Operation[R], ticket: Ticket) -> R:
-        """Return the result; the handler may release the ticket before it ends."""
+        """Execute an admitted operation. Its handler may release the ticket early."""
         current_ticket.set(ticket)
         return await self.call(op)
 
     def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
-        """Yield the results."""
+        """Execute a streaming operation and yield its results."""
         return cast("AsyncGenerator[R]", self.table[type(op)](op))
 
 
 class LocalTransport:
-    """The transport of an embedded node: it crosses to the node's loop, and serialises nothing.
+    """The transport of an embedded node: runs operations on the node's loop without serializing them.
 
-    ``running`` returns the engine or raises why there is none; ``cross`` runs a coroutine in its loop.
-    Operations wait for admission before they cross; with ``may_refuse``, only in a queue that is not full.
+    ``get_engine`` returns the engine, or raises if it is not running. ``run_on_loop`` runs a coroutine on the engine's
+    loop. Operations wait for admission first; with ``may_refuse``, they are refused if their lane is full.
     """
 
     def __init__(
         self,
-        running: Callable[[], Engine],
-        cross: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
+        get_engine: Callable[[], Engine],
+        run_on_loop: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]],
         *,
         may_refuse: bool = False,
     ) -> None:
         self._may_refuse = may_refuse
-        self._running = running
-        self._cross = cross
+        self._get_engine = get_engine
+        self._run_on_loop = run_on_loop
         self._handlers: Handlers | None = None
 
     def _current(self) -> Handlers:
-        engine, handlers = self._running(), self._handlers
+        engine, handlers = self._get_engine(), self._handlers
         if handlers is None or handlers.engine is not engine:
             handlers = self._handlers = Handlers(engine)
         return handlers
 
     async def call(self, op: Operation[R]) -> R:
-        """Return the result."""
+        """Execute an operation and return its result."""
         handlers = self._current()
         if (lane := lane_of(op)) is None:
-            return cast("R", await self._cross(handlers.call(op)))
+            return cast("R", await self._run_on_loop(handlers.call(op)))
         ticket = await handlers.engine.lanes[lane].admit(may_refuse=self._may_refuse)
         try:
-            return cast("R", await self._cross(self._current().call_admitted(op, ticket)))
+            return cast("R", await self._run_on_loop(self._current().call_admitted(op, ticket)))
         finally:
             ticket.release()
 
     async def stream(self, op: Stream[R]) -> AsyncGenerator[R]:
-        """Yield the results."""
+        """Execute a streaming operation and yield its results."""
         items = self._current().stream(op)
 
-        async def following() -> R | None:
+        async def next_item() -> R | None:
             return await anext(items, None)
 
-        while (item := await self._cross(following())) is not None:
+        while (item := await self._run_on_loop(next_item())) is not None:
             try:
                 yield item
             except GeneratorExit:
                 with suppress(NodeStopped):
-                    await self._cross(items.aclose())
+                    await self._run_on_loop(items.aclose())
                 raise
-            self._running()
+            self._get_engine()
 
 
 async def _start(e: Engine, op: runs.Start) -> str:
-    def start(given: object) -> Awaitable[str]:
+    def start(arguments: object) -> Awaitable[str]:
         return e.services.requests.start(
             op.workflow,
-            given,
+            arguments,
             run_id=op.id,
             version=op.version,
             policy=op.policy,
@@ -153,9 +153,9 @@ async def _start(e: Engine, op: runs.Start) -> str:
         await e.services.queues.declare(op.queue, Limits.parse(op.queue_limits))
     if not op.single:
         return await start(op.input)
-    # One object is the first argument, or its fields are the arguments. The second is usual for `.rwf`.
-    found = await e.services.definitions.find(op.workflow, op.version, op.id or "")
-    first, second = (op.input, [op.input]) if found.kind == "rwf" else ([op.input], op.input)
+    # A single object is either the first argument or a map of all arguments. The latter is usual for `.rwf`.
+    definition = await e.services.definitions.find(op.workflow, op.version, op.id or "")
+    first, second = (op.input, [op.input]) if definition.kind == "rwf" else ([op.input], op.input)
     try:
         return await start(first)
     except InvalidInput:
@@ -166,17 +166,17 @@ async def _start(e: Engine, op: runs.Start) -> str:
 
 def _show(e: Engine, op: runs.Show) -> Awaitable[RunView]:
     if op.timeout:
-        return e.services.lookup.wait(op.id, _limit(op.timeout), or_parked=op.or_parked)
+        return e.services.lookup.wait(op.id, _timeout_or_none(op.timeout), or_parked=op.or_parked)
     return e.services.lookup.show(op.id, local=op.local, or_copy=True)
 
 
 def _list(e: Engine, op: runs.List) -> Awaitable[list[RunView]]:
     cells = {path: pack(value, floats=True) for path, value in (op.attributes or {}).items()}
     after, before = _millis(op.started_after), _millis(op.started_before)
-    wanted = Filter(
+    run_filter = Filter(
         op.status, op.name, op.version, after, before and max(before, 0), cells, op.where
     )
-    return e.services.listing.page(wanted, op.limit, op.after)
+    return e.services.listing.page(run_filter, op.limit, op.after)
 
 
 def _put_schedule(e: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleView]:
@@ -206,8 +206,8 @@ def _share(op: definitions.Deploy | definitions.DeployAll | definitions.SetVersi
 
 
 async def _attention(e: Engine, _op: runs.Attention) -> AttentionView:
-    found = await e.services.counts.attention()
-    return replace(found, rollbacks=e.services.definitions.rollbacks())
+    view = await e.services.counts.attention()
+    return replace(view, rollbacks=e.services.definitions.rollbacks())
 
 
 async def _amend(e: Engine, op: definitions.Amend) -> list[DefinitionView]:
@@ -220,10 +220,11 @@ async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
 
 async def _set_replicas(e: Engine, op: cluster.SetReplicas) -> None:
     await e.services.routing.propose(MANAGEMENT, SetReplicas(op.replicas).encode())
-    await e.services.routing.barrier(MANAGEMENT)  # The next status of this node shows it.
+    # So that this node's next status shows the change.
+    await e.services.routing.barrier(MANAGEMENT)
 
 
-def _limit(seconds: float) -> float | None:
+def _timeout_or_none(seconds: float) -> float | None:
     return None if seconds == math.inf else seconds
 
 
@@ -247,7 +248,7 @@ def _table(e: Engine) -> dict[type, Any]:
         runs.Query.handled_by(lambda op: s.queries.query(op.run_id, op.query, consistent=op.consistent)),
         runs.Signal.handled_by(lambda op: s.requests.signal(op.run_id, op.signal, op.payload, op.id, op.by)),
         runs.Update.handled_by(
-            lambda op: s.requests.update(op.run_id, op.update, op.payload, op.id, _limit(op.timeout), op.by)
+            lambda op: s.requests.update(op.run_id, op.update, op.payload, op.id, _timeout_or_none(op.timeout), op.by)
         ),
         runs.Cancel.handled_by(lambda op: s.requests.cancel(op.id, op.reason, op.request, op.by)),
         runs.Terminate.handled_by(lambda op: s.requests.terminate(op.id, op.reason, op.request, op.by)),
@@ -255,8 +256,8 @@ def _table(e: Engine) -> dict[type, Any]:
         runs.Pause.handled_by(lambda op: s.requests.pause(op.id, op.reason, op.request, op.by)),
         runs.Migrate.handled_by(lambda op: s.versions.migrate(op.run_id, op.version, op.other_undo)),
         runs.Resume.handled_by(lambda op: s.requests.resume(op.id, op.request, op.by)),
-        runs.Retry.handled_by(lambda op: s.forking.retry(op.id, op.generation, op.new_keys, op.by)),
-        runs.Fork.handled_by(lambda op: s.forking.fork(op.id, op.position, op.new_id or "", op.version)),
+        runs.Retry.handled_by(lambda op: s.forks.retry(op.id, op.generation, op.new_keys, op.by)),
+        runs.Fork.handled_by(lambda op: s.forks.fork(op.id, op.position, op.new_id or "", op.version)),
         runs.CompleteCallback.handled_by(lambda op: s.requests.complete_callback(op.token, op.value)),
         runs.FailCallback.handled_by(
             lambda op: s.requests.fail_callback(op.token, WorkflowFailed(op.name, op.message, op.details))
@@ -284,7 +285,7 @@ def _table(e: Engine) -> dict[type, Any]:
         definitions.Definition.handled_by(lambda op: s.definitions.find(op.name, op.version)),
         definitions.Describe.handled_by(lambda op: s.replays.describe(op.name, op.version or None)),
         definitions.SetVersion.handled_by(
-            lambda op: s.versions.stand(op.name, op.version, op.state, _share(op), op.by, op.note)
+            lambda op: s.versions.set_state(op.name, op.version, op.state, _share(op), op.by, op.note)
         ),
         definitions.CompareVersions.handled_by(
             lambda op: s.canaries.compare(op.name, op.version, op.max_failed, op.min_runs)

@@ -1,8 +1,8 @@
-"""Migrates a data folder of commit a8fbda7, at the start of its node. Imported only for that.
+"""Migrates a data folder written by commit a8fbda7 when its node starts. Imported only in that case.
 
-Each node migrates its own folder and needs no other. It converts the state that it had applied, and keeps
-term, vote and the log entries behind that state, so Raft's guarantees carry over
-(`raftoral.machines.legacy`). `raftoral.storage.legacy` makes the change atomic.
+Each node migrates its own folder, independently of its peers. It converts its applied state and keeps its term,
+its vote and the log entries after that state, so Raft's guarantees still hold (`raftoral.machines.legacy`).
+`raftoral.storage.legacy` makes the change atomic.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ LOG_EVERY_S: Final = 5.0
 
 
 async def migrate_in_thread(path: str, claim: Claim, report: Callable[[str], None]) -> None:
-    """Run `migrate` without blocking the loop, so that the node answers probes and can be stopped."""
+    """Run `migrate` in a thread, so that the node still responds to probes and can be stopped."""
     stopping = threading.Event()
 
     def progress(text: str) -> None:
         if stopping.is_set():
-            raise NodeStopped("this node was stopped while it migrated its data folder")
+            raise NodeStopped("this node was stopped while migrating its data folder")
         report(text)
 
     work = asyncio.get_running_loop().run_in_executor(None, migrate, path, claim, progress)
@@ -61,10 +61,10 @@ async def migrate_in_thread(path: str, claim: Claim, report: Callable[[str], Non
 
 
 def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: None) -> None:
-    """Migrate the folder, or finish a migration that was interrupted. ``claim`` stays open.
+    """Migrate the folder, or finish an interrupted migration. ``claim`` stays open.
 
-    ``report`` is called after each batch, and aborts the migration if it raises. Raises `StorageFailed`
-    or `CorruptionError`; nothing is lost then, and the next start tries again.
+    ``report`` is called after each batch, and aborts the migration if it raises. Raises `StorageFailed` or
+    `CorruptionError`; no data is lost, and the next start tries again.
     """
     folder = Path(path)
     try:
@@ -80,13 +80,15 @@ def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: N
         kept = legacy.finish(folder)
     except (OSError, StorageFailed) as error:
         raise StorageFailed(
-            f"cannot migrate {path}: {error}. No data is lost. The migration needs room for a "
-            "second copy of the folder; start the node again when the disk has it"
+            f"cannot migrate {path}: {error}. No data is lost. The migration needs disk space for a "
+            "second copy of the folder; free some and start the node again"
         ) from error
     except CorruptionError as error:
         raise CorruptionError(f"cannot migrate {path}, which is unchanged: {error}") from error
     log.warning(
-        "%s is migrated. The original is in %s; delete that once you will not go back", path, kept
+        "%s has been migrated. The original is in %s; delete it once you are sure that you will not downgrade",
+        path,
+        kept,
     )
 
 
@@ -105,13 +107,13 @@ def _build(folder: Path, claim: Claim, report: Callable[[str], None]) -> None:
             new.retire()
         identity = old.identity()
         assert identity is not None, "its identity showed that the store is old"
-        # With another cluster id on the wire, old and new nodes refuse each other's connections:
-        # neither could apply the other's entries.
+        # A different cluster id on the wire makes old and new nodes refuse each other's connections: neither
+        # could apply the other's entries.
         new.set_identity(replace(identity, cluster=identity.cluster + MIGRATED, format=MIGRATED_TO))
 
 
 class _Progress:
-    """Counts the migrated runs, and reports them."""
+    """Counts the migrated runs and reports progress."""
 
     def __init__(self, total: int, report: Callable[[str], None]) -> None:
         self.runs = 0
@@ -120,7 +122,7 @@ class _Progress:
         self._logged_at = monotonic()
 
     def batch_written(self) -> None:
-        self._report("it migrates its data folder")
+        self._report("it is migrating its data folder")
         if monotonic() - self._logged_at >= LOG_EVERY_S:
             self.log()
 
@@ -137,7 +139,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
         node.flush(sync=False)
         progress.batch_written()
 
-    if old.applied:  # Else this member still waits for its first snapshot.
+    if old.applied:  # Otherwise this member is still waiting for its first snapshot.
         new.bootstrap(old.snapshot().meta)
         convert = state.converted_management if old.group == MANAGEMENT else state.converted
         size = 0

@@ -1,7 +1,7 @@
-"""`remember`: how an activity keeps parts of its work from being done again.
+"""`remember`: records parts of an activity's work, so that later attempts do not repeat them.
 
-Owns the way from a call to its settled result. The rule it keeps: an activity goes on with a result only
-once a majority has it, and as the next attempt will read it.
+Invariant: an activity receives a part's result only after a majority has stored it, and in exactly the form that
+the next attempt would read.
 """
 
 from __future__ import annotations
@@ -36,90 +36,91 @@ def remember(
     part: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
 ) -> Any: ...
 def remember(part: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Do a part of an activity's work once: call ``function`` and keep its result in the run's history.
+    """Run one part of an activity's work once: call ``function`` and record its result in the run's history.
 
-    When the activity is attempted again, on this node or another one, it gets that result and ``function``
-    is not called. A failure is not kept. If the node dies before the result is settled, the part is done
-    again, with the same `ActivityContext.idempotency_key`.
+    A later attempt of the activity, on any node, receives the recorded result without calling ``function``.
+    Failures are not recorded. If the node dies before the result is settled, the part runs again with the same
+    `ActivityContext.idempotency_key`.
 
-    ``part`` is a name that is the same in each attempt; an attempt can use it once. Parts of a part are
-    named inside it. In an activity with ``async def``, await this; in a plain one, it returns the result.
-    While the run is paused, the activity waits after its current part; its timeouts keep running.
+    ``part`` is a name that must be the same in every attempt and unique within an attempt. The names of nested
+    parts are scoped to their enclosing part. In an ``async def`` activity, await this call; in a synchronous
+    activity, it returns the result. While the run is paused, the activity waits after its current part, and its
+    timeouts keep running.
 
-    Raises `UsageError` outside an activity or for a name that is taken, `LimitExceeded` when the history has
-    no capacity for more parts, `Unavailable` before the upgrade of all nodes has ended, and `WorkflowFailed` named
-    ``BadResult`` for a result that cannot be stored.
+    Raises `UsageError` outside an activity or for a duplicate name, `LimitExceeded` if the history cannot hold
+    more parts, `Unavailable` until the upgrade of all nodes is finished, and `WorkflowFailed` named ``BadResult``
+    if the result cannot be stored.
     """
-    around = current()
-    inside = around.inside(part)
-    inside.memory.claim(inside.part)
+    outer = current()
+    context = outer.inside(part)
+    context.memory.claim(context.part)
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        return _in_thread(inside, function, args, kwargs)
-    return _on_loop(inside, function, args, kwargs)
+        return _in_thread(context, function, args, kwargs)
+    return _on_loop(context, function, args, kwargs)
 
 
 def _in_thread(
-    inside: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
+    context: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
-    known = inside.memory.recall(inside.part)
-    if known is None:
+    recorded = context.memory.recall(context.part)
+    if recorded is None:
         if inspect.iscoroutinefunction(function):
             raise UsageError(
-                f"part `{inside.part}` is an async function, and its activity is not: write `async def` there"
+                f"part `{context.part}` is an async function, and its activity is not: write `async def` there"
             )
-        with inside.memory.in_hand(inside.part):
-            token = attempt_context.set(inside)
+        with context.memory.in_hand(context.part):
+            token = attempt_context.set(context)
             try:
                 result = function(*args, **kwargs)
             finally:
                 attempt_context.reset(token)
-            known = (_as_stored(inside, function, result),)
+            recorded = (_as_stored(context, function, result),)
             try:
-                _settle(inside, known[0]).result()
+                _settle(context, recorded[0]).result()
             except concurrent.futures.CancelledError:
                 raise Cancelled("this attempt ends here") from None
-    return _read(inside, function, known[0])
+    return _read(context, function, recorded[0])
 
 
 async def _on_loop(
-    inside: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
+    context: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
-    known = inside.memory.recall(inside.part)
-    if known is None:
-        with inside.memory.in_hand(inside.part):
-            token = attempt_context.set(inside)
+    recorded = context.memory.recall(context.part)
+    if recorded is None:
+        with context.memory.in_hand(context.part):
+            token = attempt_context.set(context)
             try:
                 result = function(*args, **kwargs)
                 if inspect.isawaitable(result):
                     result = await result
             finally:
                 attempt_context.reset(token)
-            known = (_as_stored(inside, function, result),)
-            await asyncio.wrap_future(_settle(inside, known[0]))
-    return _read(inside, function, known[0])
+            recorded = (_as_stored(context, function, result),)
+            await asyncio.wrap_future(_settle(context, recorded[0]))
+    return _read(context, function, recorded[0])
 
 
-def _as_stored(inside: ActivityContext, function: Callable[..., Any], result: object) -> Any:
-    return unpack(result_bytes(f"part `{inside.part}`", function, result, _rules(inside)))
+def _as_stored(context: ActivityContext, function: Callable[..., Any], result: object) -> Any:
+    return unpack(result_bytes(f"part `{context.part}`", function, result, _rules(context)))
 
 
-def _read(inside: ActivityContext, function: Callable[..., Any], stored: Any) -> Any:
-    rules = _rules(inside)
+def _read(context: ActivityContext, function: Callable[..., Any], stored: Any) -> Any:
+    rules = _rules(context)
     try:
         return rules.values.read(stored, rules.hints.result_type(function))
     except Unreadable as error:
-        inside.memory.unreadable = f"cannot read its stored part `{inside.part}`: {error}"
+        context.memory.unreadable = f"cannot read its stored part `{context.part}`: {error}"
         raise
 
 
-def _rules(inside: ActivityContext) -> Rules:
-    """Return the rules for parts. They are Python's values also where the workflow is written in `.rwf`."""
-    return rules_of(inside.rules.number)
+def _rules(context: ActivityContext) -> Rules:
+    """Return the conversion rules for parts, which hold Python values even in a `.rwf` workflow."""
+    return rules_of(context.rules.number)
 
 
-def _settle(inside: ActivityContext, value: Any) -> concurrent.futures.Future[None]:
-    settle = inside.memory.settle
+def _settle(context: ActivityContext, value: Any) -> concurrent.futures.Future[None]:
+    settle = context.memory.settle
     assert settle is not None, "checked before the part was done"
-    return settle(inside.part, value)
+    return settle(context.part, value)

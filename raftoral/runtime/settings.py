@@ -1,7 +1,7 @@
-"""The settings of a node: one table for options, environment, file and documentation.
+"""The settings of a node: one table for command-line options, environment variables, the file and the docs.
 
-Owns where a value comes from: an argument goes before the environment, and that before the file. Reads nothing
-by itself but the file that it is told. What the values mean together is checked by `raftoral.runtime.config`.
+Arguments override the environment, which overrides the file. No file is read unless it is named.
+`raftoral.runtime.config` validates combinations of values.
 """
 
 from __future__ import annotations
@@ -18,19 +18,20 @@ if TYPE_CHECKING:
 LISTEN: Final = "127.0.0.1:7400"
 HTTP: Final = "127.0.0.1:7480"
 STOP_GRACE_S: Final = 8.0
-"""Docker kills a container ten seconds after it was told to stop."""
+"""Below the ten seconds after which Docker kills a container that it is stopping."""
 TAKEOVER_AFTER_S: Final = 10.0
-"""Longer than the usual pauses of a live process: a call that holds the GIL, a collection, a migrating VM."""
+"""Longer than the usual pauses of a live process: a call that holds the GIL, garbage collection, VM migration."""
 
 PREFIX: Final = "RAFTORAL_"
 FILE: Final = "config"
-"""The setting that names the file; the only one that cannot stand in it."""
+"""The setting that names the file. It is the only one that cannot appear in the file."""
 
 
 class Kind(NamedTuple):
-    """What values look like: ``read`` takes the text of an option, or what a TOML file has.
+    """The type of a setting.
 
-    It raises `ValueError` for all others; ``what`` says what they should be.
+    ``read`` parses an option's string or a TOML value, and raises `ValueError` if it is invalid. ``what``
+    describes the valid values, for error messages.
     """
 
     what: str
@@ -40,7 +41,7 @@ class Kind(NamedTuple):
 
 def _text(given: Any) -> str:
     if not isinstance(given, str):
-        raise ValueError(given)  # noqa: TRY004 - as `int` and `float` do for texts
+        raise ValueError(given)  # noqa: TRY004 - like `int` and `float` for an invalid string
     return given
 
 
@@ -51,11 +52,11 @@ def _texts(given: Any) -> list[str]:
 
 
 def _flag(given: Any) -> bool:
-    known = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
-    if isinstance(given, str) and given.lower() in known:
-        return known[given.lower()]
+    words = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
+    if isinstance(given, str) and given.lower() in words:
+        return words[given.lower()]
     if not isinstance(given, bool):
-        raise ValueError(given)  # noqa: TRY004 - the same
+        raise ValueError(given)  # noqa: TRY004 - as in `_text`
     return given
 
 
@@ -92,19 +93,19 @@ def _http(given: Any) -> str:
     return _text(given) if _text(given).startswith("unix:/") else _address(given)
 
 
-TEXT: Final = Kind("a text", "TEXT", _text)
-TEXTS: Final = Kind("a list of texts, or one with commas", "HOST:PORT", _texts)
+TEXT: Final = Kind("a string", "TEXT", _text)
+TEXTS: Final = Kind("a list of strings, or a comma-separated string", "HOST:PORT", _texts)
 FLAG: Final = Kind("true or false", "", _flag)
-COUNT: Final = Kind("a whole number from 1 on", "NUMBER", _count)
+COUNT: Final = Kind("a whole number, 1 or more", "NUMBER", _count)
 SECONDS: Final = Kind("a number of seconds, 0 or more", "SECONDS", _seconds)
-SPAN: Final = Kind("a time such as 12h or 7d", "SPAN", _span)
+SPAN: Final = Kind("a duration such as 12h or 7d", "SPAN", _span)
 ADDRESS: Final = Kind("HOST:PORT, such as 127.0.0.1:7400", "HOST:PORT", _address)
 HTTP_ADDRESS: Final = Kind("HOST:PORT, such as 127.0.0.1:7480, or unix:/PATH", "HOST:PORT", _http)
 PATH: Final = TEXT._replace(metavar="PATH")
 
 
 class Setting(NamedTuple):
-    """One setting, by its name in Python and in the file."""
+    """One setting. ``name`` is its name in Python and in the file."""
 
     name: str
     kind: Kind
@@ -162,8 +163,8 @@ SETTINGS: Final = (
         "join",
         TEXTS,
         None,
-        "The nodes of the cluster (repeatable, or separated by commas), or a DNS name that stands for all of "
-        "them; the same for every node.",
+        "The nodes of the cluster (repeatable, or separated by commas), or a DNS name that resolves "
+        "to all of them; the same for every node.",
     ),
     Setting(
         "expect",
@@ -217,7 +218,7 @@ SETTINGS: Final = (
         "plain_cells",
         TEXTS._replace(metavar="CELL"),
         None,
-        "Searchable cells that are not encrypted; the same on every node.",
+        "Searchable checkpoints that are not encrypted; the same on every node.",
     ),
     Setting("insecure", FLAG, False, "Allow unencrypted connections to other machines."),
     Setting(
@@ -261,7 +262,7 @@ SETTINGS: Final = (
 
 
 class Found(NamedTuple):
-    """The value of a setting, and where it comes from, for people."""
+    """The value of a setting, and a readable description of its source."""
 
     setting: Setting
     value: Any
@@ -269,17 +270,17 @@ class Found(NamedTuple):
 
 
 def find(given: Mapping[str, object], environment: Mapping[str, str]) -> list[Found]:
-    """Return all settings, in the order of the table.
+    """Resolve all settings, in the order of `SETTINGS`.
 
-    ``given`` are the arguments, None for those that are left out. An empty variable counts as none. Raises
-    `UsageError` for a value that cannot be read, and for a file that is not there or has other keys.
+    ``given`` holds the arguments, with None for omitted ones. An empty environment variable counts as unset.
+    Raises `UsageError` for an invalid value, a missing file, or an unknown key in the file.
     """
     path = given.get(FILE) or environment.get(PREFIX + FILE.upper())
-    file = _file(Path(str(path))) if path else {}
-    return [_found(each, given, environment, file, str(path)) for each in SETTINGS]
+    file = _load_file(Path(str(path))) if path else {}
+    return [_resolve(each, given, environment, file, str(path)) for each in SETTINGS]
 
 
-def _found(
+def _resolve(
     setting: Setting,
     given: Mapping[str, object],
     environment: Mapping[str, str],
@@ -295,20 +296,20 @@ def _found(
     return Found(setting, setting.default, "default")
 
 
-def _read(setting: Setting, value: Any, called: str, source: str) -> Found:
+def _read(setting: Setting, value: Any, label: str, source: str) -> Found:
     try:
         return Found(setting, setting.kind.read(value), source)
     except (ValueError, TypeError, OverflowError):
-        raise UsageError(f"{called} is {setting.kind.what}, not {value!r:.100}") from None
+        raise UsageError(f"{label} must be {setting.kind.what}, not {value!r:.100}") from None
 
 
-def _file(path: Path) -> dict[str, object]:
+def _load_file(path: Path) -> dict[str, object]:
     import tomllib
 
     from raftoral.textfiles import NotText, read_text
 
     try:
-        found = tomllib.loads(read_text(path))
+        table = tomllib.loads(read_text(path))
     except OSError as error:
         raise UsageError(f"cannot read the settings in {path}: {error.strerror}") from None
     except NotText as error:
@@ -322,15 +323,17 @@ def _file(path: Path) -> dict[str, object]:
     from difflib import get_close_matches
 
     names = [each.name for each in SETTINGS]
-    for key in found:
+    for key in table:
         if key not in names:
-            close = "".join(f"; did you mean {each}?" for each in get_close_matches(key, names, 1))
-            raise UsageError(f"{path} has {key!r:.60}, which is no setting{close}")
-    return found
+            suggestion = "".join(
+                f"; did you mean {each}?" for each in get_close_matches(key, names, 1)
+            )
+            raise UsageError(f"{path} has an unknown setting {key!r:.60}{suggestion}")
+    return table
 
 
 def shown(value: object) -> str:
-    """Return a value for people."""
+    """Format a setting's value for display."""
     if value is None:
         return "-"
     if isinstance(value, float):
@@ -338,19 +341,19 @@ def shown(value: object) -> str:
     return ", ".join(value) if isinstance(value, list) else str(value)
 
 
-def arguments(found: list[Found]) -> dict[str, Any]:
-    """Return what of it `raftoral.Node` takes; settings without a value are left out.
+def arguments(resolved: list[Found]) -> dict[str, Any]:
+    """Return the keyword arguments for `raftoral.Node`, omitting settings that have no value.
 
-    Raises `UsageError` if the files for TLS are given twice or in part.
+    Raises `UsageError` if the TLS files are given twice or are incomplete.
     """
-    values = {each.setting.name: each.value for each in found if each.value is not None}
+    values = {each.setting.name: each.value for each in resolved if each.value is not None}
     values.pop("app", None)
     files = {name: values.pop(name) for name in ("ca", "cert", "key") if name in values}
     if files:
         if "tls" in values:
-            raise UsageError("say either --tls DIR, or --ca, --cert and --key")
+            raise UsageError("pass either --tls DIR, or --ca, --cert and --key")
         if len(files) < 3:
-            raise UsageError("--ca, --cert and --key go together")
+            raise UsageError("--ca, --cert and --key must be given together")
         from raftoral.security.tls import TlsFiles
 
         values["tls"] = TlsFiles(**files)
@@ -360,9 +363,8 @@ def arguments(found: list[Found]) -> dict[str, Any]:
 def settings(config: str | Path | None = None, **given: Any) -> dict[str, Any]:
     """Return arguments for a node in an application: ``Node(registry, **settings())``.
 
-    They come from the environment (``RAFTORAL_LISTEN`` for ``listen``) and from the TOML file ``config``, or that
-    which ``RAFTORAL_CONFIG`` names. What else you give here goes before both. Raises `UsageError` for a value
-    that cannot be used.
+    They come from the environment (``RAFTORAL_LISTEN`` for ``listen``) and from the TOML file named by ``config``
+    or ``RAFTORAL_CONFIG``. Other keyword arguments override both. Raises `UsageError` for an invalid value.
     """
-    found = find({FILE: config}, os.environ)
-    return {**arguments([each for each in found if each.source != "default"]), **given}
+    resolved = find({FILE: config}, os.environ)
+    return {**arguments([each for each in resolved if each.source != "default"]), **given}

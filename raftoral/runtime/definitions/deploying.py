@@ -1,7 +1,6 @@
-"""Definitions as users bring them, and as requests need them: deployed, listed, found.
+"""Deploys, lists and looks up workflow definitions, which group 0 stores.
 
-Owns nothing: group 0 holds the definitions. The rule it keeps: before a definition is said not to
-be there, the leader of group 0 was asked.
+Invariant: a definition is reported as unknown only after a read barrier with the leader of group 0.
 """
 
 from __future__ import annotations
@@ -41,31 +40,33 @@ DEPLOY_BYTES_MAX: Final = 4 * 2**20
 
 
 class DefinitionService:
-    """The registry as one node sees it."""
+    """One node's access to the catalog of definitions."""
 
     def __init__(
         self, routing: Routing, edits: Edits | None = None, verifier: Verifier | None = None
     ) -> None:
-        """With ``edits`` other code takes the place of what is deployed under the same version.
+        """With ``edits`` (development mode), new code replaces the code deployed under the same version.
 
-        With a ``verifier`` only signed definitions are taken; what the application registers has no signature.
+        With a ``verifier``, definitions must be signed, except those that the application itself registers.
         """
         self._routing = routing
         self._edits = edits
         self._verifier = verifier
-        self.ask_nodes: Callable[[list[Definition]], Awaitable[list[dict[int, str]]]] | None = None
-        """Returns for each definition why nodes could not run it, by node."""
+        self.find_missing_code: (
+            Callable[[list[Definition]], Awaitable[list[dict[int, str]]]] | None
+        ) = None
+        """Returns, for each definition, a map from node id to the reason that the node cannot run it."""
 
     async def deploy_text(self, path: str, text: str, share: Share = ALL) -> list[DefinitionView]:
-        """Compile a `.rwf` source and deploy every workflow in it; `DefinitionRefused` shows why not."""
-        self._check([], b"")
+        """Compile a `.rwf` source and deploy every workflow in it. Raises `DefinitionRefused` with the reason."""
+        self._verify_signature([], b"")
         self._routing.check_room(MANAGEMENT)
-        # A large text takes longer than an election timeout, and the loop has heartbeats to send.
+        # Compiling a large source can exceed an election timeout, and the loop must keep sending heartbeats.
         compiled = await asyncio.to_thread(compile_source, Source(path, text))
         if any(each.severity == "error" for each in compiled.diagnostics):
             raise DefinitionRefused(render_all(compiled.diagnostics, Source(path, text)))
         if not compiled.units:
-            raise DefinitionRefused(f"{path} holds no workflow, so there is nothing to deploy")
+            raise DefinitionRefused(f"{path} contains no workflow, so there is nothing to deploy")
         return await self._deploy_all(
             list(map(rwf_definition, compiled.units)), [], "", "", (), share
         )
@@ -76,32 +77,32 @@ class DefinitionService:
         return await self.deploy(python_definition(workflow))
 
     async def deploy(self, definition: Definition) -> DefinitionView:
-        """Put a definition into the registry; the same meaning again changes nothing."""
+        """Add a definition to the catalog. Redeploying the same meaning hash changes nothing."""
         self._check_readable([definition])
         definition = self._storable(definition)
-        edited = await self._take_edits([definition])
+        edited = await self._apply_edits([definition])
         command = DeployVersion(definition.encode()).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return self._view(definition, new=bool(result[1] or edited))
 
-    async def _take_edits(self, definitions: list[Definition]) -> list[Definition]:
-        """Put edited code under the versions that it has, where that is allowed; return what was edited."""
+    async def _apply_edits(self, definitions: list[Definition]) -> list[Definition]:
+        """In development mode, amend the versions whose code was edited. Return the edited definitions."""
         edited = []
         for new in definitions if self._edits is not None else ():
             assert self._edits is not None
             if (old := self._edits.replaced_by(new)) is not None:
-                edit = await self._edits.compared(old, new)
+                edit = await self._edits.check_live_runs(old, new)
                 await self._amend(new, old.meaning_hash)
-                edit.tell()
+                edit.log_summary()
                 edited.append(new)
         return edited
 
-    def _check(self, definitions: list[Definition], signature: bytes) -> None:
+    def _verify_signature(self, definitions: list[Definition], signature: bytes) -> None:
         if self._verifier is not None:
             self._verifier.check([each.encode() for each in definitions], signature)
 
     def _storable(self, definition: Definition) -> Definition:
-        """Return a definition without what a node of an earlier release could neither store nor match."""
+        """Return a definition without the parts that nodes of the cluster's format could not store or match."""
         if not definition.reach:
             return definition.in_format(management.cluster_format(self._routing.topology))
         try:
@@ -110,31 +111,35 @@ class DefinitionService:
         except CorruptionError as error:
             raise DefinitionRefused(str(error)) from None
         topology = self._routing.topology
-        # Of a removed version only the hash is kept, and release 0.3 may have made it.
+        # Only the hash of a removed version is kept, and release 0.3 may have computed it.
         removed = catalog.standing(topology, definition.name, definition.version)
         if removed.state == catalog.REMOVED and removed.meaning_hash == earlier.meaning_hash:
             return earlier
         return definition.in_format(management.cluster_format(topology))
 
-    async def _check_signatures(self, definitions: list[Definition]) -> None:
-        """Refuse `.rwf` code that declares an activity otherwise than a node has it.
+    async def _check_activity_signatures(self, definitions: list[Definition]) -> None:
+        """Refuse `.rwf` code whose activity declarations do not match the functions on some node.
 
-        What is deployed already only gets a warning, so that an application still starts. So does an edit in
-        development, where the function may be the next thing to be saved.
+        Code that is already deployed only causes a warning, so that an application can still start. So does an
+        edit in development mode, where the developer may be about to save the function.
         """
-        asked = [each for each in definitions if each.kind == "rwf" and activities(each.ir)]
-        if not asked or self.ask_nodes is None:
+        with_activities = [
+            each for each in definitions if each.kind == "rwf" and activities(each.ir)
+        ]
+        if not with_activities or self.find_missing_code is None:
             return
         from raftoral.registry.contracts import is_mismatch
 
-        for each, nodes in zip(asked, await self.ask_nodes(asked), strict=True):
-            for node, why in nodes.items():
-                if not is_mismatch(why):
+        for each, nodes in zip(
+            with_activities, await self.find_missing_code(with_activities), strict=True
+        ):
+            for node, reason in nodes.items():
+                if not is_mismatch(reason):
                     continue
-                text = f"{each} does not fit the activities of node {node}: {why}"
-                known = catalog.find(self._routing.topology, each.name, each.version)
+                text = f"{each} does not match the activities of node {node}: {reason}"
+                deployed = catalog.find(self._routing.topology, each.name, each.version)
                 if self._edits is None and (
-                    known is None or known.meaning_hash != each.meaning_hash
+                    deployed is None or deployed.meaning_hash != each.meaning_hash
                 ):
                     raise DefinitionRefused(text)
                 log.warning("%s", text)
@@ -159,8 +164,8 @@ class DefinitionService:
         checks: Sequence[str] = (),
         share: Share = ALL,
     ) -> list[DefinitionView]:
-        """Put several definitions into the registry, all or none; see `raftoral.registry.catalog.add_all`."""
-        self._check(definitions, signature)
+        """Add several definitions to the catalog atomically; see `raftoral.registry.catalog.add_all`."""
+        self._verify_signature(definitions, signature)
         return await self._deploy_all(definitions, checked_against, by, note, checks, share)
 
     async def _deploy_all(
@@ -175,10 +180,11 @@ class DefinitionService:
         self._routing.check_room(MANAGEMENT)
         if share != ALL and not self._routing.supports("rollback"):
             raise DefinitionRefused(
-                "a deploy to a share needs the end of the upgrade: `raftoral upgrade` shows what is missing"
+                "deploying to a share of new runs needs the upgrade to be finished: `raftoral "
+                "upgrade` shows what is missing"
             )
         definitions = [*map(self._as_deployed, definitions)]
-        await self._check_signatures(definitions)
+        await self._check_activity_signatures(definitions)
         self._check_readable(definitions)
         if not self._routing.supports("deployall"):
             # Release 0.2 has no such command, so the definitions are deployed one by one.
@@ -187,10 +193,10 @@ class DefinitionService:
         encoded = [each.encode() for each in definitions]
         if sum(map(len, encoded)) > DEPLOY_BYTES_MAX:
             raise LimitExceeded(
-                f"one deploy takes at most {DEPLOY_BYTES_MAX // 2**20} MiB of definitions; deploy these "
-                "files in several steps"
+                f"one deploy can contain at most {DEPLOY_BYTES_MAX // 2**20} MiB of definitions; "
+                "deploy these files in several steps"
             )
-        edited = await self._take_edits(definitions)
+        edited = await self._apply_edits(definitions)
         command = DeployAll(
             encoded, checked_against, by, note, [*checks], share.percent, [*share.limit]
         ).encode()
@@ -201,7 +207,7 @@ class DefinitionService:
         ]
 
     def _as_deployed(self, new: Definition) -> Definition:
-        """Return the deployed version if it has this very text: an earlier release may have compiled it differently."""
+        """Return the deployed version if its source is identical: an earlier release may compile it differently."""
         old = catalog.find(self._routing.topology, new.name, new.version)
         if old is None or old.meaning_hash == new.meaning_hash:
             return new
@@ -210,13 +216,13 @@ class DefinitionService:
     async def amend(
         self, definition: Definition, instead_of: str, signature: bytes = b""
     ) -> DefinitionView:
-        """Put other code under a deployed version; its runs go on with it.
+        """Replace the code of a deployed version. Its runs continue with the new code.
 
-        ``instead_of`` is the meaning that the version had when its runs were compared with the new
-        code. `DefinitionRefused` if it is not deployed, or was amended meanwhile.
+        ``instead_of`` is the version's meaning hash at the time that its runs were checked against the new code.
+        Raises `DefinitionRefused` if the version is not deployed or has been amended since.
         """
-        self._check([definition], signature)
-        await self._check_signatures([definition])
+        self._verify_signature([definition], signature)
+        await self._check_activity_signatures([definition])
         return await self._amend(definition, instead_of)
 
     async def _amend(self, definition: Definition, instead_of: str) -> DefinitionView:
@@ -227,11 +233,11 @@ class DefinitionService:
         return self._view(definition, new=bool(result[1]))
 
     def definitions(self) -> list[DefinitionView]:
-        """Return every deployed version, by name."""
+        """Return every deployed version, sorted by name."""
         return [self._view(each) for each in catalog.all_definitions(self._routing.topology)]
 
     def rollbacks(self) -> list[DefinitionView]:
-        """Return the versions that the cluster rolled back, and that are still the newest of their workflow."""
+        """Return the rolled-back versions that are still the newest of their workflow."""
         return [*map(self._view, catalog.rolled_back(self._routing.topology))]
 
     async def newest(self) -> list[Definition]:
@@ -240,71 +246,76 @@ class DefinitionService:
             *{each.name: each for each in catalog.all_definitions(self._routing.topology)}.values()
         ]
 
-    def known(self, name: str, version: int, meaning_hash: str) -> Definition | None:
-        """Return a revision of a definition if this node knows it already."""
+    def find_revision(self, name: str, version: int, meaning_hash: str) -> Definition | None:
+        """Return a revision of a definition from this node's replica of the catalog, or None."""
         return catalog.revision(self._routing.topology, name, version, meaning_hash)
 
     async def of_run(self, run: Run) -> Definition:
-        """Return the code that a run goes on with."""
-        found = self.known(run.name, run.version, run.meaning_hash)
-        return found or await self.find(run.name, run.version)
+        """Return the definition that a run currently uses."""
+        definition = self.find_revision(run.name, run.version, run.meaning_hash)
+        return definition or await self.find(run.name, run.version)
 
     async def find(self, name: str, version: int | None, run_id: str = "") -> Definition:
-        """Return a deployed definition; without a version the one that a new run with that id takes."""
+        """Return a deployed definition; without a ``version``, the one that a new run ``run_id`` would use."""
         reader = self._routing.topology
-        found = None if version is None else catalog.find(reader, name, version)
-        if found is None:
+        definition = None if version is None else catalog.find(reader, name, version)
+        if definition is None:
             await self._routing.barrier(MANAGEMENT)
             if version is None:
-                found = catalog.for_new_runs(reader, name, run_id)
+                definition = catalog.for_new_runs(reader, name, run_id)
             else:
-                found = catalog.find(reader, name, version)
-        if found is None:
-            raise UnknownDefinition(_unknown(reader, name, version))
-        return found
+                definition = catalog.find(reader, name, version)
+        if definition is None:
+            raise UnknownDefinition(_unknown_message(reader, name, version))
+        return definition
 
     def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
-        now = catalog.standing(self._routing.topology, definition.name, definition.version)
-        replays = checks_of(now.check)
+        standing = catalog.standing(self._routing.topology, definition.name, definition.version)
+        replays = checks_of(standing.check)
         share = catalog.shares(self._routing.topology, definition.name).get(definition.version, 0)
         called = children(definition.ir) if share and definition.kind == "rwf" else ()
-        limit = Limit(*now.limit) if now.limit else None
+        limit = Limit(*standing.limit) if standing.limit else None
         return DefinitionView(
             definition.name,
             definition.version,
             definition.kind,
             definition.meaning_hash,
             new,
-            now.state,
-            now.percent,
-            now.at,
-            now.by,
-            now.note,
-            "\n".join(each.line for each in replays) or now.check,
+            standing.state,
+            standing.percent,
+            standing.at,
+            standing.by,
+            standing.note,
+            "\n".join(each.line for each in replays) or standing.check,
             replays,
             share,
             [f"{name}@{version}" for name, version in called],
             None if limit is None else limit.percent,
             0 if limit is None else limit.min_runs,
-            Rollback(*now.rollback).reason(limit) if now.rollback and limit else "",
+            Rollback(*standing.rollback).reason(limit) if standing.rollback and limit else "",
         )
 
 
-def _unknown(reader: Reader, name: str, version: int | None) -> str:
-    all_known = [*catalog.all_definitions(reader)]
-    known = sorted({each.name for each in all_known})
-    if name in known:
-        newest = max(each.version for each in all_known if each.name == name)
+def _unknown_message(reader: Reader, name: str, version: int | None) -> str:
+    definitions = [*catalog.all_definitions(reader)]
+    names = sorted({each.name for each in definitions})
+    if name in names:
+        newest = max(each.version for each in definitions if each.name == name)
         if version is None and catalog.standing(reader, name, newest).state == catalog.DRAFT:
             return (
-                f"{name} version {newest} is a draft: new runs can begin once two nodes of each group have "
-                "its code. `raftoral nodes` shows which lack it"
+                f"{name} version {newest} is a draft: new runs can start once two nodes of each group "
+                "have its code. `raftoral nodes` shows which nodes lack it"
             )
         if version is None:
             return (
-                f"no version of workflow {name} is active, so it takes no new runs. To change that: "
-                f"`raftoral versions activate {name}@{newest}`"
+                f"no version of workflow {name} is active, so it accepts no new runs. To activate "
+                f"one: `raftoral versions activate {name}@{newest}`"
             )
         return f"workflow {name} has no version {version}; the newest is {newest}"
-    deployed = f"deployed are: {', '.join(known[:10])}" if known else "nothing is deployed yet"
-    return f"no workflow is called {name!r}; {deployed}. Deploy it with `raftoral deploy FILE`, or give it to a node in its Registry"
+    deployed = (
+        f"deployed workflows: {', '.join(names[:10])}" if names else "nothing is deployed yet"
+    )
+    return (
+        f"no workflow is called {name!r}; {deployed}. Deploy it with `raftoral deploy FILE`, or add it to "
+        "a node's Registry"
+    )

@@ -1,8 +1,8 @@
-"""Development: other code takes the place of what is deployed under the same version.
+"""Development mode: replaces the code of a deployed version when it is edited.
 
-Owns what a developer has to know of that: what changed, which live runs continue with the new code, and
-which do not fit it. Those keep their `.rwf` code, or are parked until Python code fits them. A node does this only while it is alone, so
-that it never changes the code of a real cluster.
+Reports what changed, and which live runs are compatible with the new code. Incompatible `.rwf` runs keep their
+old code; incompatible Python runs are parked until the code is compatible again. This happens only in a
+single-node cluster, so that it never changes the code of a production cluster.
 """
 
 from __future__ import annotations
@@ -28,32 +28,38 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.dev")
 
-NAMED_MAX: Final = 10
+LISTED_RUNS_MAX: Final = 10
 
 
 class Edit(NamedTuple):
-    """New code under a deployed version, with the live runs that fit it and those that do not."""
+    """New code for a deployed version, with the ids of the compatible and incompatible live runs."""
 
     old: Definition
     new: Definition
-    fit: list[RunId]
-    unfit: list[RunId]
+    compatible: list[RunId]
+    incompatible: list[RunId]
 
-    def tell(self) -> None:
-        """Log what changed, and what becomes of the live runs. The executor says why one does not fit."""
-        what = changes(self.old, self.new) if self.old.kind == self.new.kind == "python" else ""
-        text = f"{self.new} has new code{what and f' ({what} changed)'}"
-        if self.fit:
-            text += f"; live runs that continue with it: {len(self.fit)}"
-        if self.unfit:
-            named = ", ".join(self.unfit[:NAMED_MAX]) + ", ..." * (len(self.unfit) > NAMED_MAX)
-            do = "keep the old code" if self.old.kind == "rwf" else "wait for code that fits them"
-            text += f"; live runs that {do}: {named}"
-        log.log(logging.WARNING if self.unfit else logging.INFO, "%s", text)
+    def log_summary(self) -> None:
+        """Log what changed and how it affects the live runs. The executor logs why a run is incompatible."""
+        changed = changes(self.old, self.new) if self.old.kind == self.new.kind == "python" else ""
+        text = f"{self.new} has new code{changed and f' ({changed} changed)'}"
+        if self.compatible:
+            text += f"; live runs that continue with it: {len(self.compatible)}"
+        if self.incompatible:
+            listed = ", ".join(self.incompatible[:LISTED_RUNS_MAX]) + ", ..." * (
+                len(self.incompatible) > LISTED_RUNS_MAX
+            )
+            outcome = (
+                "keep the old code"
+                if self.old.kind == "rwf"
+                else "are parked until the code is compatible"
+            )
+            text += f"; live runs that {outcome}: {listed}"
+        log.log(logging.WARNING if self.incompatible else logging.INFO, "%s", text)
 
 
 class Edits:
-    """The edits of one node's application; all methods belong to the node's loop."""
+    """Detects edits to one node's workflows. Call all methods on the node's loop."""
 
     def __init__(self, routing: Routing, loader: Loader, watchdog: Watchdog) -> None:
         self._routing = routing
@@ -61,24 +67,26 @@ class Edits:
         self._watchdog = watchdog
 
     def replaced_by(self, new: Definition) -> Definition | None:
-        """Return the deployed definition whose place ``new`` is to take; None if there is none."""
+        """Return the deployed definition that ``new`` would replace, or None."""
         topology = self._routing.topology
         if len([*management.nodes(topology)]) > 1 or not catalog.conflict(topology, new):
             return None
         return catalog.find(topology, new.name, new.version)
 
-    async def compared(self, old: Definition, new: Definition) -> Edit:
-        """Replay the live runs of a version on its new code."""
+    async def check_live_runs(self, old: Definition, new: Definition) -> Edit:
+        """Replay the live runs of a version on its new code, and sort them by compatibility."""
         edit = Edit(old, new, [], [])
-        for run_id, stored in [*self._live(new)]:
+        for run_id, stored in [*self._live_runs(new)]:
             history = (
                 await self._routing.encryption.shown(stored) if is_encrypted(stored) else stored
             )
-            (edit.fit if self._repeats(new, run_id, history) else edit.unfit).append(run_id)
-            await asyncio.sleep(0)  # The loop has heartbeats to send.
+            (
+                edit.compatible if self._replays_on(new, run_id, history) else edit.incompatible
+            ).append(run_id)
+            await asyncio.sleep(0)  # Let the loop send heartbeats.
         return edit
 
-    def _live(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
+    def _live_runs(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
         for group in self._routing.groups():
             reader = self._routing.state(group)
             for run_id in runs.live_ids(reader):
@@ -86,10 +94,10 @@ class Edits:
                 if run and (run.name, run.version) == (definition.name, definition.version):
                     yield run_id, runs.history(reader, run_id)
 
-    def _repeats(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
+    def _replays_on(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
         try:
             with self._watchdog:
                 return explain(run_id, self._loader.start(new), history) is None
-        except BaseException:  # Even a KeyboardInterrupt is the workflow's own here.
+        except BaseException:  # Even a KeyboardInterrupt comes from the workflow's code here.
             log.debug("run %s", run_id, exc_info=True)
             return False

@@ -1,7 +1,7 @@
-"""What becomes of a deployed version: it takes new runs, it does not, or it is removed.
+"""Activates, retires and removes versions, migrates runs between them, and finds nodes that lack their code.
 
-Owns nothing: group 0 holds the versions (`raftoral.registry.catalog`). The rule it keeps: no version is removed
-that a run needs, since a run goes on with the code that it began with.
+Group 0 stores the versions (`raftoral.registry.catalog`). Invariant: a version is never removed while a run needs
+it, because a run stays on the code that it started with.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
 
-SHOWN: Final = 5
+EXAMPLE_RUNS_MAX: Final = 5
 GAPS_MAX: Final = 10
-AGAIN_S: Final = 0.05
+RETRY_DELAY_S: Final = 0.05
 
 
 class Versions:
-    """The versions as one node changes them."""
+    """One node's operations on versions."""
 
     def __init__(
         self,
@@ -58,47 +58,47 @@ class Versions:
         routing.serve("definition.missing", self._serve_missing)
         routing.serve("definition.gaps", self._serve_gaps)
         routing.serve("run.migrate", self._serve_migrate)
-        definitions.ask_nodes = self.missing
+        definitions.find_missing_code = self.missing
         self._gaps: tuple[int, list[str]] = -1, []
 
     async def migrate(self, run_id: str, version: int, other_undo: bool = False) -> None:
-        """Let a live run go on with another version; its owner compares that with the history.
+        """Migrate a live run to another version. The run's owner checks that version against the history.
 
-        For a run without an owner any member does that has the new code; the old code is not needed. Raises
-        `RunConflict` if it does not fit, and `Unavailable` if a step of the run stays under way.
+        If the run has no owner, any member with the new code does so; the old code is not needed. Raises
+        `RunConflict` if the version is incompatible, and `Unavailable` if the run keeps having a step in flight.
         """
         now = asyncio.get_running_loop().time
-        # Soon enough that the caller gets the reason, and not a timeout of its own.
-        until = now() + self._routing.timeout_s / 2
-        asked = False
+        # Stop retrying early enough that the caller receives the reason rather than its own timeout.
+        deadline = now() + self._routing.timeout_s / 2
+        requested = False
         while True:
             run = await self._lookup.show(run_id)
-            if run.ended and not (asked and run.version == version):
+            if run.ended and not (requested and run.version == version):
                 raise RunEnded(f"run {run_id} has ended: it is {run.status}")
             if run.version == version:
                 return
-            asked = True
+            requested = True
             body: list[Value] = [run_id, version, other_undo]
-            here = partial(self._serve_migrate, run_id, version, other_undo)
+            migrate_here = partial(self._serve_migrate, run_id, version, other_undo)
             try:
                 if not run.owner:
                     group = self._routing.group_of(RunId(run_id))
                     await self._definitions.find(run.name, version)
-                    await self._on_any_member(group, here, body)
+                    await self._on_any_member(group, migrate_here, body)
                 elif run.owner == self._routing.node:
-                    await here()
+                    await migrate_here()
                 else:
                     await self._routing.call(NodeId(run.owner), "run.migrate", body)
             except Unavailable:
-                if now() > until:
+                if now() > deadline:
                     raise
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
     async def _on_any_member(
-        self, group: GroupId, here: Callable[[], Awaitable[Value]], body: list[Value]
+        self, group: GroupId, migrate_here: Callable[[], Awaitable[Value]], body: list[Value]
     ) -> None:
         try:
-            await self._routing.ask_with_code(group, here, "run.migrate", body)
+            await self._routing.ask_with_code(group, migrate_here, "run.migrate", body)
         except UnknownDefinition as error:
             raise RunConflict(f"run {body[0]!s} stays on its version: {error}") from None
 
@@ -110,30 +110,37 @@ class Versions:
         if not run.owner and (missing := self._loader.missing(definition)):
             raise UnknownDefinition(missing)  # Another member may have it.
         index = Index(self._routing.applied(MANAGEMENT))
-        self._routing.check_here([group])  # It may have moved meanwhile.
+        self._routing.check_here([group])  # The group may have moved while this task waited.
         await self._executors[group].migrate(run.id, definition, index, other_undo=other_undo)
         return None
 
     async def missing(self, definitions: list[Definition]) -> list[dict[int, str]]:
-        """Return for each definition why nodes could not own its runs, by node; empty for one that could.
+        """Return, for each definition, a map from node id to the reason that the node cannot own its runs.
 
-        Nodes that do not answer within two seconds, or run an older release, are left out.
+        The reason is empty if it can. Nodes that do not respond within two seconds, or that run an older release,
+        are omitted.
         """
         encoded: list[Value] = [replace(each, source="").encode() for each in definitions]
-        found: list[dict[int, str]] = [{} for _ in definitions]
-        answers = await self._routing.ask_all("definition.missing", self._serve_missing, [encoded])
-        for node, answer in answers.items():
-            for reasons, why in zip(found, answer, strict=True):
-                reasons[node] = str(why)
-        return found
+        by_definition: list[dict[int, str]] = [{} for _ in definitions]
+        responses = await self._routing.ask_all(
+            "definition.missing", self._serve_missing, [encoded]
+        )
+        for node, response in responses.items():
+            for reasons, reason in zip(by_definition, response, strict=True):
+                reasons[node] = str(reason)
+        return by_definition
 
     async def gaps(self) -> dict[NodeId, list[str]]:
-        """Return why nodes could not own new runs of some Python workflows; only nodes with a reason."""
-        found = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
-        return {node: [str(why) for why in reasons] for node, reasons in found.items() if reasons}
+        """Return the reasons why nodes cannot own new runs of Python workflows. Nodes without any are omitted."""
+        responses = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
+        return {
+            node: [str(reason) for reason in reasons]
+            for node, reasons in responses.items()
+            if reasons
+        }
 
     async def _serve_gaps(self) -> Value:
-        """Return what this application lacks; worked out anew when group 0 has changed."""
+        """Return the deployed Python code that this application lacks. Cached until group 0 changes."""
         index = self._routing.applied(MANAGEMENT)
         if self._gaps[0] != index:
             deployed = catalog.in_use(self._routing.topology)
@@ -146,17 +153,19 @@ class Versions:
         reasons = [(self._loader.missing(one), self._loader.breaches(one)) for one in definitions]
         return ["; ".join(filter(None, both)) for both in reasons]
 
-    async def stand(
+    async def set_state(
         self, name: str, version: int, state: str, share: Share, by: str, note: str
     ) -> None:
-        """Activate, retire or remove a version; `DefinitionRefused` says what has to happen first."""
+        """Activate, retire or remove a version. Raises `DefinitionRefused`, which says what to do first."""
         if state == catalog.REMOVED:
-            runs = await self._listing.page(Filter(name=name, version=version), SHOWN, None)
+            runs = await self._listing.page(
+                Filter(name=name, version=version), EXAMPLE_RUNS_MAX, None
+            )
             if runs:
                 ids = ", ".join(run.id for run in runs)
                 raise DefinitionRefused(
-                    f"{name} version {version} has runs whose histories need it, for example {ids}. Remove it "
-                    "once they are forgotten; `raftoral list` shows them all"
+                    f"{name} version {version} has runs whose histories need it, for example {ids}. "
+                    "Remove it after their retention time; `raftoral list` shows them all"
                 )
         command = SetStanding(
             name, version, state, by, note, share.percent, [*share.limit]

@@ -1,23 +1,24 @@
-"""The settled steps of runs: fetched whole, or followed as they are settled.
+"""Reads the histories of runs, either whole or as a stream of new events.
 
-Owns the paging of histories between nodes. The history of a generation only grows, so its pages fit
-together. The rule it keeps: what is given to a user holds no secret of a callback's token; only the
-members of a group read their events as stored.
+Histories travel between nodes in pages. A generation's history is append-only, so its pages are always
+consistent. Invariant: events returned to users contain no callback token secrets. Only the members of a group
+read its events as stored.
 """
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.codec import may_be_sealed
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
 from raftoral.ids import GroupId, RunId
-from raftoral.machines import runs
+from raftoral.machines import management, runs
 from raftoral.replay.history import RunStarted, decode, without_secrets
 from raftoral.runtime.base.sealing import is_encrypted, with_events
 from raftoral.runtime.base.subscriptions import STEPS, Topic
+from raftoral.runtime.peer_records import read_response, to_map, to_row
 from raftoral.runtime.views import HistoryView, Steps
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ PAGE_EVENTS_MAX: Final = 500
 
 
 class HistoryPrefix(NamedTuple):
-    """The first events of a run, and the run as it stood then."""
+    """The first events of a run, and the run's view at the time they were read."""
 
     run: RunView
     events: list[bytes]
@@ -45,7 +46,7 @@ class HistoryPrefix(NamedTuple):
 
 
 class Histories:
-    """The histories as one node can show them."""
+    """Reads histories from this node's replicas or from peers."""
 
     def __init__(
         self,
@@ -61,13 +62,14 @@ class Histories:
         routing.serve("run.history", self._serve_history)
         routing.serve("run.steps", self._serve_steps)
 
-    # -------------------------------------------------------------- whole
+    # -------------------------------------------------------------- whole histories
     async def history(
         self, run_id: str, *, local: bool, generation: int | None = None
     ) -> HistoryView:
-        """Return a run's settled steps; ``local`` reads what this very node has stored.
+        """Return a run's history. ``local`` reads this node's replica.
 
-        ``generation`` None is the newest; `ResultExpired` if that one was removed after its time.
+        ``generation`` None selects the newest. Raises `ResultExpired` if the generation was deleted after its
+        retention time.
         """
         view = await self.stored(run_id, local=local, generation=generation)
         if not is_encrypted(view.events):
@@ -75,26 +77,26 @@ class Histories:
         return with_events(view, await self._routing.encryption.shown(view.events), view.events)
 
     async def stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
-        """Return `history` without decrypting it."""
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        """Like `history`, but without decrypting the events."""
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             if local:
                 raise UsageError(
-                    f"this node is no member of group {group}, so it keeps no history of {run_id}"
+                    f"this node is not a member of group {group}, so it keeps no history of {run_id}"
                 )
-            return await self._history_elsewhere(group, chosen, generation)
+            return await self._fetch_history(group, checked_id, generation)
         if local:
-            run = runs.find(self._routing.state(group), chosen)
+            run = runs.find(self._routing.state(group), checked_id)
             if run is None:
                 raise UnknownRun(f"this node has no copy of a run {run_id!r}")
         else:
-            run = await self._lookup.find_latest(group, chosen)
+            run = await self._lookup.find_latest(group, checked_id)
         state = self._routing.state(group)
         events = [*map(without_secrets, _events(state, run, generation))]
         started = decode(events[0])
-        assert isinstance(started, RunStarted), "a history begins with the start"
-        # The run may have moved to other code since it began.
+        assert isinstance(started, RunStarted), "a history starts with RunStarted"
+        # The run may have been migrated to other code since it started.
         code = run if generation in (None, run.generation) else started
         return self._with_source(
             HistoryView(
@@ -104,40 +106,38 @@ class Histories:
                 code.meaning_hash,
                 self._routing.node,
                 events,
-                [*runs.times(state, chosen, generation=generation)],
+                [*runs.times(state, checked_id, generation=generation)],
                 sha256(b"".join(events)).hexdigest(),
             )
         )
 
     def _with_source(self, view: HistoryView) -> HistoryView:
-        """Add the definition, which every node has."""
-        definition = self._definitions.known(view.name, view.version, view.meaning_hash)
+        """Add the source of the run's definition from the local catalog."""
+        definition = self._definitions.find_revision(view.name, view.version, view.meaning_hash)
         if definition is None:
             return view
         return replace(view, kind=definition.kind, source=definition.source, ir=definition.ir)
 
-    async def _history_elsewhere(
+    async def _fetch_history(
         self, group: GroupId, run_id: RunId, generation: int | None
     ) -> HistoryView:
-        """Fetch a history page by page, all of one generation: the run may start another meanwhile."""
+        """Fetch a history from a peer page by page. The generation is pinned, as the run may start a new one."""
         if generation is None:
             generation = (await self._lookup.show(run_id)).generation
         events: list[bytes] = []
         times: list[int] = []
         while True:
-            asked: list[Value] = [run_id, len(events), generation]
-            answer = await self._routing.ask(group, "run.history", asked)
-            head, page, some, total = cast(
-                "tuple[dict[str, Any], list[bytes], list[int], int]", answer
-            )
+            request: list[Value] = [run_id, len(events), generation]
+            response = await self._routing.ask(group, "run.history", request)
+            head, page, page_times, total, *_ = cast("list[Any]", response)
             events += page
-            times += some
+            times += page_times
             if len(events) >= total or not page:
-                if len(times) != len(events):  # A node before 0.4 has the wrong ones after a retry.
+                if len(times) != len(events):  # Before 0.4, a retried run has wrong times here.
                     times = await self._times(group, run_id, generation, len(events))
                 digest = sha256(b"".join(events)).hexdigest()
-                whole = HistoryView(**{**head, "events": events, "times": times, "sha256": digest})
-                return self._with_source(whole)
+                view = read_response(HistoryView, head)
+                return self._with_source(replace(view, events=events, times=times, sha256=digest))
 
     async def _times(self, group: GroupId, run_id: RunId, generation: int, count: int) -> list[int]:
         times: list[int] = []
@@ -153,31 +153,31 @@ class Histories:
 
     async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
         view = await self.stored(run_id, local=False, generation=generation)
-        head = {**asdict(view), "events": [], "times": [], "source": "", "ir": b""}
-        del head["stored"]  # Nodes of older releases do not know it.
-        page = _cut(view.events[start:])
+        empty = replace(view, events=[], times=[], source="", ir=b"")
+        head = to_map(empty, management.cluster_format(self._routing.topology))
+        page = _first_page(view.events[start:])
         times = view.times[start : start + len(page)]
         return cast("Value", [head, page, times, len(view.events)])
 
     async def beginning(self, run_id: str, count: int) -> HistoryPrefix:
-        """Return the first ``count`` events of a run; `UsageError` if it has fewer."""
+        """Return the first ``count`` events of a run. Raises `UsageError` if it has fewer."""
         view = await self._lookup.show(run_id)
-        chosen, group = RunId(view.id), GroupId(view.group)
+        checked_id, group = RunId(view.id), GroupId(view.group)
         events: list[bytes] = []
         times: list[int] = []
         while len(events) < count:
-            steps = await self._steps(group, chosen, view.generation, len(events))
+            steps = await self._steps(group, checked_id, view.generation, len(events))
             if steps.generation != view.generation:
-                return await self.beginning(run_id, count)  # It began again meanwhile.
+                return await self.beginning(run_id, count)  # A new generation has started.
             if not steps.events:
                 raise UsageError(f"run {run_id} has {len(events):,} events, not {count:,}")
             events += steps.events
             times += steps.times
         return HistoryPrefix(view, events[:count], times[:count])
 
-    # -------------------------------------------------------------- followed
+    # -------------------------------------------------------------- streams
     async def follow(self, run_id: str, generation: int, position: int) -> AsyncGenerator[Steps]:
-        """Yield the steps of a run as they are settled, from one on, until it has ended."""
+        """Yield a run's events from ``position`` onwards, as they are settled, until the run ends."""
         steps = Steps(generation, position, [], [], complete=False)
         while not steps.complete:
             position = steps.position + len(steps.events)
@@ -185,48 +185,51 @@ class Histories:
             yield steps
 
     async def next_steps(self, run_id: str, generation: int, position: int) -> Steps:
-        """Return the next steps of a run from one on, once there are any or it has ended.
+        """Wait until a run has events from ``position`` onwards or has ended, and return the next page.
 
-        ``position`` counts in ``generation``; in a later generation the steps begin at 0.
+        ``position`` refers to ``generation``; if the run is in a later generation, the page starts at 0.
         """
-        chosen = runs.check_known_id(run_id)
-        topic = Topic(self._routing.group_of(chosen), chosen, STEPS)
+        checked_id = runs.check_known_id(run_id)
+        topic = Topic(self._routing.group_of(checked_id), checked_id, STEPS)
 
-        async def more() -> Steps | None:
-            steps = await self.shown(topic.group, chosen, generation, position)
+        async def poll() -> Steps | None:
+            steps = await self.public_page(topic.group, checked_id, generation, position)
             return steps if steps.events or steps.complete else None
 
-        found = await self._subscriptions.until(topic, more)
-        assert found is not None, "there is no limit of time"
-        return found
+        result = await self._subscriptions.until(topic, poll)
+        assert result is not None, "there is no timeout"
+        return result
 
-    async def shown(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
-        """Return a page of the steps that are there from one on, as users may see them."""
-        found = await self._steps(group, run_id, generation, position)
-        if any(map(may_be_sealed, found.events)):
-            found = found._replace(events=await self._routing.encryption.shown(found.events))
-        return found._replace(events=[*map(without_secrets, found.events)])
+    async def public_page(
+        self, group: GroupId, run_id: RunId, generation: int, position: int
+    ) -> Steps:
+        """Return a page of events from ``position`` onwards, decrypted and without token secrets."""
+        page = await self._steps(group, run_id, generation, position)
+        if any(map(may_be_sealed, page.events)):
+            page = page._replace(events=await self._routing.encryption.shown(page.events))
+        return page._replace(events=[*map(without_secrets, page.events)])
 
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
         if not self._routing.is_here(group):
-            answer = await self._routing.ask(group, "run.steps", [run_id, generation, position])
-            return Steps(*cast("Any", answer))
+            response = await self._routing.ask(group, "run.steps", [run_id, generation, position])
+            return read_response(Steps, response)
         run = await self._lookup.find(group, run_id)
         start = position if run.generation == generation else 0
         events, times = runs.page(self._routing.state(group), run, start, PAGE_EVENTS_MAX)
-        events = _cut(events)
+        events = _first_page(events)
         complete = not run.live and start + len(events) >= run.length
         return Steps(run.generation, start, events, times[: len(events)], complete)
 
     async def _serve_steps(self, run_id: str, generation: int, position: int) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
-        await self._lookup.find_latest(group, chosen)
-        return cast("Value", [*await self._steps(group, chosen, generation, position)])
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
+        await self._lookup.find_latest(group, checked_id)
+        steps = await self._steps(group, checked_id, generation, position)
+        return to_row(steps, management.cluster_format(self._routing.topology))
 
 
 def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
-    """Return the events of a generation of a run; there is always one."""
+    """Return the events of a generation of a run; never an empty list."""
     if generation is not None and not 0 <= generation <= run.generation:
         raise UsageError(
             f"run {run.id} has no generation {generation}; it is at generation {run.generation}"
@@ -234,14 +237,14 @@ def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
     events = runs.history(state, run.id, generation=generation)
     if not events:
         raise ResultExpired(
-            f"the history of generation {generation} of run {run.id} was removed after its time; the "
-            f"oldest that is there is that of generation {runs.oldest_generation(state, run)}"
+            f"the history of generation {generation} of run {run.id} was deleted after its retention "
+            f"time; the oldest remaining is generation {runs.oldest_generation(state, run)}"
         )
     return events
 
 
-def _cut(events: list[bytes]) -> list[bytes]:
-    """Return as many events as one message takes, at least one if there is any."""
+def _first_page(events: list[bytes]) -> list[bytes]:
+    """Return the leading events that go into one message; at least one, unless ``events`` is empty."""
     size = 0
     for count, data in enumerate(events):
         size += len(data)

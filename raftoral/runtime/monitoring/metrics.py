@@ -1,9 +1,11 @@
-"""The metrics of one node in the text format of Prometheus. The only module that imports prometheus-client.
+"""Renders a node's metrics in the Prometheus text format. The only module that imports prometheus-client.
 
-Each fact comes from one node: runs from the leader of their group, queues from that of group 0, and steps from the
-owner. So the sum over all nodes is that of the cluster. Without a majority, a node still gives what it knows itself.
+Each fact is reported by exactly one node: runs by their group's leader, queues by the leader of group 0, and
+steps by the owner. The sum over all nodes is therefore the cluster's total. Without a majority, a node still
+reports its local metrics.
 
-A labelled counter is exported as 0 as soon as its labels are known, because `rate` misses the first sample of a series.
+A labelled counter is exported as 0 as soon as its labels are known, because `rate` misses the first sample of a
+series.
 """
 
 from __future__ import annotations
@@ -31,23 +33,38 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.monitoring.observed import Observed
 
-ASK_S: Final = 2.0
-WARNINGS_S: Final = 4.0
-"""Longer than one silent node is waited for, so that the responses of the others count."""
+COUNT_TIMEOUT_S: Final = 2.0
+WARNINGS_TIMEOUT_S: Final = 4.0
+"""Longer than the timeout for one unresponsive node, so that the other nodes' responses are still used."""
 
 
 async def metrics_of(engine: Observed) -> str:
-    """Return the page."""
+    """Return the text of the ``/metrics`` page."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    warnings, shared = await asyncio.gather(all_warnings(engine, WARNINGS_S), _of_cluster(engine))
-    found = Counter((each.code, each.severity) for each in warnings)
-    doctor = _metric("warnings code severity", "What raftoral doctor reports on this node.", found)
-    registry.register(_Collected([*_by_name(engine), *_own(engine), doctor, *shared]))
+    warnings, cluster_metrics = await asyncio.gather(
+        all_warnings(engine, WARNINGS_TIMEOUT_S), _cluster_metrics(engine)
+    )
+    warning_counts = Counter((each.code, each.severity) for each in warnings)
+    doctor = _metric(
+        "warnings code severity",
+        "Warnings that raftoral doctor reports on this node.",
+        warning_counts,
+    )
+    registry.register(
+        _StaticCollector(
+            [
+                *_workflow_and_activity_metrics(engine),
+                *_node_metrics(engine),
+                doctor,
+                *cluster_metrics,
+            ]
+        )
+    )
     return generate_latest(registry).decode()
 
 
-class _Collected(Collector):
+class _StaticCollector(Collector):
     def __init__(self, metrics: list[Metric]) -> None:
         self._metrics = metrics
 
@@ -55,113 +72,121 @@ class _Collected(Collector):
         return self._metrics
 
 
-def _by_name(engine: Observed) -> Iterator[Metric]:
-    """Yield what is counted for each deployed workflow and each registered activity."""
-    tally = engine.tally
+def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
+    """Yield the metrics that are labelled by deployed workflow or registered activity."""
+    counters = engine.counters
     workflows = catalog.names(engine.host.groups[MANAGEMENT].state)
     activities = engine.loader.activity_names()
     running = Counter(
         a.effect.call.activity for each in engine.executors.values() for a in each.under_way()
     )
     failed = Counter[str]()
-    for (activity, _), number in tally.failures.items():
+    for (activity, _), number in counters.failures.items():
         failed[activity] += number
-    started, steps = _from_zero(workflows, tally.started), _from_zero(workflows, tally.steps)
-    ended = _from_zero(product(workflows, ENDED), tally.ended)
-    by_error = _from_zero(product(activities, ["other"]), tally.failures)
-    times = dict.fromkeys(activities, Times()) | tally.attempts
-    yield _metric("runs_started_total workflow", "Runs that began.", started)
+    started, steps = _from_zero(workflows, counters.started), _from_zero(workflows, counters.steps)
+    ended = _from_zero(product(workflows, ENDED), counters.ended)
+    by_error = _from_zero(product(activities, ["other"]), counters.failures)
+    times = dict.fromkeys(activities, Times()) | counters.attempts
+    yield _metric("runs_started_total workflow", "Runs that started.", started)
     yield _metric("runs_ended_total workflow status", "Runs that ended.", ended)
     yield _metric(
         "steps_total workflow", "Activities whose result or last failure is settled.", steps
     )
     yield _metric(
-        "attempts_running activity", "Attempts under way.", _from_zero(activities, running)
+        "attempts_running activity", "Attempts in flight.", _from_zero(activities, running)
     )
     yield _metric(
         "attempts_failed_total activity", "Attempts that failed.", _from_zero(activities, failed)
     )
-    yield _metric("attempt_failures_total activity error", "The same, by error.", by_error)
-    yield _times("attempt_seconds activity", "How long attempts took.", times)
+    yield _metric(
+        "attempt_failures_total activity error", "Attempts that failed, by error.", by_error
+    )
+    yield _histogram("attempt_seconds activity", "Duration of attempts.", times)
 
 
 def _from_zero(labels: Iterable[Any], counted: Mapping[Any, int]) -> dict[Any, int]:
     return {**dict.fromkeys(labels, 0), **counted}
 
 
-def _own(engine: Observed) -> Iterator[Metric]:
-    tally, groups, room = (
-        engine.tally,
+def _node_metrics(engine: Observed) -> Iterator[Metric]:
+    counters, groups, disk_space = (
+        engine.counters,
         [each.view() for each in engine.host.groups.values()],
         engine.condition().room,
     )
     lag = max((each.last - match for each in groups for match in each.match.values()), default=0)
-    yield _metric("runs_taken_over_total", "Runs that came from another owner.", tally.taken_over)
-    yield _times(
-        "commit_seconds", "From an owner's proposal until it is applied here.", {"": tally.commits}
+    yield _metric(
+        "runs_taken_over_total", "Runs taken over from another owner.", counters.taken_over
+    )
+    yield _histogram(
+        "commit_seconds",
+        "Time from an owner's proposal until this node applies it.",
+        {"": counters.commits},
     )
     yield _metric(
         "requests_waiting lane",
-        "Requests that wait for admission.",
+        "Requests waiting for admission.",
         {name: lane.waiting for name, lane in engine.lanes.items()},
     )
     yield _metric("ready", "1 if this node can serve requests.", not engine.waiting)
     yield _metric(
-        "peers", "Nodes that this one is connected to.", len(engine.transport.connected())
+        "peers", "Peers that this node is connected to.", len(engine.transport.connected())
     )
     yield _metric(
         "groups_led", "Groups that this node leads.", sum(each.is_leader for each in groups)
     )
     yield _metric(
         "groups_without_leader",
-        "Its groups without a leader.",
+        "Groups on this node that have no leader.",
         sum(not each.leader for each in groups),
     )
-    yield _metric("elections_won_total", "Times that it became a leader.", tally.elections)
-    yield _metric("follower_lag_entries", "What its slowest follower lacks.", lag)
+    yield _metric("elections_won_total", "Elections that this node has won.", counters.elections)
+    yield _metric(
+        "follower_lag_entries", "Log entries that the slowest follower of this node lacks.", lag
+    )
     yield _metric(
         "slow_syncs_total", "Syncs longer than half an election timeout.", engine.host.slow_syncs
     )
-    yield _metric("disk_free_bytes", "Free room on the disk of its data.", room.free)
-    yield _metric("disk_size_bytes", "The size of that disk.", room.size)
+    yield _metric("disk_free_bytes", "Free space on the data disk.", disk_space.free)
+    yield _metric("disk_size_bytes", "Size of the data disk.", disk_space.size)
 
 
-async def _of_cluster(engine: Observed) -> list[Metric]:
+async def _cluster_metrics(engine: Observed) -> list[Metric]:
     services, led = (
         engine.services,
         [gid for gid, each in engine.host.groups.items() if each.reigns],
     )
-    found: list[Metric] = []
+    metrics: list[Metric] = []
     try:
-        async with asyncio.timeout(ASK_S):
+        async with asyncio.timeout(COUNT_TIMEOUT_S):
             rows = await services.counts.of_groups([gid for gid in led if gid != MANAGEMENT])
             stored: Counter[tuple[str, str]] = Counter()
             for status, workflow, _, number in rows:
                 stored[status, workflow] += number
-            found.append(_metric("runs status workflow", "Stored runs.", stored))
+            metrics.append(_metric("runs status workflow", "Stored runs.", stored))
             queues = await services.queues.all() if MANAGEMENT in led else []
     except (RaftoralError, TimeoutError):
         is_complete = False
     else:
         is_complete = True
-        found.append(
+        metrics.append(
             _metric("queue_running queue", "Permits in use.", {q.name: q.running for q in queues})
         )
-        found.append(
+        metrics.append(
             _metric(
                 "queue_waiting queue",
-                "Calls and runs that wait.",
+                "Calls and runs waiting for a permit.",
                 {q.name: q.waiting for q in queues},
             )
         )
     return [
-        *found,
+        *metrics,
         _metric("scrape_complete", "0 if runs or queues could not be counted.", is_complete),
     ]
 
 
 def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
-    """``head`` is the name, and then the labels."""
+    """Build a counter or gauge. ``head`` is the metric's name followed by its labels, separated by spaces."""
     name, *labels = f"raftoral_{head}".split()
     family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
         name, text, labels=labels
@@ -171,7 +196,7 @@ def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
     return family
 
 
-def _times(head: str, text: str, values: Mapping[str, Times]) -> Metric:
+def _histogram(head: str, text: str, values: Mapping[str, Times]) -> Metric:
     name, *labels = f"raftoral_{head}".split()
     family = HistogramMetricFamily(name, text, labels=labels)
     for key, times in values.items():

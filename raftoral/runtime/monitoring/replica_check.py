@@ -1,11 +1,11 @@
-"""Compares the states of a group's members, so that a difference is an alarm and not a riddle.
+"""Periodically compares the state of a group's replicas, and raises an alarm if they differ.
 
-Every five minutes the leader of a group holds new proposals back for a moment. Members that have applied all
-by then keep their state at that entry, make a digest of it without haste, and the leader compares. The rule it
-keeps: no member waits for one that lags; that one is compared another time.
+Every five minutes, a group's leader briefly holds back new proposals. Members that have applied the whole log by
+then take a snapshot at that entry and hash it in the background, and the leader compares the digests. No member
+waits for a lagging member, which is compared in a later round instead.
 
-Members can differ if a disk gave back other bytes than it was given, if one was set back, or if two releases
-apply a command differently. Nothing is mended here, since a program cannot know who is right.
+Replicas can differ if a disk returned corrupted data, if a disk was rolled back, or if two releases apply a
+command differently. Nothing is repaired here, because a program cannot tell which replica is right.
 """
 
 from __future__ import annotations
@@ -25,90 +25,94 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.state")
 
-EVERY_S: Final = 300.0
-FIRST_S: Final = 30.0
-"""How soon a new leader compares."""
+CHECK_EVERY_S: Final = 300.0
+FIRST_CHECK_S: Final = 30.0
+"""The delay before a new leader's first comparison."""
 
 HOLD_S: Final = 0.1
-DIGEST_S: Final = 600.0
-"""How long a member may take for the digest of a large state."""
+DIGEST_TIMEOUT_S: Final = 600.0
+"""How long a member may take to hash a large state."""
 
 
 class ReplicaChecker:
-    """The comparisons of the groups that this node leads, and what is known of all its groups."""
+    """Compares the replicas of the groups that this node leads, and records the results for all its groups."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
         self.differences: dict[GroupId, str] = {}
-        """What differs in which group, in words."""
+        """A description of the difference in each group whose replicas differ."""
         self._routing = routing
         self._host = host
         self._due: dict[GroupId, float] = {}
-        self._busy: asyncio.Task[None] | None = None
-        routing.serve("state.compared", self._compared)
+        self._task: asyncio.Task[None] | None = None
+        routing.serve("state.compared", self._record_result)
 
     def tick(self) -> None:
-        """Begin the next comparison that is due; one at a time."""
+        """Start the next comparison that is due. Only one runs at a time."""
         loop = asyncio.get_running_loop()
         now, led = loop.time(), self._host.reigning
         if self._due.keys() != led:
-            self._due = {group: self._due.get(group, now + FIRST_S) for group in sorted(led)}
+            self._due = {group: self._due.get(group, now + FIRST_CHECK_S) for group in sorted(led)}
         if min(self._due.values(), default=math.inf) > now:
             return
         for group, due in self._due.items():
-            if now >= due and (self._busy is None or self._busy.done()):
-                self._due[group] = now + EVERY_S
-                self._busy = loop.create_task(self._compare_quietly(group))
+            if now >= due and (self._task is None or self._task.done()):
+                self._due[group] = now + CHECK_EVERY_S
+                self._task = loop.create_task(self._compare_quietly(group))
 
     def close(self) -> None:
-        """Stop what is under way."""
-        if self._busy is not None:
-            self._busy.cancel()
+        """Cancel the comparison in flight."""
+        if self._task is not None:
+            self._task.cancel()
 
     async def compare(self, group: GroupId) -> int:
-        """Compare the members of a group that this node leads, and tell them what came of it.
+        """Compare the members of a group that this node leads, and notify them of the result.
 
-        Returns how many of them were there in time. Raises `Unavailable` if one is lost meanwhile.
+        Returns the number of members that took their snapshot in time. Raises `Unavailable` if a member is lost
+        during the comparison.
         """
         call, node = self._routing.call, self._routing.node
         member = self._host.groups[group]
         index, term = member.hold(HOLD_S)
         others = [each for each in member.raw.conf.members() if self._routing.is_connected(each)]
-        taking = {
+        snapshot_tasks = {
             each: asyncio.ensure_future(call(each, "backup.take", [group, index, term]))
             for each in (node, *others)
         }
         try:
-            await asyncio.wait(taking.values(), timeout=HOLD_S)
+            await asyncio.wait(snapshot_tasks.values(), timeout=HOLD_S)
         except asyncio.CancelledError:
-            for task in taking.values():
+            for task in snapshot_tasks.values():
                 task.cancel()
             raise
-        names = {}
-        for each, task in taking.items():
+        snapshots = {}
+        for each, task in snapshot_tasks.items():
             if not task.done():
                 task.cancel()
             elif task.exception() is None:
-                names[each] = task.result()
-        # Last: this raises if the node leads no longer, and every task must have been collected by then.
+                snapshots[each] = task.result()
+        # Do this last: it raises if the node has lost leadership, and every task must be collected before that.
         member.hold(0)
         self._host.schedule()
         digests = await asyncio.gather(
-            *(call(each, "backup.digest", [name], extra_s=DIGEST_S) for each, name in names.items())
+            *(
+                call(each, "backup.digest", [name], extra_s=DIGEST_TIMEOUT_S)
+                for each, name in snapshots.items()
+            )
         )
-        found = dict(zip(names, cast("list[bytes]", digests), strict=True))
-        difference = _difference(found, index) if len(found) > 1 else ""
-        if difference or (group in self.differences and len(found) == len(taking)):
+        digest_by_node = dict(zip(snapshots, cast("list[bytes]", digests), strict=True))
+        difference = _difference(digest_by_node, index) if len(digest_by_node) > 1 else ""
+        if difference or (group in self.differences and len(digest_by_node) == len(snapshot_tasks)):
             for each in (node, *others):
                 await call(each, "state.compared", [group, difference])
-        return len(found)
+        return len(digest_by_node)
 
     async def _compare_quietly(self, group: GroupId) -> None:
         try:
             await self.compare(group)
         except RaftoralError as error:
-            log.debug("the states of group %d are not compared now: %s", group, error)
+            log.debug("could not compare the replicas of group %d: %s", group, error)
 
-    async def _compared(self, group: GroupId, difference: str) -> Value:
+    async def _record_result(self, group: GroupId, difference: str) -> Value:
         if difference:
             log.error("group %d: %s", group, difference)
             self.differences[group] = difference
@@ -117,23 +121,26 @@ class ReplicaChecker:
         return None
 
 
-def _difference(found: dict[NodeId, bytes], index: int) -> str:
-    """Return what to say of digests; nothing if they are equal."""
-    sides: dict[bytes, list[NodeId]] = {}
-    for node, digest in found.items():
-        sides.setdefault(digest, []).append(node)
-    if len(sides) == 1:
+def _difference(digest_by_node: dict[NodeId, bytes], index: int) -> str:
+    """Describe how the digests differ; return an empty string if they are equal."""
+    nodes_by_digest: dict[bytes, list[NodeId]] = {}
+    for node, digest in digest_by_node.items():
+        nodes_by_digest.setdefault(digest, []).append(node)
+    if len(nodes_by_digest) == 1:
         return ""
-    most = max(sides.values(), key=len)
-    others = sorted(node for nodes in sides.values() if nodes is not most for node in nodes)
-    if 2 * len(most) <= len(found):
+    largest = max(nodes_by_digest.values(), key=len)
+    others = sorted(
+        node for nodes in nodes_by_digest.values() if nodes is not largest for node in nodes
+    )
+    if 2 * len(largest) <= len(digest_by_node):
         return (
-            f"nodes {_names(sorted(found))} have different states at entry {index}, and no majority agrees. "
+            f"nodes {_names(sorted(digest_by_node))} have different states at entry {index}, and no majority agrees. "
             "Stop them, keep their data folders, and compare `raftoral recover --data` with a backup"
         )
     return (
-        f"the state of node {_names(others)} at entry {index} differs from that of {_names(sorted(most))}. "
-        f"Remove it with `raftoral nodes remove {others[0]}`, and let it join with an empty data folder"
+        f"the state of node {_names(others)} at entry {index} differs from that of "
+        f"{_names(sorted(largest))}. Remove it with `raftoral nodes remove {others[0]}`, and have it "
+        "rejoin with an empty data folder"
     )
 
 

@@ -1,7 +1,7 @@
-"""The types of the operations' arguments: what each accepts, and its form on the wire.
+"""The types of operation arguments: their validation and their wire format.
 
-A check returns the normal form of an argument, or raises `ValueError` or `UsageError` with the rest of a
-sentence that starts with the argument's name. What depends on the cluster's state is left to the handlers.
+A check returns the normalized argument, or raises `ValueError` or `UsageError` with a message that continues a
+sentence starting with the argument's name. Checks that depend on the cluster's state belong in the handlers.
 """
 
 import math
@@ -20,30 +20,30 @@ from raftoral.values import EPOCH, INT_MAX, format_span, millis_of, span_of
 
 ID_LENGTH_MAX: Final = 200
 NAME_LENGTH_MAX: Final = 1_000
-"""The longest name in a path: that of a child run."""
+"""The maximum length of a name in a path. The ids of child runs are the longest."""
 QUERY_BYTES_MAX: Final = 12_000
-"""How large the attributes of a search may be; they have to fit into a URL."""
+"""The maximum size of a search's ``attributes``, which are sent in a URL."""
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
 class Kind(NamedTuple):
-    """One type of argument.
+    """The type of an argument.
 
-    ``check`` takes what a Python caller gives. ``write`` turns its result into the JSON type ``wire``, and
-    ``read`` turns that back and checks it; by default ``check`` does so too.
+    ``check`` validates and normalizes a Python caller's value. ``write`` converts the result to the JSON type
+    ``wire``. ``read`` converts it back and validates it; it defaults to ``check``.
     """
 
     check: Callable[[Any], Any]
     wire: Any = str
-    write: Callable[[Any], Any] = _same
+    write: Callable[[Any], Any] = _identity
     read: Callable[[Any], Any] | None = None
 
 
 def checked(name: str, check: Callable[[Any], Any], value: object) -> Any:
-    """Return what ``check`` makes of an argument; `InvalidInput` with its ``name`` if it is invalid."""
+    """Return ``check(value)``. Raises `InvalidInput` with the argument's ``name`` if the value is invalid."""
     try:
         return check(value)
     except ValueError as error:
@@ -56,12 +56,12 @@ def checked(name: str, check: Callable[[Any], Any], value: object) -> Any:
 
 
 def expected(what: str, value: object) -> ValueError:
-    """Return the error of a check that got ``value``."""
+    """Return the error for a check that expected ``what`` and received ``value``."""
     return ValueError(f"must be {what}, not {value!r:.60}")
 
 
 def instance_of(kind: Any, what: str) -> Callable[[Any], Any]:
-    """Return a check that accepts the instances of a class as they are."""
+    """Return a check that accepts instances of a class unchanged."""
 
     def check(value: object) -> object:
         if not isinstance(value, kind):
@@ -73,7 +73,7 @@ def instance_of(kind: Any, what: str) -> Callable[[Any], Any]:
 
 # ------------------------------------------------------------------ strings
 def text(value: object) -> str:
-    """Check a string. What is stored as one is accepted too, such as a UUID or the member of an enum."""
+    """Check a string. Values that are stored as strings, such as UUIDs and enum members, are accepted too."""
     plain = to_plain(value)
     if not isinstance(plain, str):
         raise expected("a string", value)
@@ -85,31 +85,31 @@ def text(value: object) -> str:
     return str.__str__(plain)
 
 
-def short(most: int) -> Callable[[Any], str]:
-    """Return a check for a string of at most so many characters."""
+def short(maximum: int) -> Callable[[Any], str]:
+    """Return a check for a string with a maximum length."""
 
     def check(value: object) -> str:
-        if len(found := text(value)) > most:
-            raise ValueError(f"may have {most:,} characters, not {len(found):,}")
-        return found
+        if len(string := text(value)) > maximum:
+            raise ValueError(f"must have at most {maximum:,} characters, not {len(string):,}")
+        return string
 
     return check
 
 
 def name(value: object) -> str:
-    """Check a name that can be one segment of a path."""
-    found = text(value)
-    if found in ("", ".", "..") or len(found) > NAME_LENGTH_MAX or not found.isprintable():
+    """Check a name that can be one segment of a URL path."""
+    string = text(value)
+    if string in ("", ".", "..") or len(string) > NAME_LENGTH_MAX or not string.isprintable():
         raise expected(f"1 to {NAME_LENGTH_MAX:,} printable characters other than . and ..", value)
-    return found
+    return string
 
 
 def key(value: object) -> str:
-    """Check a name that the caller chooses."""
-    found = text(value)
-    if "/" in found or not 0 < len(found) <= ID_LENGTH_MAX:
+    """Check an id or name that the caller chooses: short, and without a slash."""
+    string = text(value)
+    if "/" in string or not 0 < len(string) <= ID_LENGTH_MAX:
         raise expected(f"1 to {ID_LENGTH_MAX} characters without '/'", value)
-    return found
+    return string
 
 
 def _new_id(value: object) -> str:
@@ -121,24 +121,24 @@ def _run_id(value: object) -> str:
 
 
 def _request(value: object) -> str:
-    if not (found := short(ID_LENGTH_MAX)(value)):
-        raise ValueError("must not be empty; leave it out to have one generated")
-    return found
+    if not (string := short(ID_LENGTH_MAX)(value)):
+        raise ValueError("must not be empty; omit it to have one generated")
+    return string
 
 
-def one_of(*known: str) -> Kind:
-    """Return the type of an argument that is one of some words."""
+def one_of(*choices: str) -> Kind:
+    """Return the type of an argument that must be one of the given strings."""
 
     def check(value: object) -> str:
-        if (found := text(value)) not in known:
-            raise expected(f"one of {', '.join(known)}", found)
-        return found
+        if (string := text(value)) not in choices:
+            raise expected(f"one of {', '.join(choices)}", string)
+        return string
 
     return Kind(check)
 
 
 def list_of(item: Kind) -> Kind:
-    """Return the type of a list, for which any iterable but a string will do."""
+    """Return the type of a list argument. It accepts any iterable except a string, bytes or a mapping."""
 
     def each(convert: Callable[[Any], Any]) -> Callable[[Any], list[Any]]:
         def check(values: object) -> list[Any]:
@@ -152,22 +152,22 @@ def list_of(item: Kind) -> Kind:
 
 
 # ------------------------------------------------------------------ numbers and times
-def whole(least: int = 0, most: int = INT_MAX) -> Kind:
+def whole(minimum: int = 0, maximum: int = INT_MAX) -> Kind:
     """Return the type of an integer in a range."""
 
     def check(value: Any) -> int:
         if isinstance(value, bool) or not hasattr(value, "__index__"):
             raise expected("a whole number", value)
-        if not least <= (number := operator.index(value)) <= most:
+        if not minimum <= (number := operator.index(value)) <= maximum:
             shown = number if number.bit_length() < 100 else math.inf
-            raise ValueError(f"must be from {least} to {most:,}, not {shown}")
+            raise ValueError(f"must be from {minimum} to {maximum:,}, not {shown}")
         return int(number)
 
     return Kind(check, int)
 
 
 def digits(value: str) -> int:
-    """Read an integer of a path or a query."""
+    """Parse an integer from a URL path or query."""
     if not (value.isascii() and value.isdecimal()) or len(value) > len(str(INT_MAX)):
         raise expected("a whole number", value)
     return int(value)
@@ -180,7 +180,7 @@ def _flag(value: object) -> bool:
 
 
 def seconds(value: object) -> float:
-    """Check a timeout. None is no limit, and one that has expired still allows for one look."""
+    """Check a timeout in seconds. None means no limit; an expired timeout still allows one poll."""
     if value is None:
         return math.inf
     if not isinstance(value, int | float) or value != value:
@@ -189,45 +189,46 @@ def seconds(value: object) -> float:
 
 
 def _time(value: object) -> datetime:
-    found = value
+    time = value
     if isinstance(value, str):
         with suppress(ValueError):
-            found = datetime.fromisoformat(value)
-    if not isinstance(found, datetime) or found.utcoffset() is None:
+            time = datetime.fromisoformat(value)
+    if not isinstance(time, datetime) or time.utcoffset() is None:
         raise expected("a time with a time zone, such as 2026-11-25T09:00:00Z", value)
-    return found
+    return time
 
 
 def _calendar_time(value: object) -> datetime:
-    """Check a time that a calendar computes with, which overflows near the ends of `datetime`."""
-    if (found := _time(value)) < EPOCH or found.year > 9_000:
+    """Check a time for calendar arithmetic, which overflows near the limits of `datetime`."""
+    if (time := _time(value)) < EPOCH or time.year > 9_000:
         raise expected("a time from 1970 to 9000", value)
-    return found
+    return time
 
 
 def _duration(value: Any) -> timedelta:
     if (millis := millis_of(as_span(value))) < 0:
         raise ValueError("must not be negative")
-    return as_span(format_span(span_of(millis)))  # The text has a limit.
+    # The round trip enforces the limit of the string form.
+    return as_span(format_span(span_of(millis)))
 
 
 # ------------------------------------------------------------------ the application's values
 def _value(value: object) -> object:
-    """Every value of the application passes here, on every path, and continues in its stored form."""
+    """Validate an application value and return its stored form. Every transport passes values through here."""
     stored = EXACT_VALUES.data(value)
     pack_value(stored)
     return stored
 
 
 def _plain(value: object) -> object:
-    """Return a value that is only shown or searched for, as plain data."""
+    """Convert a value that is only displayed or searched for to plain data."""
     plain = EARLIER_VALUES.data(value)
     pack_value(plain)
     return plain
 
 
 def arguments_of(given: object) -> object:
-    """Return an input as a collection of arguments: a single number, string or the like goes into a list."""
+    """Return an input as a dict or list of arguments. A single value, such as a number, is wrapped in a list."""
     if isinstance(given, dict | list | tuple):
         return given
     if given is None:
@@ -249,12 +250,12 @@ def _fields(value: object) -> dict[str, Any]:
 
 def _attributes(value: object) -> dict[str, Any]:
     if len(pack_message(cells := _fields(value), INT_MAX)) > QUERY_BYTES_MAX:
-        raise ValueError(f"may take {QUERY_BYTES_MAX:,} bytes")
+        raise ValueError(f"must take at most {QUERY_BYTES_MAX:,} bytes")
     return cells
 
 
 def _write_attributes(cells: dict[str, Any]) -> str:
-    """Write JSON, which every release reads, unless that would change a value: then packed bytes in base64."""
+    """Encode as JSON, which every release reads; if that is lossy or long, as packed bytes in base64."""
     packed, json = pack_message(cells, INT_MAX), to_json(cells)
     is_exact = pack_message(from_json(json), INT_MAX) == packed
     return json.decode() if is_exact and len(json) < 1_000 else b64encode(packed, b"-_").decode()
@@ -276,22 +277,22 @@ TEXT: Final = Kind(text)
 NUMBER: Final = whole()
 REQUEST: Final = Kind(_request)
 MAIL_ID: Final = Kind(key)
-"""These two are generated if they are left out, so that a call can be sent again."""
+"""These two are generated if omitted, so that a call can be resent safely."""
 ACTOR: Final = Kind(lambda value: text(value))
-"""Who makes a change; a server puts the caller's own name in front."""
+"""The caller who makes a change. A server prefixes it with the authenticated caller's name."""
 AUTHOR: Final = Kind(lambda value: text(value))
-"""The same, but the caller's own name replaces it."""
+"""Like `ACTOR`, but the authenticated caller's name replaces it."""
 FILTER: Final = Kind(short(2_000))
 ATTRIBUTES: Final = Kind(_attributes, str, _write_attributes, _read_attributes)
-"""These two need the scope ``values`` if they name a cell."""
+"""These two require the scope ``values`` if they refer to a checkpoint."""
 
 DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_flag, bool)}
 
 
 class Wire(NamedTuple):
-    """The name of a field in a request, if it is not that of the Python argument.
+    """The name of a field in a request, if it differs from the name of the Python argument.
 
-    Earlier releases reject unknown fields but ignore an unknown ``header``. Without a name it is not sent.
+    Earlier releases reject unknown fields but ignore an unknown ``header``. A field with an empty name is not sent.
     """
 
     name: str
@@ -307,7 +308,7 @@ Actor: TypeAlias = Annotated[str, ACTOR]
 Author: TypeAlias = Annotated[str, AUTHOR]
 Filter: TypeAlias = Annotated[str, FILTER]
 Attributes: TypeAlias = Annotated[Mapping[str, Any] | None, ATTRIBUTES]
-Version: TypeAlias = Annotated[int, whole(0, 2**32 - 1)]  # It has four bytes in keys.
+Version: TypeAlias = Annotated[int, whole(0, 2**32 - 1)]  # Stored as four bytes in keys.
 Limit: TypeAlias = Annotated[int, whole(1, 1_000)]
 Time: TypeAlias = Annotated[datetime, Kind(_time, str, datetime.isoformat)]
 CalendarTime: TypeAlias = Annotated[datetime, Kind(_calendar_time, str, datetime.isoformat)]

@@ -1,7 +1,7 @@
-"""How many runs there are, and which of them need a person. No run is read for a count, unless there is a filter.
+"""Counts runs, and finds the ones that need attention. Counting reads no runs unless there is a filter.
 
-Groups count what they store: status, version, and why a run has stopped. Only a replay knows at which step a live run
-stands, so each owner counts that in memory.
+Groups keep counters for what they store: status, version, and why a run stopped. The current step of a live run
+is known only from replaying it, so each owner counts steps in memory.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
 from raftoral.ids import RunId
@@ -23,11 +23,12 @@ from raftoral.runtime.base.routing import to_wire
 from raftoral.runtime.execution.step_counts import StepCountKey, StepCounts
 from raftoral.runtime.explanations import awaited, failing, literal, main_step
 from raftoral.runtime.pagination import cursor_of
+from raftoral.runtime.peer_records import read_response, to_row
 from raftoral.runtime.views import AttentionView, CauseView, CountView, QueueView
 from raftoral.runtime.visibility.listing import LIST_MAX, check_upgraded
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.kv import Reader
@@ -40,65 +41,76 @@ SLICE: Final = 100
 CAUSES_MAX: Final = 100
 EXAMPLES: Final = 5
 KINDS: Final = ("failed", "parked", "failing", "waits", "paused")
-"""What needs a person, the most urgent first."""
+"""The kinds of cause that need attention, most urgent first."""
+
+_Key = TypeVar("_Key")
+_CauseRow: TypeAlias = tuple[Cause, int, list[Any]]
+"""A cause, its number of runs, and the [time, id] pairs of the oldest ones."""
 
 
 class Counts:
-    """The counts of one node; all methods belong to the node's loop."""
+    """One node's counting service. Call all methods on the node's loop."""
 
     def __init__(
         self,
         routing: Routing,
         lookup: Lookup,
-        lists: Listing,
+        run_listing: Listing,
         executors: Mapping[GroupId, Executor],
     ) -> None:
         self._routing = routing
         self._lookup = lookup
-        self._lists = lists
+        self._listing = run_listing
         self._executors = executors
         routing.serve("run.count", self.of_groups)
         routing.serve("run.causes", self._causes)
-        routing.serve("run.waits", self._own_stands)
+        routing.serve("run.waits", self._local_step_counts)
 
     async def count(self, by: list[str], where: str) -> list[CountView]:
-        """Return the counts of the whole cluster, the largest first; see `Node.count`."""
+        """Return the counts of the whole cluster, largest first; see `Node.count`."""
         if "step" in by and {*by} <= {"step", "workflow", "version"} and not where:
             rows = [
-                ("", at.workflow, at.step, at.version, at.line, number)
-                for at, number, _ in (await self._stands())[0]
+                ("", step_key.workflow, step_key.step, step_key.version, step_key.line, number)
+                for step_key, number, _ in (await self._step_counts())[0]
             ]
         elif {*by} <= {"status", "workflow", "version"}:
-            is_kept = not where and self._routing.supports("count")
-            stored = self._of_all("run.count", self.of_groups) if is_kept else self._listed(where)
-            rows = [(status, name, "", v, 0, number) for status, name, v, number in await stored]
+            has_counters = not where and self._routing.supports("count")
+            stored = (
+                self._gather_rows("run.count", self.of_groups)
+                if has_counters
+                else self._count_by_listing(where)
+            )
+            rows = [
+                (status, name, "", v, 0, number) for status, name, v, number, *_ in await stored
+            ]
         else:
             raise InvalidInput(
-                "count by status, workflow, version or step; step goes with neither status nor a filter"
+                "count by status, workflow, version or step; step cannot be combined with status or a filter"
             )
-        wanted = [name in by for name in ("status", "workflow", "step", "version", "version")]
-        found: Counter[tuple[Any, ...]] = Counter()
+        selected = [name in by for name in ("status", "workflow", "step", "version", "version")]
+        totals: Counter[tuple[Any, ...]] = Counter()
         for row in rows:
-            key = (v if keep else type(v)() for v, keep in zip(row, wanted, strict=False))
-            found[*key] += row[-1]
-        ordered = sorted(found.items(), key=lambda each: (-each[1], each[0]))
+            key = (v if keep else type(v)() for v, keep in zip(row, selected, strict=False))
+            totals[*key] += row[-1]
+        ordered = sorted(totals.items(), key=lambda each: (-each[1], each[0]))
         return [CountView(number, *key) for key, number in ordered if number]
 
     async def attention(self) -> AttentionView:
-        """Return what needs a person; see `Node.attention`."""
-        stands, silent = await self._stands()
-        rows: list[Any] = [
-            [[at.need, at.workflow, at.version, at.name, at.error], *rest]
-            for at, *rest in stands
-            if at.need
+        """Return the causes that need attention; see `Node.attention`."""
+        step_counts, silent = await self._step_counts()
+        rows: list[_CauseRow] = [
+            (Cause(key.need, key.workflow, key.version, key.name, key.error), number, oldest)
+            for key, number, oldest in step_counts
+            if key.need
         ]
-        found = _merged([*rows, *await self._of_all("run.causes", self._causes)])
-        causes = [await self._view(Cause(*cause), *rest) for cause, *rest in found[:CAUSES_MAX]]
-        return AttentionView(causes, len(found) > CAUSES_MAX, silent)
+        rows += _read_rows(Cause, await self._gather_rows("run.causes", self._causes))
+        merged = _merged(rows)
+        causes = [await self._view(*row) for row in merged[:CAUSES_MAX]]
+        return AttentionView(causes, len(merged) > CAUSES_MAX, silent)
 
     async def _view(self, cause: Cause, number: int, oldest: list[Any]) -> CauseView:
-        """Return a cause with what its oldest run says."""
-        kind, workflow, version, step, detail = cause
+        """Build the view of a cause, with the message and due time of its oldest run."""
+        kind, workflow, version, step, detail, *_ = cause
         error = detail if kind in ("failed", "failing") else ""
         equal = {
             "workflow": workflow,
@@ -110,8 +122,9 @@ class Counts:
         where = " and ".join(f"{name} == {literal(value)}" for name, value in equal.items())
         ids = [run_id for _, run_id in oldest]
         view = CauseView(kind, workflow, version, step, error, number, ids, oldest[0][0], where)
-        with suppress(UnknownRun, ResultExpired, Unavailable):  # The row is of use without it.
-            run = await self._lookup.glance(ids[0])
+        # The row is useful without these details.
+        with suppress(UnknownRun, ResultExpired, Unavailable):
+            run = await self._lookup.summary(ids[0])
             steps = [each.message for each in run.standing if each.name == step]
             message = run.error.message if run.error else run.reason or "".join(steps[:1])
             due = min((each.due for each in run.standing if each.due), default=0)
@@ -119,61 +132,65 @@ class Counts:
         await asyncio.sleep(0)
         return view
 
-    # -------------------------------------------------------------- what groups store
-    async def _of_all(
-        self, method: str, here: Callable[[list[GroupId]], Awaitable[list[Any]]]
+    # -------------------------------------------------------------- counters stored by groups
+    async def _gather_rows(
+        self, method: str, local: Callable[[list[GroupId]], Awaitable[list[Any]]]
     ) -> list[Any]:
-        async def ask(node: NodeId, groups: list[GroupId]) -> Any:
+        async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             is_here = node == self._routing.node
             return await (
-                here(groups) if is_here else self._routing.call(node, method, [[*groups]])
+                local(groups) if is_here else self._routing.call(node, method, [[*groups]])
             )
 
-        return [*chain.from_iterable(await self._routing.ask_nodes(ask, self._routing.groups()))]
+        return [*chain.from_iterable(await self._routing.ask_nodes(fetch, self._routing.groups()))]
 
-    async def _counted(self, group: GroupId) -> None:
-        """Return once a group that is here has counted all its runs."""
-        await asyncio.sleep(0.001 * (group % 4 == 0))  # Commits go on between two groups.
+    async def _finish_counting(self, group: GroupId) -> None:
+        """Wait until a local group has counted all its runs, proposing further batches as needed."""
+        await asyncio.sleep(0.001 * (group % 4 == 0))  # Let commits proceed between groups.
         self._routing.check_here([group])
         while self._routing.state(group).get(counters.CURSOR) != counters.ALL:
             await self._routing.propose(group, CountRuns(SLICE).encode())
             self._routing.check_here([group])
 
     async def of_groups(self, groups: list[GroupId]) -> list[Any]:
-        """Return status, workflow, version and number of runs for some groups that are here.
+        """Return [status, workflow, version, count] rows for some local groups.
 
-        Until the upgrade to this release is finished, only the status is known.
+        Until the upgrade from release 0.2 is finished, only the status is available.
         """
-        found: Counter[tuple[str, str, int]] = Counter()
+        totals: Counter[tuple[str, str, int]] = Counter()
         for group in groups:
             self._routing.check_here([group])
             if not self._routing.supports("count"):
                 by_status = listing.counts(self._routing.state(group)).runs
-                found.update({(status, "", 0): number for status, number in by_status.items()})
+                totals.update({(status, "", 0): number for status, number in by_status.items()})
             else:
-                await self._counted(group)
-                found.update(counters.counts(self._routing.state(group)))
-        return [[*key, number] for key, number in found.items()]
+                await self._finish_counting(group)
+                totals.update(counters.counts(self._routing.state(group)))
+        return [[*key, number] for key, number in totals.items()]
 
     async def _causes(self, groups: list[GroupId]) -> list[Any]:
-        rows: list[Any] = []
-        waiting: dict[str, list[Any]] = {}
+        rows: list[_CauseRow] = []
+        waiting: dict[str, list[_CauseRow]] = {}
         for group in groups:
-            await self._counted(group)
+            await self._finish_counting(group)
             state = self._routing.state(group)
-            enough = len(rows) + CAUSES_MAX + 1
+            row_limit = len(rows) + CAUSES_MAX + 1
             for cause, number in counters.causes(state):
                 if self._is_expected(cause):
                     continue
                 oldest = [*islice(counters.runs_of(state, cause), EXAMPLES)]
                 queue = _queue_of(state, oldest) if cause.kind == runs.PAUSED else ""
-                (waiting.setdefault(queue, []) if queue else rows).append([cause, number, oldest])
-                if len(rows) == enough:
+                (waiting.setdefault(queue, []) if queue else rows).append((cause, number, oldest))
+                if len(rows) == row_limit:
                     break
-        for queue, stuck in waiting.items():
+        for queue, queue_rows in waiting.items():
             if await self._is_undeclared(queue):
-                rows += stuck
-        return _merged(rows)
+                rows += queue_rows
+        cluster_format = management.cluster_format(self._routing.topology)
+        return [
+            [to_row(cause, cluster_format), number, oldest]
+            for cause, number, oldest in _merged(rows)
+        ]
 
     def _is_expected(self, cause: Cause) -> bool:
         is_failed = cause.kind == runs.FAILED
@@ -186,75 +203,84 @@ class Counts:
             return queue is not None and queue.limits is None
         with suppress(Unavailable):
             listed: Any = await self._routing.ask(group, "queue.list", [to_wire([group])])
-            views = (QueueView(*each) for each in listed)
+            views = (read_response(QueueView, each) for each in listed)
             return any(each.name == name and not each.declared for each in views)
         return False
 
-    async def _listed(self, where: str) -> list[Any]:
-        found: Counter[tuple[str, str, int]] = Counter()
+    async def _count_by_listing(self, where: str) -> list[Any]:
+        totals: Counter[tuple[str, str, int]] = Counter()
         after = None
-        while page := await self._lists.page(listing.Filter(where=where), LIST_MAX, after):
-            found.update((run.status, run.name, run.version) for run in page)
+        while page := await self._listing.page(listing.Filter(where=where), LIST_MAX, after):
+            totals.update((run.status, run.name, run.version) for run in page)
             after = cursor_of(page[-1])
-        return [[*key, number] for key, number in found.items()]
+        return [[*key, number] for key, number in totals.items()]
 
-    # -------------------------------------------------------------- what owners know
-    async def _stands(self) -> tuple[list[tuple[StepCountKey, int, list[Any]]], list[int]]:
-        """Return what the nodes have counted, and which of them are silent."""
+    # -------------------------------------------------------------- step counts kept by owners
+    async def _step_counts(self) -> tuple[list[tuple[StepCountKey, int, list[Any]]], list[int]]:
+        """Return the step counts of all nodes, and the ids of the nodes that did not respond."""
         check_upgraded(self._routing, "counting by step")
-        answers = await self._routing.ask_all("run.waits", self._own_stands, [])
-        rows = chain.from_iterable(answers.values())
+        responses = await self._routing.ask_all("run.waits", self._local_step_counts, [])
+        rows = chain.from_iterable(responses.values())
         nodes = management.nodes(self._routing.topology)
-        silent = [int(each.id) for each in nodes if each.id not in answers]
-        return [(StepCountKey(*stand), number, oldest) for stand, number, oldest in rows], silent
+        silent = [int(each.id) for each in nodes if each.id not in responses]
+        return _read_rows(StepCountKey, rows), silent
 
-    async def _own_stands(self) -> list[Any]:
+    async def _local_step_counts(self) -> list[Any]:
         rows: dict[StepCountKey, list[Any]] = {}
+        cluster_format = management.cluster_format(self._routing.topology)
         for group, executor in [*self._executors.items()]:
-            census = executor.census()
-            for looked, run_id in enumerate([*census.stale]):
-                if looked % 20 == 0:
+            step_counts = executor.census()
+            for index, run_id in enumerate([*step_counts.stale]):
+                if index % 20 == 0:
                     await asyncio.sleep(0)
                 if self._executors.get(group) is executor:
-                    self._count(group, census, run_id)
-            census.sort()
-            for stand, since in census.stands.items():
-                if since:
-                    row = rows.setdefault(stand, [[*stand], 0, []])
-                    first = [[at, run_id] for run_id, at in islice(since.items(), EXAMPLES)]
-                    row[1:] = row[1] + len(since), sorted(row[2] + first)[:EXAMPLES]
+                    self._recount(group, step_counts, run_id)
+            step_counts.sort()
+            for key, waiting_since in step_counts.stands.items():
+                if waiting_since:
+                    row = rows.setdefault(key, [to_row(key, cluster_format), 0, []])
+                    first = [[at, run_id] for run_id, at in islice(waiting_since.items(), EXAMPLES)]
+                    row[1:] = row[1] + len(waiting_since), sorted(row[2] + first)[:EXAMPLES]
         return sorted(rows.values(), key=lambda row: -row[1])[:LIST_MAX]
 
-    def _count(self, group: GroupId, census: StepCounts, run_id: RunId) -> None:
-        census.drop(run_id)
+    def _recount(self, group: GroupId, step_counts: StepCounts, run_id: RunId) -> None:
+        step_counts.drop(run_id)
         run = runs.find(self._routing.state(group), run_id)
         if run is None or not run.live or run.owner != self._routing.node:
             return
-        stand, since = StepCountKey(run.name, run.version), int(run.started_at)
+        key, since = StepCountKey(run.name, run.version), int(run.started_at)
         if steps := self._lookup.standing(group, run):
             first = main_step(steps)
-            key = first.name if first.kind in ("signal", "update") else last_key(first.path)
-            stand, since = stand._replace(step=f"{first.kind} {key}", line=first.line), first.since
+            name = first.name if first.kind in ("signal", "update") else last_key(first.path)
+            key, since = key._replace(step=f"{first.kind} {name}", line=first.line), first.since
             if run.status == runs.RUNNING and (failing(steps) or awaited(steps)):
                 need = "failing" if first.error else "waits"
-                stand = stand._replace(need=need, name=first.name, error=first.error)
-        live = self._executors[group].live.get(run_id)
-        if run.status == runs.RUNNING and live and live.vault and live.vault.problem:
-            stand = stand._replace(need="failing", name="", error="CodecFailed")
-        census.put(run_id, stand, since)
+                key = key._replace(need=need, name=first.name, error=first.error)
+        cached = self._executors[group].live.get(run_id)
+        if run.status == runs.RUNNING and cached and cached.vault and cached.vault.problem:
+            key = key._replace(need="failing", name="", error="CodecFailed")
+        step_counts.put(run_id, key, since)
 
 
 def _queue_of(state: Reader, oldest: list[Any]) -> str:
-    """Return the queue that the paused runs of one cause wait in, if any: the first stands for all."""
+    """Return the queue that a cause's paused runs are waiting in, if any. Only the oldest run is checked."""
     first = (runs.find(state, RunId(each)) for _, each in oldest[:1])
     return next((run.queue[1] for run in first if run and queued_runs.waits(run)), "")
 
 
-def _merged(rows: list[Any]) -> list[Any]:
-    """Return rows of cause, number and oldest runs with each cause once, the most urgent first."""
-    found: dict[Cause, list[Any]] = {}
+def _read_rows(kind: type[_Key], rows: Iterable[Any]) -> list[tuple[_Key, int, list[Any]]]:
+    """Decode the [key, count, oldest runs] rows of a response."""
+    return [
+        (read_response(kind, key), number, [[at, run_id] for at, run_id, *_ in oldest])
+        for key, number, oldest, *_ in rows
+    ]
+
+
+def _merged(rows: list[_CauseRow]) -> list[_CauseRow]:
+    """Merge the rows that have the same cause, and sort them by urgency."""
+    by_cause: dict[Cause, _CauseRow] = {}
     for cause, number, oldest in rows:
-        row = found.setdefault(Cause(*cause), [[*cause], 0, []])
-        row[1:] = row[1] + number, sorted([*row[2], *map(list, oldest)])[:EXAMPLES]
-    ordered = sorted(found.values(), key=lambda row: (KINDS.index(row[0][0]), -row[1], row[2]))
+        _, total, examples = by_cause.get(cause, (cause, 0, []))
+        by_cause[cause] = cause, total + number, sorted([*examples, *map(list, oldest)])[:EXAMPLES]
+    ordered = sorted(by_cause.values(), key=lambda row: (KINDS.index(row[0].kind), -row[1], row[2]))
     return ordered[: CAUSES_MAX + 1]

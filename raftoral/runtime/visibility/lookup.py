@@ -1,9 +1,10 @@
-"""Shows runs, on any node: one as it stands, or once it has ended.
+"""Reads a single run from any node: its current state, its changes, or its final state.
 
-Owns the reading of one run. A group that this node is a member of is read here; otherwise a member
-is asked. The rule it keeps: a caller that asks for one run gets nothing older than what any caller
-got before. A run that has completed here has completed; any other is looked at again behind a read
-barrier. What is asked for as ``local`` is what the answering member has applied.
+A node reads its own replica if it is a member of the run's group, and otherwise calls a member.
+
+Invariant: a read never returns an older state than any earlier read did. Completion is final, so a run that has
+completed in the local replica is returned directly; any other run is read again after a read barrier. A ``local``
+read skips the barrier and returns what the responding member has applied.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from raftoral.machines import (
     counters,
     keyspace,
     mail,
+    management,
     purged_runs,
     queued_runs,
     runs,
@@ -41,6 +43,7 @@ from raftoral.replay.history import (
 from raftoral.replay.rules import Rules, rules_of
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STANDING, STEPS, Topic
+from raftoral.runtime.peer_records import to_map
 from raftoral.runtime.views import (
     ActionView,
     AttemptView,
@@ -49,7 +52,6 @@ from raftoral.runtime.views import (
     RunView,
     StandingView,
     is_unassigned,
-    plain_run,
     run_of,
 )
 
@@ -64,24 +66,24 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-FIRST_CELLS_S: Final = 2.0
-"""How long a query waits for a run that has just begun again: its owner may be lost."""
+FIRST_CHECKPOINTS_S: Final = 2.0
+"""How long a query waits for the checkpoints of a new generation. Bounded, because the owner may be down."""
 
-ATTEMPTS_SHOWN: Final = 20
-ERROR_SHOWN: Final = 500
-"""How many steps that are being attempted a run is shown with, and how much of the failure of each."""
+ATTEMPTS_SHOWN_MAX: Final = 20
+ERROR_LENGTH_MAX: Final = 500
+"""The limits of a run's view: the number of attempts, and the characters of each error."""
 
-REPLAYED_FOR_LIST: Final = 200
-"""The longest history that is replayed only to say in a list where its run stands."""
+LIST_REPLAY_EVENTS_MAX: Final = 200
+"""The longest history that is replayed only to show the run's current steps in a list."""
 
-ENDLESS: Final = 100_000
-"""So many attempts mean: until it succeeds."""
+UNLIMITED_ATTEMPTS: Final = 100_000
+"""A retry policy with at least this many attempts is shown as unlimited."""
 
 _KINDS: Final = {ActivityEnded: "compute", ChildEnded: "call", CallbackEnded: "callback"}
 
 
 class Lookup:
-    """The runs as one node can show them."""
+    """One node's service for reading single runs."""
 
     def __init__(
         self,
@@ -89,7 +91,7 @@ class Lookup:
         subscriptions: Subscriptions,
         executors: Mapping[GroupId, Executor],
     ) -> None:
-        """``executors`` may be asked what a run here waits for."""
+        """``executors`` supply the steps that local runs are waiting for."""
         self._routing = routing
         self._subscriptions = subscriptions
         self._executors = executors
@@ -98,102 +100,106 @@ class Lookup:
         routing.serve("run.plain", self.plain_input)
 
     async def show(self, run_id: str, *, local: bool = False, or_copy: bool = False) -> RunView:
-        """Return the run as it stands; ``local`` as this member has applied it, if it is one.
+        """Return the current state of a run; with ``local``, the state that a member has applied.
 
-        With ``or_copy``, a group without a majority is no error: a member shows its copy, and marks it.
+        With ``or_copy``, a group without a majority is not an error: a member returns its replica's state, marked
+        as unconfirmed.
         """
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if self._routing.is_here(group):
             find = self.find if local else self.find_latest
             unconfirmed = False
             try:
-                run = await find(group, chosen)
+                run = await find(group, checked_id)
             except NoMajority:
-                copy = runs.find(self._routing.state(group), chosen) if or_copy else None
+                copy = runs.find(self._routing.state(group), checked_id) if or_copy else None
                 if copy is None:
                     raise
                 run, unconfirmed = copy, True
             if run.encrypted and run.live and not local:
-                await self._executors[group].decrypted(chosen)
+                await self._executors[group].decrypted(checked_id)
                 self._routing.check_here([group])
-            # First, because it replays a run that this member does not follow yet.
+            # Call this first: it replays the run if this member is not following it yet.
             attempts = [] if local else self._attempts(group, run)
             view = self.view(group, run)
             if unconfirmed or attempts:
                 view = replace(view, unconfirmed=unconfirmed, attempts=attempts)
             if run.live or not local:
-                view = self.explained(view, run, whole=not local)
+                view = self.with_details(view, run, whole=not local)
             return await self._routing.encryption.view(view) if run.encrypted else view
-        # Nodes of older releases take one argument.
-        asked: list[Value] = [run_id, True] if or_copy else [run_id]
-        return run_of(await self._routing.ask(group, "run.show", asked))
+        # Nodes of older releases accept only one argument.
+        request: list[Value] = [run_id, True] if or_copy else [run_id]
+        return run_of(await self._routing.ask(group, "run.show", request))
 
-    async def glance(self, run_id: RunId) -> RunView:
-        """Return a run as a list shows it: with the steps that it stands at, and perhaps a little old."""
+    async def summary(self, run_id: RunId) -> RunView:
+        """Return a run as a list shows it: with its pending steps, and possibly slightly stale."""
         group = self._routing.group_of(run_id)
         if not self._routing.is_here(group):
             return await self.show(run_id)
         run = await self.find(group, run_id)
-        view = self.explained(self.view(group, run), run, wake=True)
+        view = self.with_details(self.view(group, run), run, wake=True)
         return await self._routing.encryption.view(view)
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
-        newest = self._routing.supports("attempt_details")
-        return plain_run(await self.show(run_id, or_copy=or_copy), newest=newest)
+        view = await self.show(run_id, or_copy=or_copy)
+        data = to_map(view, management.cluster_format(self._routing.topology))
+        if view.unconfirmed:
+            # Send this in every format: it is set only with `or_copy`, which release 0.2 never passes.
+            data["unconfirmed"] = True
+        return data
 
     def rules_of(self, group: GroupId, run: runs.Run) -> Rules:
-        """Return the rules of a run of a group that is here."""
+        """Return the `Rules` that a run in a local group was started with."""
         started = decode(runs.event(self._routing.state(group), run, Position(0)))
         return rules_of(cast("RunStarted", started).rules)
 
     async def _serve_rules(self, run_id: str) -> Value:
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             raise Unavailable(f"group {group} is not on this node")
-        return self.rules_of(group, await self.find(group, chosen)).number
+        return self.rules_of(group, await self.find(group, checked_id)).number
 
     async def plain_input(self, run_id: RunId) -> bytes:
-        """Return the digest of the input of a run that is not encrypted; empty for one that is."""
+        """Return the digest of a run's input, or empty bytes if the run is encrypted."""
         group = self._routing.group_of(run_id)
         if not self._routing.is_here(group):
             return cast("bytes", await self._routing.ask(group, "run.plain", [run_id]))
         run = await self.find(group, run_id)
         if not run.encrypted:
-            run = await self.find_latest(group, run_id)  # An encrypted one may have replaced it.
+            run = await self.find_latest(group, run_id)  # An encrypted run may have replaced it.
         return b"" if run.encrypted else run.input_hash
 
     async def wait(self, run_id: str, timeout: float | None, *, or_parked: bool = False) -> RunView:
-        """Return the run once it has ended, or as it stands after ``timeout`` seconds.
+        """Wait up to ``timeout`` seconds for a run to end, and return its state.
 
-        With ``or_parked`` also once it cannot go on by itself. A run that only lacks a member that is
-        up is still waited for.
+        With ``or_parked``, also return when the run is parked, unless it is parked only because no member is up.
         """
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
 
         async def ended() -> RunView | None:
-            # Notices of a group that is here are those of this very copy of it.
+            # Notifications for a local group come from this same replica, so reading it is enough.
             is_here = self._routing.is_here(group)
-            if is_here and (await self.find(group, chosen)).status == runs.RUNNING:
+            if is_here and (await self.find(group, checked_id)).status == runs.RUNNING:
                 return None
             view = await self.show(run_id, local=True)
             parked = or_parked and view.blocked
             if parked or (view.ended and view.status != runs.COMPLETED):
-                view = await self.show(run_id)  # It may have been retried meanwhile.
+                view = await self.show(run_id)  # Confirm: it may have been retried since.
             return view if view.ended or (parked and view.status == runs.PARKED) else None
 
-        found = await self._subscriptions.until(Topic(group, chosen, STANDING), ended, timeout)
-        view = found if found is not None else await self.show(run_id, or_copy=True)
+        final = await self._subscriptions.until(Topic(group, checked_id, STANDING), ended, timeout)
+        view = final if final is not None else await self.show(run_id, or_copy=True)
         if view.ended and view.reason:
-            raise CodecFailed(view.reason)  # Nobody may take "encrypted" for its result.
+            raise CodecFailed(view.reason)  # Never return the "encrypted" placeholder as a result.
         return view
 
-    async def appeared(self, run_id: RunId, timeout: float) -> bool:
-        """Return whether a requested run appears within so many seconds."""
+    async def wait_until_exists(self, run_id: RunId, timeout: float) -> bool:
+        """Wait up to ``timeout`` seconds for a requested run to exist, and return whether it does."""
 
-        async def there() -> bool | None:
+        async def poll() -> bool | None:
             try:
                 await self.show(run_id, local=True)
             except UnknownRun:
@@ -203,51 +209,51 @@ class Lookup:
             return True
 
         topic = Topic(self._routing.group_of(run_id), run_id, STANDING)
-        return bool(await self._subscriptions.until(topic, there, timeout))
+        return bool(await self._subscriptions.until(topic, poll, timeout))
 
     async def first_cells(self, group: GroupId, run_id: RunId) -> None:
-        """Wait a moment until a run that began again has set its first cells; of a group here."""
+        """Wait briefly until a new generation of a run in a local group has set its first checkpoints."""
 
-        async def there() -> bool | None:
+        async def poll() -> bool | None:
             run = runs.find(self._routing.state(group), run_id)
             return run is None or run.behind != "" or None
 
-        await self._subscriptions.until(Topic(group, run_id, STEPS), there, FIRST_CELLS_S)
+        await self._subscriptions.until(Topic(group, run_id, STEPS), poll, FIRST_CHECKPOINTS_S)
 
     async def watch(self, run_id: str) -> AsyncGenerator[RunView]:
-        """Yield the run now, and after each change of its status, owner or reason, until it has ended."""
+        """Yield a run's state now, and after each change of status, owner or reason, until it ends."""
         view: RunView | None = None
         while view is None or not view.ended:
-            view = await self.next_standing(run_id, view)
+            view = await self.next_state(run_id, view)
             yield view
 
-    async def next_standing(self, run_id: str, last: RunView | None) -> RunView:
-        """Return the run once its status, owner or reason is another than in ``last``."""
-        chosen = runs.check_known_id(run_id)
-        group = self._routing.group_of(chosen)
+    async def next_state(self, run_id: str, last: RunView | None) -> RunView:
+        """Wait until a run's status, owner, generation or reason differs from ``last``, and return its state."""
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
 
-        async def another() -> RunView | None:
+        async def poll() -> RunView | None:
             view = await self.show(run_id, local=True)
-            return view if last is None or _standing(view) != _standing(last) else None
+            return view if last is None or _watched_fields(view) != _watched_fields(last) else None
 
-        found = await self._subscriptions.until(Topic(group, chosen, STANDING), another)
-        assert found is not None, "there is no limit of time"
-        return found
+        changed = await self._subscriptions.until(Topic(group, checked_id, STANDING), poll)
+        assert changed is not None, "there is no timeout"
+        return changed
 
-    # -------------------------------------------------------------- one run of a group that is here
+    # -------------------------------------------------------------- runs in local groups
     async def find(self, group: GroupId, run_id: RunId) -> runs.Run:
-        """Return the run as it stands here; what is not here is looked for behind a barrier."""
+        """Return the run from the local replica. If it is not there, look again after a read barrier."""
         run = runs.find(self._routing.state(group), run_id)
-        return run if run is not None else await self._find_behind_barrier(group, run_id)
+        return run if run is not None else await self._find_after_barrier(group, run_id)
 
     async def find_latest(self, group: GroupId, run_id: RunId) -> runs.Run:
-        """Return the run, no older than any caller has seen it before."""
+        """Return the run in a state at least as new as any that a caller has seen."""
         run = runs.find(self._routing.state(group), run_id)
         if run is not None and run.status == runs.COMPLETED:
-            return run  # the last that happens to it
-        return await self._find_behind_barrier(group, run_id)
+            return run  # Completion is final.
+        return await self._find_after_barrier(group, run_id)
 
-    async def _find_behind_barrier(self, group: GroupId, run_id: RunId) -> runs.Run:
+    async def _find_after_barrier(self, group: GroupId, run_id: RunId) -> runs.Run:
         await self._routing.barrier(group)
         run = runs.find(self._routing.state(group), run_id)
         if run is None:
@@ -256,12 +262,12 @@ class Lookup:
         return run
 
     def view(self, group: GroupId, run: runs.Run) -> RunView:
-        """Return a run of a group that is here as users see it, once `Encryption.view` has opened it."""
+        """Build the view of a run in a local group. Encrypted values stay sealed; `Encryption.view` decrypts them."""
         result: Value = None
         error: ErrorView | None = None
         if not run.live:
             last = decode(runs.last_event(self._routing.state(group), run))
-            assert isinstance(last, RunEnded), "a run that has ended has an end"
+            assert isinstance(last, RunEnded), "the last event of an ended run is RunEnded"
             if run.status == runs.COMPLETED:
                 result = last.value
             else:
@@ -296,19 +302,19 @@ class Lookup:
             unassigned=is_unassigned(run.status, run.reason),
         )
 
-    def explained(
+    def with_details(
         self, view: RunView, run: runs.Run, *, wake: bool = False, whole: bool = False
     ) -> RunView:
-        """Return a view with why the run is where it is; if it is to be ``whole``, with owners and actions too."""
+        """Add the pending steps and the queue to a view; with ``whole``, also its owners and actions."""
         if run.status == runs.COMPLETED and not whole:
             return view
         if not self._routing.supports("run_actors"):
-            return view  # A node of release 0.2 could not read it.
+            return view  # A node of release 0.2 could not read these fields.
         group = GroupId(view.group)
         state = self._routing.state(group)
         return replace(
             view,
-            standing=self.standing(group, run, wake=wake and run.length <= REPLAYED_FOR_LIST),
+            standing=self.standing(group, run, wake=wake and run.length <= LIST_REPLAY_EVENTS_MAX),
             declared=view.error is not None
             and self.declares(run.name, run.version, view.error.name),
             queue=run.queue[1] if queued_runs.waits(run) else "",
@@ -316,8 +322,8 @@ class Lookup:
             actions=[ActionView(*each) for each in audit.actions(state, run.id)] if whole else [],
         )
 
-    async def replayed(self, group: GroupId, run_id: RunId) -> None:
-        """Return once this node knows the steps of a live run, however long its history is."""
+    async def wait_until_replayed(self, group: GroupId, run_id: RunId) -> None:
+        """Wait until this node has replayed a live run, however long its history is."""
         await self._executors[group].decrypted(run_id)
 
     def declares(self, name: str, version: int, error: str) -> bool:
@@ -326,7 +332,7 @@ class Lookup:
         return definition is not None and error in declared_errors(definition)
 
     def standing(self, group: GroupId, run: runs.Run, *, wake: bool = False) -> list[StandingView]:
-        """Return the steps that a run waits for, as far as that is known here; or the one that it failed by."""
+        """Return the steps that a run is waiting for, as far as replayed here, or the step that failed it."""
         state, executor = self._routing.state(group), self._executors[group]
         if not run.live:
             error, event = counters.failure(state, run) if run.status == runs.FAILED else ("", None)
@@ -336,36 +342,36 @@ class Lookup:
                 event.path, _KINDS[type(event)], step_name(event), 0, run.ended_at
             )
             return [replace(failed, attempt=getattr(event, "attempts", 0), error=error)]
-        spots, found = executor.spots(run.id, wake=wake), []
-        is_busy = any(each.kind == "compute" for each in spots)
+        pending, steps = executor.spots(run.id, wake=wake), []
+        is_busy = any(each.kind == "compute" for each in pending)
         attempted = {wait.path: wait for wait, _ in executor.attempted(run.id)} if is_busy else {}
-        for path, kind, name, line, position in spots:
+        for path, kind, name, line, position in pending:
             due = keyspace.number_of(state.get(keyspace.timer_key(run.id, path)))
             step = StandingView(path, kind, name, line, runs.settled_at(state, run, position), due)
             if (wait := attempted.get(path)) is not None:
-                most = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
+                limit = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
                 last = wait.failure or ["", ""]
                 step = replace(
                     step,
                     due=wait.not_before or 0,
                     attempt=wait.attempt,
-                    of=most * (most < ENDLESS),
+                    of=limit * (limit < UNLIMITED_ATTEMPTS),
                     error=str(last[0]),
-                    message=str(last[1])[:ERROR_SHOWN],
+                    message=str(last[1])[:ERROR_LENGTH_MAX],
                     queue=executor.queue_of(wait),
                 )
-            found.append(step)
-        return found
+            steps.append(step)
+        return steps
 
     def _attempts(self, group: GroupId, run: runs.Run) -> list[AttemptView]:
-        """Return the steps of a run that are being attempted, on any node."""
+        """Return the steps of a run that are being attempted, whichever node owns it."""
         executor = self._executors[group]
         attempted = executor.attempted(run.id) if run.live else []
         now = executor.now()
-        goes_on = run.status == runs.RUNNING
+        is_running = run.status == runs.RUNNING
         return [
-            _attempt(wait, since if goes_on else now, now, executor.queue_of(wait))
-            for wait, since in attempted[:ATTEMPTS_SHOWN]
+            _attempt(wait, since if is_running else now, now, executor.queue_of(wait))
+            for wait, since in attempted[:ATTEMPTS_SHOWN_MAX]
         ]
 
 
@@ -379,13 +385,13 @@ def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> Attem
         before + wait.attempt,
         max(0, now - since),
         max(0, since - now),
-        error[:ERROR_SHOWN],
+        error[:ERROR_LENGTH_MAX],
         wait.last_heartbeat,
         queue,
-        name[:ERROR_SHOWN],
+        name[:ERROR_LENGTH_MAX],
         traceback="" if failure is None else failure.traceback,
     )
 
 
-def _standing(view: RunView) -> tuple[object, ...]:
+def _watched_fields(view: RunView) -> tuple[object, ...]:
     return view.status, view.owner, view.epoch, view.generation, view.reason

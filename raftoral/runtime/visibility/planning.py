@@ -1,6 +1,7 @@
-"""Chooses the indexes that a filter is answered from.
+"""Chooses the index ranges to scan for a filter.
 
-A plan may hold runs that are not wanted, since each is tested afterwards. It must never lack a wanted one.
+A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a
+matching run.
 """
 
 from __future__ import annotations
@@ -22,81 +23,83 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.filters import Where
 
 FACETS_MAX: Final = 2_000
-"""The values of a cell are looked up in its index if they have at most so many stored forms."""
+"""A checkpoint's index is used only if the requested values have at most this many stored forms."""
 
 _NEVER: Final = 2**63
 _WITH_ERROR: Final = frozenset(runs.ENDED) - {runs.COMPLETED}
 _WITH_STEP: Final = frozenset((*runs.LIVE, runs.FAILED))
 
 
-def sources(wanted: Filter, where: Where, now: int, sealer: Sealer | None) -> list[Range | RunId]:
-    """Return ranges and single runs that hold all wanted runs; ``sealer`` is that of an encrypted cluster."""
-    given = [
-        Condition(field, sign, [value])
-        for field, sign, value in (
-            ("status", "in", wanted.status),
-            ("workflow", "in", wanted.name),
-            ("started", ">=", wanted.started_from),
-            ("started", "<", wanted.started_before),
+def sources(
+    run_filter: Filter, where: Where, now: int, sealer: Sealer | None
+) -> list[Range | RunId]:
+    """Return index ranges and run ids that cover all matching runs. Pass ``sealer`` in an encrypted cluster."""
+    base = [
+        Condition(field, op, [value])
+        for field, op, value in (
+            ("status", "in", run_filter.status),
+            ("workflow", "in", run_filter.name),
+            ("started", ">=", run_filter.started_from),
+            ("started", "<", run_filter.started_before),
         )
         if value is not None
     ]
-    found: dict[Range | RunId, None] = {}
+    chosen: dict[Range | RunId, None] = {}
     for conditions in where.alternatives:
-        found |= dict.fromkeys(_narrowest(given + conditions, now, sealer))
-        if Range(keyspace.EVERYTHING) in found or len(found) > FACETS_MAX:
-            return [wanted.range()]
-    return [*found]
+        chosen |= dict.fromkeys(_narrowest(base + conditions, now, sealer))
+        if Range(keyspace.EVERYTHING) in chosen or len(chosen) > FACETS_MAX:
+            return [run_filter.range()]
+    return [*chosen]
 
 
 def _narrowest(
     conditions: list[Condition], now: int, sealer: Sealer | None
 ) -> list[Range] | list[RunId]:
-    """Return the sources of the runs that meet all conditions."""
-    if (ids := _among(conditions, "id")) is not None:
+    """Return the narrowest sources that cover the runs that meet all ``conditions``."""
+    if (ids := _allowed_values(conditions, "id")) is not None:
         return [RunId(each) for each in sorted(ids)]
-    first, behind = _period(conditions, now)
-    if first >= behind:
+    start, end = _period(conditions, now)
+    if start >= end:
         return []
-    period = first or None, None if behind == _NEVER else behind
+    period = start or None, None if end == _NEVER else end
     return [Range(facet, *period) for facet in _facets(conditions, sealer)]
 
 
-def _among(conditions: list[Condition], field: str) -> set[str] | None:
-    """Return the texts that a field may be; None for any."""
+def _allowed_values(conditions: list[Condition], field: str) -> set[str] | None:
+    """Return the strings that a field may equal, or None if it is unconstrained."""
     sets = [{*each.values} for each in conditions if each[:2] == (field, "in")]
     return set.intersection(*sets) if sets else None
 
 
 def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
-    """Return the first millisecond in which a wanted run may have started, and the one behind the last."""
-    first, behind = 0, _NEVER
-    for field, sign, values in conditions:
+    """Return the half-open range of start times, in milliseconds, that a matching run can have."""
+    start, end = 0, _NEVER
+    for field, op, values in conditions:
         if field not in ("started", "age") or not values:
             continue
         times = [now - millis_of(each) for each in values] if field == "age" else values
-        if sign == "in" or sign.startswith("<" if field == "age" else ">"):
-            first = max(first, min(times))
-        if sign == "in" or sign.startswith(">" if field == "age" else "<"):
-            behind = min(behind, max(times) + 1)
-    return first, behind
+        if op == "in" or op.startswith("<" if field == "age" else ">"):
+            start = max(start, min(times))
+        if op == "in" or op.startswith(">" if field == "age" else "<"):
+            end = min(end, max(times) + 1)
+    return start, end
 
 
 def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
-    """Return the facets of a cell, else of rare statuses, else of workflows, in the order of `Filter.facet`."""
+    """Return the facets to scan. Like `Filter.facet`, prefers a checkpoint, then rare statuses, then workflows."""
     of_cells = [
         _cell_facets(field.removeprefix(CELL), values, sealer)
-        for field, sign, values in conditions
-        if sign == "in" and field.startswith(CELL)
+        for field, op, values in conditions
+        if op == "in" and field.startswith(CELL)
     ]
     if usable := [each for each in of_cells if each is not None and len(each) <= FACETS_MAX]:
         return min(usable, key=len)
-    statuses = _among(conditions, "status")
-    for field, sign, values in conditions:
-        if field == "error" or (field == "step" and sign == "in" and all(values)):
+    statuses = _allowed_values(conditions, "status")
+    for field, op, values in conditions:
+        if field == "error" or (field == "step" and op == "in" and all(values)):
             possible = _WITH_ERROR if field == "error" else _WITH_STEP
             statuses = {*possible} if statuses is None else statuses & possible
-    names = _among(conditions, "workflow")
+    names = _allowed_values(conditions, "workflow")
     if statuses is not None and (names is None or runs.COMPLETED not in statuses):
         return [keyspace.facet("status", each) for each in sorted(statuses)]
     if names is not None:
@@ -105,26 +108,26 @@ def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
 
 
 def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:
-    """Return the facets of the runs whose cell equals one of the values; None if the index cannot tell."""
+    """Return the facets of the runs whose checkpoint equals one of ``values``; None if the index is unusable."""
     if sealer is not None and path in sealer.plain_cells:
         sealer = None
     try:
         packed = [
             pack(form, floats=True)
             for value in values
-            for form in _forms(value, is_sealed=sealer is not None)
+            for form in _stored_forms(value, is_sealed=sealer is not None)
         ]
     except (RaftoralError, ArithmeticError):
         return None
-    # Runs from before the cluster was encrypted have plain cells.
+    # Runs from before encryption was enabled have unencrypted checkpoints.
     sealed = [] if sealer is None else map(sealer.bare, packed)
     return [search.facet(path, data) for data in (*packed, *sealed)]
 
 
-def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
-    """Return all stored values that equal a literal, since an index knows only bytes.
+def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
+    """Return every stored value that equals a literal, because an index compares only bytes.
 
-    Raises `InvalidInput` if there is no such list.
+    Raises `InvalidInput` if they cannot be enumerated.
     """
     match value:
         case bool():
@@ -145,13 +148,13 @@ def _forms(value: Any, *, is_sealed: bool) -> list[Any]:
 
 
 def _decimals(number: Decimal) -> list[Decimal]:
-    """Return a number with each count of trailing zeros that can be stored."""
-    sign, digits, exponent = number.as_tuple()
+    """Return a number with every count of trailing zeros that can be stored."""
+    op, digits, exponent = number.as_tuple()
     significant = "".join(map(str, digits)).rstrip("0")
     if not significant or len(significant) > EXACT.prec:
         raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
     exponent = int(exponent) + len(digits) - len(significant)
     return [
-        Decimal(f"{'-' * sign}{significant}{'0' * zeros}E{exponent - zeros}")
+        Decimal(f"{'-' * op}{significant}{'0' * zeros}E{exponent - zeros}")
         for zeros in range(EXACT.prec - len(significant) + 1)
     ]

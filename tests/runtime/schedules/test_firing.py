@@ -51,7 +51,7 @@ class World:
         """Let a node lead the group, in place of the one that did."""
         self.stand_still()
         self.leader = ScheduleRunner(cast("Routing", _Routing(self)), lambda _group: self.now)
-        self.leader.leads(GROUP, leads=True)
+        self.leader.leads(GROUP, is_leader=True)
 
     def stand_still(self) -> None:
         """Let nobody lead the group."""
@@ -147,7 +147,7 @@ class _Routing:
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftoral.runtime.schedules.firing.PAUSE_S", 0.001)
-    monkeypatch.setattr("raftoral.runtime.schedules.firing.LOOK_S", 0.01)
+    monkeypatch.setattr("raftoral.runtime.schedules.firing.POLL_S", 0.01)
 
 
 def ids(schedule: str, *minutes: int) -> list[RunId]:
