@@ -22,7 +22,7 @@ import msgpack
 import msgspec
 
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
-from raftoral.tagged import Tagged, TaggedList, TaggedMap, essence, flat, payload_of, tagged
+from raftoral.tagged import Tagged, TaggedList, TaggedMap, flat, normalized, payload_of, tagged
 from raftoral.values import (
     EXACT,
     INT_MAX,
@@ -98,7 +98,7 @@ def bare(data: bytes) -> bytes:
     """Normalize packed bytes for comparison: remove tags, and reduce each `Sealed` to its digest."""
     if data.startswith(_UNSORTED) and (flat_map := _unpack_flat(data)) is not None:
         return _pack_sorted(flat_map)
-    data = _transform(data, essence)
+    data = _transform(data, normalized)
     if _SEAL not in data:
         return data
 

@@ -131,7 +131,7 @@ PEER_FIELDS: Final[dict[str, dict[int, str]]] = {
         2: "stored",
     },
     "Steps": {1: "generation position events times complete"},
-    "Answer": {1: "ok value"},
+    "UpdateOutcome": {1: "ok value"},
     "ScheduleView": {
         1: "id spec revision next_at paused reason current waiting_at last_at fired left_out missed",
         2: "recent",

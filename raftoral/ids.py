@@ -29,7 +29,7 @@ Epoch = NewType("Epoch", int)
 Millis = NewType("Millis", int)
 """A timestamp in milliseconds since 1970 UTC on a group's clock, or a duration in milliseconds."""
 
-NOBODY: Final = NodeId(0)
+NO_NODE: Final = NodeId(0)
 MANAGEMENT: Final = GroupId(0)
 SLOTS: Final = 1024
 """Number of slots that run ids are hashed into. Each slot belongs to one execution group."""

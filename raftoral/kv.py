@@ -175,7 +175,7 @@ class Overlay:
             self.writes, self._order = newer.writes, newer._order
         newer.clear()
 
-    def pour(self, txn: Transaction) -> None:
+    def copy_to(self, txn: Transaction) -> None:
         """Copy the writes into ``txn``."""
         if type(txn) is Overlay:
             txn.writes.update(self.writes)

@@ -158,7 +158,7 @@ class _Spans:
                     (g for g in groups if path.startswith((f"{g}/", f"{g}["))), key=len, default=""
                 )
                 branch = group and group + path[len(group) + 1 :].partition("/")[0]
-                if not isinstance(event, h.CellSet | h.Logged):
+                if not isinstance(event, h.WithoutSpan):
                     steps.setdefault(path, (group, last.get(branch) or groups[group], []))[
                         2
                     ].append((at, event))

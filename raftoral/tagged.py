@@ -227,7 +227,7 @@ def _flat_timestamp(value: Any, packable: bool) -> datetime | str:
         return timestamp.isoformat()
 
 
-def essence(
+def normalized(
     value: Any, mark: int = IMPLIED, *, whole: bool = False, left_out: list[Any] | None = None
 ) -> Any:
     """Normalize a stored value for comparison: remove tags, key order and UTC offsets.
@@ -242,7 +242,7 @@ def essence(
         return {
             key: item
             if type(item) in _SCALARS
-            else essence(item, mark, whole=whole, left_out=left_out)
+            else normalized(item, mark, whole=whole, left_out=left_out)
             for key, item in items
         }
     if kind is list or kind is TaggedList:
@@ -253,7 +253,9 @@ def essence(
         if left_out is not None and end < len(value):
             left_out.append(value)
         return [
-            item if type(item) in _SCALARS else essence(item, mark, whole=whole, left_out=left_out)
+            item
+            if type(item) in _SCALARS
+            else normalized(item, mark, whole=whole, left_out=left_out)
             for item in value[:end]
         ]
     if kind is float:
@@ -270,15 +272,15 @@ def essence(
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 
 
-def agree(one: Any, other: Any) -> bool:
+def equivalent(one: Any, other: Any) -> bool:
     """Return whether two stored values are equivalent, ignoring extra fields that have their default values."""
     if isinstance(one, dict) and isinstance(other, dict):
         return all(
-            key in one and key in other and agree(one[key], other[key])
+            key in one and key in other and equivalent(one[key], other[key])
             for key in {key for each in (one, other) for key, _ in without(each, IMPLIED)}
         )
     if isinstance(one, list) and isinstance(other, list):
         shorter, longer = sorted((one, other), key=len)
         marks = marks_of(longer).ljust(len(longer), b"\0")[len(shorter) :]
-        return all(mark & IMPLIED for mark in marks) and all(map(agree, one, other))
-    return repr(essence(one, whole=True)) == repr(essence(other, whole=True))
+        return all(mark & IMPLIED for mark in marks) and all(map(equivalent, one, other))
+    return repr(normalized(one, whole=True)) == repr(normalized(other, whole=True))

@@ -212,15 +212,15 @@ def _request_digest(request: ModelRequestContext) -> str:
 def _named(outer: ActivityContext, agent: str, input_digest: str) -> Iterator[None]:
     """Prefix the parts that an agent's hooks remember in one run. A second run with a name uses ``name#2``."""
     memory, full = outer.memory, outer.inside(f"{agent}-{input_digest}").part
-    if full in memory.under_way:
+    if full in memory.running_names:
         raise UsageError(
             f"two runs of agent {agent!r} with the same prompt and deps are running concurrently, and a retry "
             "could not tell them apart; put each into a part: `remember(f'city-{city}', ask, city)`"
         )
-    memory.under_way.add(full)
+    memory.running_names.add(full)
     token = attempt_context.set(replace(outer, part=memory.claim_next(full)))
     try:
         yield
     finally:
         attempt_context.reset(token)
-        memory.under_way.discard(full)
+        memory.running_names.discard(full)

@@ -19,9 +19,9 @@ from raftoral.api.access import PEER, Peer
 from raftoral.at_fork import close_in_forks
 from raftoral.convert import to_json
 from raftoral.errors import UsageError
-from raftoral.security.tls import TlsFiles, Watched, https_context
+from raftoral.security.tls import FileWatcher, TlsFiles, https_context
 from raftoral.transport.addresses import is_loopback
-from raftoral.transport.users import stranger
+from raftoral.transport.users import user_rejection
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -69,7 +69,10 @@ class ConnectionLimiter:
         if sock.family == socket.AF_UNIX:
             return Peer("the owner of the Unix socket")
         is_same_user = (
-            self._trusts_user and address and is_loopback(address[0]) and stranger(sock) is None
+            self._trusts_user
+            and address
+            and is_loopback(address[0])
+            and user_rejection(sock) is None
         )
         return Peer(
             "the user of the node" if is_same_user else "", transport.get_extra_info("peercert")
@@ -136,7 +139,7 @@ class Https:
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
-        self._watched = Watched(files.ca, files.cert, files.key)
+        self._watched = FileWatcher(files.ca, files.cert, files.key)
         self._context = https_context(files)
 
     def context(self) -> SSLContext:

@@ -82,11 +82,11 @@ class Node(SharedNode):  # noqa: D101
         )
         return "" if self.url.startswith(UNIX) else f"{host}:{self.url.rpartition(':')[2]}"
 
-    async def _unserve(self) -> None:
+    async def _stop_serving(self) -> None:
         serving, self._serving = self._serving, None
         if serving is not None:
             await serving.aclose()
-        await super()._unserve()
+        await super()._stop_serving()
 
     def asgi(self) -> Starlette:
         """Return the HTTP API as an ASGI application: ``app.mount("/raftoral", node.asgi())``.

@@ -18,7 +18,7 @@ from raftoral.api.failures import problem_of, status_of
 from raftoral.api.guard import BODY_BYTES_MAX
 from raftoral.errors import RaftoralError, Unavailable, UsageError
 from raftoral.runtime.operations.base import Request
-from raftoral.security.tls import Watched
+from raftoral.security.tls import FileWatcher
 from raftoral.transport.addresses import is_loopback, split_address
 from raftoral.transport.descriptors import connections_max
 
@@ -84,7 +84,7 @@ async def serve(node: Served) -> AsyncIterator[str]:
 
 def _credentials(files: TlsFiles) -> Any:
     """Return server credentials that are reloaded when their files change."""
-    watched = Watched(files.key, files.cert)
+    watched = FileWatcher(files.key, files.cert)
 
     def read() -> Any:
         try:

@@ -24,9 +24,9 @@ from raftoral.at_fork import close_in_forks
 from raftoral.errors import Unavailable, UsageError
 from raftoral.transport import unix
 from raftoral.transport.addresses import is_loopback, split_address
-from raftoral.transport.descriptors import ACCEPTED_AT_ONCE, connections_max
+from raftoral.transport.descriptors import ACCEPT_BATCH, connections_max
 from raftoral.transport.ports import holder_of
-from raftoral.transport.unix import UNIX, WAITING_MAX
+from raftoral.transport.unix import LISTEN_BACKLOG, UNIX
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
@@ -87,7 +87,9 @@ def listener(host: str, port: int, *, insecure: bool = False) -> socket.socket:
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind(address)
-        sock.listen(WAITING_MAX)  # If two sockets have bound the same port, Linux reports it here.
+        sock.listen(
+            LISTEN_BACKLOG
+        )  # If two sockets have bound the same port, Linux reports it here.
     except OSError as error:
         sock.close()
         raise _cannot_bind(host, port, error) from None
@@ -139,7 +141,7 @@ async def serve(
         access_log=False,
         server_header=False,
         timeout_graceful_shutdown=STOP_SECONDS,
-        backlog=ACCEPTED_AT_ONCE,
+        backlog=ACCEPT_BATCH,
         timeout_keep_alive=IDLE_SECONDS,
     )
     server = _Server(config)
@@ -147,7 +149,7 @@ async def serve(
     url = url_of(sock).replace("http://", "https://" if https else "http://")
     try:
         await server.wait_until_started(task)
-        sock.listen(WAITING_MAX)  # asyncio has reduced the backlog to its accept batch size.
+        sock.listen(LISTEN_BACKLOG)  # asyncio has reduced the backlog to its accept batch size.
         yield url
     finally:
         _remove_socket_file(

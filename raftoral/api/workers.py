@@ -46,7 +46,7 @@ log = logging.getLogger("raftoral.workers")
 
 LOG_AFTER_S: Final = 2.0
 """How long a start may be blocked before the process logs the reason."""
-LOOK_EVERY_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 """How often a process checks whether the node's process is ready or has exited."""
 IN_FLIGHT_MAX: Final = 32
 """The maximum number of requests per lane that a worker has in flight. Each uses a connection."""
@@ -226,7 +226,7 @@ class SharedNode(node.Node):
             if waited > log_after_s:
                 log_after_s *= 10
                 log.warning("this process is waiting: %s", reason)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _connect(self) -> None:
         """Become a client of the process that is the node; raise `Unavailable` if none can serve."""
@@ -249,7 +249,7 @@ class SharedNode(node.Node):
                 raise Unavailable(
                     f"the server on the data folder {data} is not ready: {holder.waiting}"
                 )
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         self.url, self._forwards = holder.url, True
 
     async def _try_to_become_node(self) -> FolderInUse | None:
@@ -284,7 +284,7 @@ class SharedNode(node.Node):
         """Wait for the holder to exit, then become the node."""
         logged = ""
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             if self.command and last_command(str(self.config.data)) != self.command:
                 continue
             try:
@@ -324,12 +324,12 @@ class SharedNode(node.Node):
         if holder is not None:
             await holder.close()
 
-    async def _unserve(self) -> None:
+    async def _stop_serving(self) -> None:
         local, self._local = self._local, None
         self.url = self._holder.url if self._forwards and self._holder else ""
         if local is not None:
             await local.close()
-        await super()._unserve()
+        await super()._stop_serving()
 
     async def _close(self) -> None:
         await super()._close()

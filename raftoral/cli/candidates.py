@@ -116,7 +116,7 @@ def text_of(path: Path) -> str:
             f"Start them with --app {path}:registry"
         )
     from raftoral.cli.sources import source_of
-    from raftoral.registry.files import beside, read_file
+    from raftoral.registry.files import import_loader, read_file
 
     try:
         source = source_of(str(path), read_file(path))
@@ -124,6 +124,6 @@ def text_of(path: Path) -> str:
         refuse(f"cannot read {path}: {error.strerror}")
     if "import" not in source.text:
         return source.text
-    from raftoral.lang.imports import gathered
+    from raftoral.lang.imports import bundle_imports
 
-    return gathered(source, beside(path)).text
+    return bundle_imports(source, import_loader(path)).text

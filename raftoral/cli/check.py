@@ -86,18 +86,18 @@ def _load_registry(app: str | None) -> Registry | None:
 
 def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> Checked:
     from raftoral.lang.read import read
-    from raftoral.registry.files import beside
+    from raftoral.registry.files import import_loader
 
-    load = beside(Path(source.path))
+    load = import_loader(Path(source.path))
     clean, fixed = source.clean(), 0
     if fix:
         clean, fixed = _apply_fixes(source, load)
     analysis = read(clean, load)
     diagnostics = analysis.diagnostics.all()
     if registry is not None and analysis.units:
-        from raftoral.registry.contracts import broken
+        from raftoral.registry.contracts import breach_diagnostics
 
-        diagnostics += broken(analysis, clean, registry)
+        diagnostics += breach_diagnostics(analysis, clean, registry)
         diagnostics = tuple(
             sorted(diagnostics, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code))
         )
@@ -106,12 +106,12 @@ def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> Chec
 
 def _apply_fixes(source: Source, load: Callable[[str], Source | None]) -> tuple[Source, int]:
     """Apply the unambiguous fixes and rewrite the file. Return the new source and the number of fixes."""
-    from raftoral.lang.fixing import mended
+    from raftoral.lang.fixing import apply_safe_fixes
     from raftoral.lang.read import read
 
     if source.path == "<stdin>":
         refuse("--fix rewrites files, so it cannot be used with standard input")
-    clean, fixes = mended(source.clean(), lambda text: read(text, load).diagnostics.all())
+    clean, fixes = apply_safe_fixes(source.clean(), lambda text: read(text, load).diagnostics.all())
     if fixes:
         rewrite(Path(source.path), clean.text)
     return clean, len(fixes)
@@ -127,7 +127,9 @@ def _print_text(results: Sequence[Checked]) -> None:
         render.diagnostics(render_all(one.diagnostics, one.source))
     for one in results:
         for unit in one.units:
-            print(f"{unit.name} version {unit.version}: at most {largest(unit.body)}")
+            print(
+                f"{unit.name} version {unit.version}: history of at most {largest(unit.body, unit.spans)}"
+            )
     fixed = sum(one.fixed for one in results)
     if fixed:
         print(f"{_plural(fixed, 'problem')} fixed", file=sys.stderr)

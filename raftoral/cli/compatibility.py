@@ -139,15 +139,17 @@ def shapes(
     """
     from raftoral.replay.history import decode
     from raftoral.runtime.execution.watchdog import Watchdog
-    from raftoral.testing.histories import misfit, undo_differs
+    from raftoral.testing.histories import compensation_mismatch, replay_problems
 
     by_key: dict[Hashable, Shape] = {}
     watchdog = Watchdog(WATCHDOG_TIMEOUT_S)
     watchdog.start()
     try:
         for history, runs in histories:
-            divergence = misfit(history, code, watchdog)
-            compensation_diff = "" if divergence or other_undo else undo_differs(history, code)
+            divergence = replay_problems(history, code, watchdog)
+            compensation_diff = (
+                "" if divergence or other_undo else compensation_mismatch(history, code)
+            )
             events = map(decode, history.events)
             steps = tuple((type(each).__name__, getattr(each, "path", "")) for each in events)
             key = history.version, steps, not divergence, compensation_diff

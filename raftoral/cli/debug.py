@@ -16,7 +16,7 @@ from raftoral.cli.options import DEFAULT_URL, Url, print_error, refuse
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftoral_repl.app import Checked
+    from raftoral_repl.app import CommandResult
     from raftoral_repl.session import Session
 
 _TARGET = typer.Argument(
@@ -82,7 +82,7 @@ def repl(
     Type `help` for the commands. Exit code 1: the target could not be opened.
     """
     from raftoral.errors import RaftoralError
-    from raftoral_repl.app import Pipe, converse
+    from raftoral_repl.app import Pipe, interact
     from raftoral_repl.opening import DEMO
 
     if demo and target:
@@ -98,16 +98,16 @@ def repl(
             not (sys.stdin.isatty() and sys.stdout.isatty())
             or os.environ.get("TERM", "dumb") == "dumb"
         ):
-            converse(session, Pipe(session, sys.stdin, echo=not sys.stdin.isatty()), problem)
+            interact(session, Pipe(session, sys.stdin, echo=not sys.stdin.isatty()), problem)
         elif lines:
             from raftoral_repl.terminal.editor import LineMode
 
-            converse(session, LineMode(session), problem)
+            interact(session, LineMode(session), problem)
         else:
             from raftoral_repl.terminal.screen import FullScreen
 
             with FullScreen(session) as screen:
-                converse(session, screen, problem)
+                interact(session, screen, problem)
     draft = session.sources.draft
     raise typer.Exit(1 if problem and not session.opened and (not draft or draft.problem) else 0)
 
@@ -146,7 +146,7 @@ def debug(
     raise typer.Exit(max((each.code for each in results), default=0))
 
 
-def _report(script: str, results: list[Checked], output: Format) -> None:
+def _report(script: str, results: list[CommandResult], output: Format) -> None:
     from raftoral.cli import render, test_reports
     from raftoral.cli.testing import CaseResult, FileResult
     from raftoral_repl.words import printable

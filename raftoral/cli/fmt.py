@@ -31,7 +31,7 @@ def fmt(
     """
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.format import format_source, modernized
-    from raftoral.lang.parse import explained
+    from raftoral.lang.parse import diagnose_syntax
     from raftoral.lang.render import render_all
 
     broken = 0
@@ -42,7 +42,9 @@ def fmt(
         clean = source.clean()
         text = format_source(modernized(clean), diagnostics)
         # An incomplete line may parse together with the next line. Formatting would join them and hide the error.
-        reports = diagnostics.all() if text in (None, source.text) else explained(clean).reports
+        reports = (
+            diagnostics.all() if text in (None, source.text) else diagnose_syntax(clean).reports
+        )
         if text is None or reports:
             print(render_all(reports, clean), file=sys.stderr, end="")
             broken += 1

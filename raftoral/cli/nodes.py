@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail, has_subcommand
-from raftoral.storage.disk_space import in_words
+from raftoral.storage.disk_space import format_size
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -194,7 +194,7 @@ def table(views: Iterable[NodeView]) -> None:
                 str(v.owned_runs),
                 f"{v.clock_offset_ms} ms",
                 v.release,
-                in_words(v.disk_free) if v.disk_size else "",
+                format_size(v.disk_free) if v.disk_size else "",
             )
             for v in views
         ],

@@ -186,6 +186,7 @@ def read_text(name: str, option: str, limit: str = "") -> str:
 def read_json(text: str, option: str) -> Any:
     """Parse a JSON option: a literal, ``@FILE``, or ``-`` for standard input. Exits with 2 if it is invalid."""
     import json
+    import shlex
 
     from raftoral.codec import VALUE_BYTES_MAX
     from raftoral.convert import from_json
@@ -198,13 +199,19 @@ def read_json(text: str, option: str) -> Any:
                 refuse(f"{option}: the key {key!r:.60} appears twice in one object")
             seen.add(key)
 
+    argument = text
     if text == "-" or text.startswith("@"):
         limit = f"the limit for a value is {VALUE_BYTES_MAX // 1024} KiB"
         text = read_text(text.removeprefix("@"), option, limit)
     try:
         value = from_json(text)
     except InvalidInput as error:
-        refuse(f'{option}: {error}. Write {option} \'{{"name": "value"}}\', @FILE or -')
+        if argument == "-" or argument.startswith("@"):
+            refuse(f"{option} {argument}: {error}")
+        if text.strip()[:1] in ("", "{", "[", '"') or len(text) > 60:
+            refuse(f'{option}: {error}. Write {option} \'{{"name": "value"}}\', @FILE or -')
+        literal = shlex.quote(json.dumps(text, ensure_ascii=False))
+        refuse(f"{option}: {error}. For a string, write {option} {literal}")
     with suppress(RecursionError):  # Such a value is rejected when it is sent.
         json.loads(text, object_pairs_hook=check_keys, parse_int=str, parse_float=str)
     return value

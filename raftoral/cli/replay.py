@@ -45,7 +45,7 @@ def replay(
     """
     from raftoral.errors import UsageError
     from raftoral.registry.apps import load_app
-    from raftoral.testing.histories import departure, load
+    from raftoral.testing.histories import find_divergence, load
 
     if twice and on is not None:
         refuse("--twice is for Python workflows; `.rwf` workflows do not depend on the hash seed")
@@ -54,7 +54,7 @@ def replay(
         registry = None if app is None else load_app(app)
         for path in files:
             view = load(path)
-            results.append((path, view, departure(view, _code(view, registry, on))))
+            results.append((path, view, find_divergence(view, _code(view, registry, on))))
         seed_report = _replay_with_other_seeds(files, app) if twice else ""
     except UsageError as error:
         refuse(str(error))
@@ -75,10 +75,10 @@ def _code(view: HistoryView, registry: Any, on: Path | None) -> Code:
 
 
 def _replay_with_other_seeds(files: list[Path], app: str | None) -> str:
-    from raftoral.testing.hash_seeds import replayed_elsewhere
-    from raftoral.testing.replay_process import Where
+    from raftoral.testing.hash_seeds import replay_in_subprocesses
+    from raftoral.testing.replay_process import CodeLocation
 
-    return replayed_elsewhere(files, Where(app=app or ""))
+    return replay_in_subprocesses(files, CodeLocation(app=app or ""))
 
 
 def _print_text(path: Path, view: HistoryView, divergence: Divergence | None) -> None:

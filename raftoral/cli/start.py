@@ -18,10 +18,10 @@ from raftoral.runtime.settings import (
     PREFIX,
     SETTINGS,
     TEXTS,
-    Found,
+    ResolvedSetting,
     arguments,
     find,
-    shown,
+    format_value,
 )
 
 if TYPE_CHECKING:
@@ -37,10 +37,10 @@ _ALIASES: Final = {"join": ("--peers", "-p"), "listen": ("-l",), "advertise": ("
 """Option aliases for compatibility with the original Raftoral."""
 
 
-def _apply_project_settings(found: list[Found]) -> list[Found]:
+def _apply_project_settings(found: list[ResolvedSetting]) -> list[ResolvedSetting]:
     given = project.get() or {}
     return [
-        Found(each.setting, _plain(given[each.setting.name]), "the project")
+        ResolvedSetting(each.setting, _plain(given[each.setting.name]), "the project")
         if given.get(each.setting.name, each.value) != each.value and each.source != "argument"
         else each
         for each in found
@@ -87,7 +87,7 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _option(setting: Setting) -> Any:
-    default = f" [default: {shown(setting.default)}]" if setting.default else ""
+    default = f" [default: {format_value(setting.default)}]" if setting.default else ""
     is_flag = setting.kind is FLAG
     names = f"{setting.option}/--no-{setting.name}" if is_flag else setting.option
     option = typer.Option(
@@ -103,7 +103,7 @@ def _option(setting: Setting) -> Any:
 
 @_with_settings
 def start(
-    found: list[Found],
+    found: list[ResolvedSetting],
     bootstrap: Annotated[
         bool,
         typer.Option(
@@ -131,7 +131,7 @@ def start(
 
 
 @_with_settings
-def config(found: list[Found], as_json: AsJson = False) -> None:
+def config(found: list[ResolvedSetting], as_json: AsJson = False) -> None:
     """Show the settings of a node, and where each comes from.
 
     Exits with 2, like `start`, if the settings are invalid.
@@ -150,11 +150,11 @@ def config(found: list[Found], as_json: AsJson = False) -> None:
         return
     render.table(
         ["setting", "value", "from"],
-        [[each.setting.name, shown(each.value), each.source] for each in found],
+        [[each.setting.name, format_value(each.value), each.source] for each in found],
     )
 
 
-def _run(found: list[Found]) -> None:
+def _run(found: list[ResolvedSetting]) -> None:
     """Run a node until it receives a signal. Exits with 2 if the settings are invalid."""
     if sys.flags.optimize:
         refuse(

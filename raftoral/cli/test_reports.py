@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from xml.etree import ElementTree as Xml
 
-from raftoral.lang.render import harmless
+from raftoral.lang.branches import describe_branch_briefly
+from raftoral.lang.render import sanitize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -30,7 +31,7 @@ def tap(files: Sequence[FileResult]) -> str:
             lines.append(f"{state} {number} - {_escape_tap(f'{file.path}: {title}')}")
             lines += [f"# {line}".rstrip() for line in failure.splitlines()]
         lines += [f"# {file.path}: {coverage_line(each)}" for each in file.covered]
-    return "".join(f"{harmless(line)}\n" for line in lines)
+    return "".join(f"{sanitize(line)}\n" for line in lines)
 
 
 def _escape_tap(title: str) -> str:
@@ -49,13 +50,13 @@ def junit(files: Sequence[FileResult]) -> str:
         failed = sum(bool(each.failures) for each in file.cases)
         count = len(file.cases) or int(bool(file.errors))
         suite = _element(root, "testsuite", count, failed, int(bool(file.errors)))
-        suite.set("name", harmless(file.path))
+        suite.set("name", sanitize(file.path))
         for title, failure in _outcomes(file):
-            case = Xml.SubElement(suite, "testcase", classname=harmless(file.path))
-            case.set("name", harmless(title))
+            case = Xml.SubElement(suite, "testcase", classname=sanitize(file.path))
+            case.set("name", sanitize(title))
             if failure:
                 kind = "error" if file.errors else "failure"
-                text = "\n".join(map(harmless, failure.splitlines()))
+                text = "\n".join(map(sanitize, failure.splitlines()))
                 Xml.SubElement(case, kind, message=text.split("\n")[0]).text = text
         if file.covered:
             Xml.SubElement(suite, "system-out").text = "\n".join(map(coverage_line, file.covered))
@@ -90,7 +91,9 @@ def coverage_line(covered: Covered) -> str:
     if covered.branches:
         summary += f"; {covered.taken} of {covered.branches} branches taken"
     if covered.skipped:
-        places = ", ".join(f"{line} ({word})" for line, word in covered.skipped)
+        places = ", ".join(
+            f"{line} ({describe_branch_briefly(word)})" for line, word in covered.skipped
+        )
         summary += f", not {_lines_of(places, len(covered.skipped))}"
     return summary
 

@@ -144,10 +144,10 @@ def failure_messages(compiled: Compiled) -> Iterator[str]:
 def _test_file(source: Source, injection: Injection) -> FileResult:
     from raftoral.lang.compile import compile_source
     from raftoral.lang.render import render_all
-    from raftoral.registry.files import beside
+    from raftoral.registry.files import import_loader
     from raftoral.testing import Coverage, run_trial
 
-    compiled = compile_source(source, beside(Path(source.path)))
+    compiled = compile_source(source, import_loader(Path(source.path)))
     if compiled.has_errors:
         return FileResult(source.path, (), render_all(compiled.diagnostics, compiled.source))
     coverage = Coverage(compiled) if injection.coverage else None
@@ -161,7 +161,7 @@ def _test_case(
     verdict: Verdict, compiled: Compiled, injection: Injection, coverage: Coverage | None
 ) -> CaseResult:
     from raftoral.cli import render
-    from raftoral.lang.render import harmless
+    from raftoral.lang.render import sanitize
     from raftoral.testing import crash_trial, fault_trial
     from raftoral.testing.failed import keep
 
@@ -176,10 +176,10 @@ def _test_case(
     crashes, faults = [], []
     if injection.crashes:
         runs = crash_trial(trial, compiled, verdict)
-        crashes = list(render.with_progress(runs, harmless(trial.title), len(verdict.settled)))
+        crashes = list(render.with_progress(runs, sanitize(trial.title), len(verdict.settled)))
     if injection.faults:
         runs = fault_trial(trial, compiled, verdict, coverage)
-        faults = list(render.with_progress(runs, harmless(trial.title), None))
+        faults = list(render.with_progress(runs, sanitize(trial.title), None))
     failures = [(place, failure) for failure in (*crashes, *faults) if failure]
     return CaseResult(trial.title, place, tuple(failures), len(crashes), len(faults))
 
@@ -195,7 +195,7 @@ def _print_text(results: Iterator[FileResult]) -> list[FileResult]:
     """Print each file's results as soon as they are available, and return them all."""
     from raftoral.cli import render
     from raftoral.cli.test_reports import coverage_line
-    from raftoral.lang.render import harmless
+    from raftoral.lang.render import sanitize
 
     files = []
     for file in results:
@@ -207,7 +207,7 @@ def _print_text(results: Iterator[FileResult]) -> list[FileResult]:
         print(file.path if file.cases else f"{file.path}: no tests")
         for each in file.cases:
             for line in _lines(each):
-                print(harmless(line))
+                print(sanitize(line))
         for covered in file.covered:
             print(f"  {coverage_line(covered)}")
     print(summary(files), file=sys.stderr)

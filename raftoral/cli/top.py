@@ -12,7 +12,7 @@ from raftoral.cli import render
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client
 from raftoral.errors import Unavailable
 from raftoral.runtime.canary_views import rollback_line
-from raftoral.runtime.explanations import cause_line, headline, took, why
+from raftoral.runtime.explanations import cause_line, duration_text, headline, why
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -90,7 +90,7 @@ def _causes(report: AttentionView, limit: int) -> Table:
             f"{c.runs:,}",
             f"{c.workflow} v{c.version}",
             c.examples[0],
-            took(_now() - c.since),
+            duration_text(_now() - c.since),
             cause_line(c),
         )
         for c in report.causes[:limit]

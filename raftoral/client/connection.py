@@ -25,7 +25,7 @@ from raftoral.codec import (
     pack_message,
     unpack_message,
 )
-from raftoral.convert import EARLIER_VALUES, from_json
+from raftoral.convert import PLAIN_VALUES, from_json
 from raftoral.errors import (
     CorruptionError,
     InvalidInput,
@@ -119,7 +119,7 @@ class Connection:
                 if NO_TAGS not in str(error) or data is None or not is_tagged(data) or is_plain:
                     raise
                 # The cluster has not finished its upgrade, and expects values in the form of release 0.3.
-                data, is_plain = pack_message(EARLIER_VALUES.data(body), _BODY_BYTES_MAX), True
+                data, is_plain = pack_message(PLAIN_VALUES.data(body), _BODY_BYTES_MAX), True
 
     async def _exchange(
         self,

@@ -158,7 +158,7 @@ async def workflows(read: Read, name: str, query: Query) -> Variables:
 async def schedules(read: Read, _name: str, _query: Query) -> Variables:
     """Load all schedules, each with a description of when it fires."""
     views = await read("schedules", max_age_s=3)
-    return {"schedules": [(each, Calendar(each.spec.when).words()) for each in views]}
+    return {"schedules": [(each, Calendar(each.spec.when).describe()) for each in views]}
 
 
 async def cluster(read: Read, _name: str, query: Query) -> Variables:

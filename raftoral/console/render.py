@@ -57,7 +57,7 @@ def _environment() -> jinja2.Environment:
     )
     environment.filters |= {
         "segment": actions.segment,
-        "took": explanations.took,
+        "took": explanations.duration_text,
         "plural": explanations.plural,
     }
     environment.filters |= {

@@ -20,7 +20,7 @@ from raftoral.convert.hints import (
 from raftoral.convert.json import from_json, json_schema, relaxed, schema_of, to_json
 from raftoral.convert.messages import clarify
 from raftoral.convert.places import Unreadable
-from raftoral.convert.plain import EARLIER_VALUES
+from raftoral.convert.plain import PLAIN_VALUES
 from raftoral.convert.plain_decode import copied, fits, from_plain
 from raftoral.convert.plain_encode import check_declared, register_type, to_plain
 from raftoral.convert.tagged_encode import holds_objects, is_from_elsewhere
@@ -28,8 +28,8 @@ from raftoral.convert.tagged_encode import holds_objects, is_from_elsewhere
 __all__ = [
     "AS_STORED",
     "BARE",
-    "EARLIER_VALUES",
     "EXACT_VALUES",
+    "PLAIN_VALUES",
     "Unreadable",
     "Values",
     "check_declared",

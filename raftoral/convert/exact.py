@@ -32,9 +32,9 @@ from raftoral.tagged import (
     UNSET,
     Tagged,
     TaggedMap,
-    agree,
-    essence,
+    equivalent,
     marks_of,
+    normalized,
     outer_tag,
     tagged,
     without,
@@ -163,8 +163,8 @@ class Values:
             _with_input_errors("kwargs", _fingerprint, kwargs),
         ]
         omitted: list[object] = []
-        given = essence(stored, whole=True, left_out=omitted)
-        return given, essence(stored, 0, whole=True) if omitted else None
+        given = normalized(stored, whole=True, left_out=omitted)
+        return given, normalized(stored, 0, whole=True) if omitted else None
 
     def earlier_forms(
         self,
@@ -177,7 +177,7 @@ class Values:
 
     def alike(self, stored: Value, recorded: Value, source: object) -> bool:
         """Return whether ``stored``, the stored form of ``source``, equals ``recorded`` up to safe model changes."""
-        return agree(stored, recorded)
+        return equivalent(stored, recorded)
 
 
 EXACT_VALUES: Final = Values()
@@ -341,11 +341,11 @@ def _is_equal(value: Any, restored: Any) -> bool:
     if kind is type(restored) and not _has_equality(kind):
         # The class does not define equality, so compare the stored forms.
         custom = custom_of(kind)
-        return custom is None or agree(_fingerprint(value), _fingerprint(restored))
+        return custom is None or equivalent(_fingerprint(value), _fingerprint(restored))
     try:
         return bool(value == restored)
     except (ValueError, TypeError):  # Arrays compare element-wise.
-        return kind is type(restored) and agree(_fingerprint(value), _fingerprint(restored))
+        return kind is type(restored) and equivalent(_fingerprint(value), _fingerprint(restored))
 
 
 def _has_equality(kind: Any) -> bool:

@@ -21,7 +21,7 @@ from raftoral.convert.layouts import is_default, layout_of
 from raftoral.convert.plain_decode import copied, fits, from_plain
 from raftoral.convert.plain_encode import check_declared, to_plain
 from raftoral.errors import InvalidInput
-from raftoral.tagged import IMPLIED, agree, flat, tagged
+from raftoral.tagged import IMPLIED, equivalent, flat, tagged
 
 if TYPE_CHECKING:
     from raftoral.values import Value
@@ -115,7 +115,7 @@ class PlainValues(Values):
     # -------------------------------------------------------------- fields added after the recording
     def alike(self, stored: Value, recorded: Value, source: object) -> bool:
         optional = _defaulted_fields(source)
-        return bool(optional) and agree(_mark_defaults(stored, optional), recorded)
+        return bool(optional) and equivalent(_mark_defaults(stored, optional), recorded)
 
     def earlier_forms(
         self, args: Sequence[object], kwargs: dict[str, object], excess: int
@@ -140,7 +140,7 @@ class PlainValues(Values):
         return (_without_fields(stored, {*subset}) for subset in islice(candidates, FORMS_MAX))
 
 
-EARLIER_VALUES: Final = PlainValues()
+PLAIN_VALUES: Final = PlainValues()
 
 
 def _defaulted_fields(source: object) -> _Optional:

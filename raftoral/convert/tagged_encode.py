@@ -40,8 +40,8 @@ from raftoral.tagged import (
     Tagged,
     TaggedMap,
     TaggedText,
-    essence,
     flat,
+    normalized,
     tagged,
     wrapped,
 )
@@ -142,7 +142,7 @@ class Writer:
         if isinstance(value, (set, frozenset)):
             try:
                 items.sort(
-                    key=lambda item: (pack(essence(item), floats=True), pack(item, floats=True))
+                    key=lambda item: (pack(normalized(item), floats=True), pack(item, floats=True))
                 )
             except InvalidInput as error:
                 raise ValueMismatch(str(error)) from None

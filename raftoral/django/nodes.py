@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from raftoral.api.embedded import BlockingNode, Node
-from raftoral.api.workers import LOOK_EVERY_S
+from raftoral.api.workers import POLL_INTERVAL_S
 from raftoral.django import project, recording
 from raftoral.errors import Unavailable, UnknownDefinition, UsageError
 from raftoral.registry.python import as_input
@@ -31,16 +31,16 @@ HANDOVER_S: Final = 10.0
 class _ReloadingNode(Node):
     """Retries starts during a reload, when an old worker may still serve and lack a workflow that we have."""
 
-    async def _started(self, op: Start) -> Run[Any]:
+    async def _start_run(self, op: Start) -> Run[Any]:
         deadline = time.monotonic() + self.config.stop_grace.total_seconds() + HANDOVER_S
         while True:
             try:
-                return await super()._started(op)
+                return await super()._start_run(op)
             except UnknownDefinition:
                 is_ours = recording.registered(op.workflow, op.version) is not None
                 if self.role == "client" or not is_ours or time.monotonic() > deadline:
                     raise
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 class ProjectNode(BlockingNode):

@@ -11,7 +11,7 @@ from raftoral.convert import EXACT_VALUES
 from raftoral.django import project
 from raftoral.errors import UsageError
 from raftoral.machines.runs import check_run_id
-from raftoral.registry.python import python_arguments, python_input
+from raftoral.registry.python import caller_input, python_arguments
 from raftoral.replay.effects import Workflow
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def checked(workflow: Any, input: Any, id: str | None, version: int | None = Non
     code = workflow if isinstance(workflow, Workflow) else registered(workflow, version)
     name = workflow if code is None else code.name
     given = {} if input is None else input
-    plain: Any = EXACT_VALUES.data(given) if code is None else python_input(code, given)
+    plain: Any = EXACT_VALUES.data(given) if code is None else caller_input(code, given)
     pack(plain, floats=True)
     run_id = f"{name}-{os.urandom(12).hex()}" if id is None else id
     return Start(name, plain if code is None else python_arguments(code, plain), _run_id(run_id))

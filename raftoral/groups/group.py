@@ -26,7 +26,7 @@ from raftoral.groups.proposals import (
     dropped,
     unknown_after_snapshot,
 )
-from raftoral.ids import NOBODY, GroupId, Index, Millis, NodeId, Term
+from raftoral.ids import NO_NODE, GroupId, Index, Millis, NodeId, Term
 from raftoral.machines.base import Unreadable
 from raftoral.raft.messages import ConfChange, ConfState, Entry, EntryKind
 
@@ -100,7 +100,7 @@ class Group:
         self._last_term = Term(0)
         self._leader_term = Term(0)
         self._leader_since = 0.0
-        self.reigns = False
+        self.is_active_leader = False
         """Whether this member is the leader and has applied everything committed in earlier terms."""
         self._bytes_since_compaction = 0
         self._outcomes: list[tuple[Waiter, Result | None]] = []
@@ -286,8 +286,8 @@ class Group:
         store.stage()
         self.clock.observe(stamp)
         self._bytes_since_compaction += size
-        if not self.reigns and term == self._leader_term:
-            self.reigns = self.raw.is_leader
+        if not self.is_active_leader and term == self._leader_term:
+            self.is_active_leader = self.raw.is_leader
 
     def _check_readable(self, index: Index, events: Sequence[Event]) -> None:
         """Raise `ReleaseTooOld` if only a newer release can read the entry, before any of its writes is staged."""
@@ -322,11 +322,11 @@ class Group:
         """Switch the group's clock between leader and follower mode if the role has changed."""
         raw = self.raw
         if raw.is_leader and raw.term != self._leader_term:
-            self._leader_term, self.reigns = raw.term, False
+            self._leader_term, self.is_active_leader = raw.term, False
             self._leader_since = self._monotonic()
             self.clock.lead()
         elif not raw.is_leader and self._leader_term:
-            self._leader_term, self.reigns = Term(0), False
+            self._leader_term, self.is_active_leader = Term(0), False
             self.clock.follow()
 
     def may_hand_over(self, now: float, config: HostConfig) -> bool:
@@ -349,7 +349,7 @@ class Group:
             and progress.active
             and can_lead(node)
         ]
-        return max(others)[1] if others else NOBODY
+        return max(others)[1] if others else NO_NODE
 
     # -------------------------------------------------------------- maintenance
     def compact(self, config: HostConfig, needed: Index | None) -> None:
@@ -370,7 +370,7 @@ class Group:
         """Whether this member has applied its whole log and has nothing in flight."""
         return (
             self.store.applied == self.store.last_index()
-            and (self.reigns or not self.raw.is_leader)
+            and (self.is_active_leader or not self.raw.is_leader)
             and not (self.queue or self.waiters or self.forwarders or self.reads.is_waiting)
         )
 

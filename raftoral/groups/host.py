@@ -39,16 +39,16 @@ from raftoral.groups.proposals import (
     Forwarded,
     Proposal,
     RemoteResults,
+    future_callback,
     proposed_frame,
     request_of,
-    telling,
     unknown_after_removal,
 )
 from raftoral.groups.reads import Reads
 from raftoral.groups.router import Router
 from raftoral.groups.sleep import MISSED_BEATS, Sleep
 from raftoral.groups.snapshots import Snapshots
-from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId, Term
+from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, Index, Millis, NodeId, Term
 from raftoral.raft.config import Config
 from raftoral.raft.messages import EntryKind
 from raftoral.raft.node import RawNode
@@ -165,7 +165,7 @@ class Host:
             config.snapshot_bytes_per_s,
             first_transfer=int.from_bytes(self._nonce[:6], "big"),
         )
-        self.reigning: set[GroupId] = set()
+        self.led_groups: set[GroupId] = set()
         """The groups for which `on_leadership` last reported True. Read-only."""
         self.rounds = 0
         """The number of rounds so far. No group changes while it stays the same."""
@@ -254,7 +254,7 @@ class Host:
             groups.pop(gid, None)
         self.sleep.forget(gid)
         self._snapshots.group_removed(group)
-        self.reigning.discard(gid)
+        self.led_groups.discard(gid)
         group.fail_all(NotLeader(group.leader or None), unknown_after_removal())
         if forget:
             self._store.drop(gid, keep_vote=True)
@@ -412,7 +412,7 @@ class Host:
             elif to_all or node in self._fellow_voters:
                 self._transport.send(node, beat)
         self.router.flush_deferred = True
-        for gid in self.reigning if to_all else self.reigning.intersection(self._awake):
+        for gid in self.led_groups if to_all else self.led_groups.intersection(self._awake):
             # Advance the group's clock under the old median before the median changes.
             self.groups[gid].clock.now()
         self.peer_clocks.update_median()
@@ -544,7 +544,7 @@ class Host:
                     ready.committed
                     or ready.read_states
                     or ready.snapshot
-                    or group.reigns != (group.gid in self.reigning)
+                    or group.is_active_leader != (group.gid in self.led_groups)
                 ):
                     self._report(group, ready)
         if self._remote_results.due:
@@ -598,15 +598,15 @@ class Host:
         gid = group.gid
         if ready.snapshot is not None:
             self.on_snapshot(gid, ready.snapshot.meta.index)
-        changed = group.reigns != (gid in self.reigning)
-        if changed and not group.reigns:
-            self.reigning.discard(gid)
+        changed = group.is_active_leader != (gid in self.led_groups)
+        if changed and not group.is_active_leader:
+            self.led_groups.discard(gid)
             self.on_leadership(gid, False)
         events = group.resolve()
         if ready.committed:
             self.on_applied(gid, ready.committed[-1].index, events)
-        if changed and group.reigns:
-            self.reigning.add(gid)
+        if changed and group.is_active_leader:
+            self.led_groups.add(gid)
             self.on_leadership(gid, True)
 
     # -------------------------------------------------------------- proposals
@@ -658,7 +658,7 @@ class Host:
         if self._stopped is not None:
             raise NodeStopped("this node was stopped")
         outcome: asyncio.Future[Result] = self._get_loop().create_future()
-        self._queue(gid, Proposal(kind, payload, deadline, telling(outcome)))
+        self._queue(gid, Proposal(kind, payload, deadline, future_callback(outcome)))
         return outcome
 
     def submit(
@@ -702,7 +702,7 @@ class Host:
         self, gid: GroupId, to: NodeId, queue: list[Proposal], *, wants_result: bool
     ) -> None:
         """Forward proposals to another node. Those that cannot be sent fail with the retryable `NotLeader`."""
-        if to in (NOBODY, self.node):
+        if to in (NO_NODE, self.node):
             for proposal in queue:
                 proposal.fail(NotLeader(None))
             return
@@ -713,11 +713,11 @@ class Host:
     def _forward_target(self, gid: GroupId) -> NodeId:
         """Choose where to forward proposals for a remote group: the last leader hint, or any connected member."""
         connected = self._transport.connected()
-        hint = self._leader_hints.pop(gid, NOBODY)
+        hint = self._leader_hints.pop(gid, NO_NODE)
         if hint in connected:
             return hint
         members = [node for node in self.members_of(gid) if node in connected]
-        return members[self._random_below(len(members))] if members else NOBODY
+        return members[self._random_below(len(members))] if members else NO_NODE
 
     def _on_propose(self, sender: NodeId, frame: Frame) -> None:
         """Append the proposals that a peer forwarded, and respond immediately with their index and term."""
@@ -804,7 +804,7 @@ class Host:
     def step_aside(self, gid: GroupId) -> bool:
         """Hand over leadership to the most up-to-date voter. Return False if not the leader or there is none."""
         group = self.groups[gid]
-        if not group.raw.is_leader or (successor := group.successor(self.can_lead)) == NOBODY:
+        if not group.raw.is_leader or (successor := group.successor(self.can_lead)) == NO_NODE:
             return False
         group.raw.transfer_leadership(successor)
         self.schedule(group)

@@ -85,7 +85,7 @@ class Proposal:
         self._on_result(error)
 
 
-def telling(outcome: asyncio.Future[Result]) -> Callable[[Result | RaftoralError], None]:
+def future_callback(outcome: asyncio.Future[Result]) -> Callable[[Result | RaftoralError], None]:
     """Return a callback that completes the future ``outcome``, unless it is already done."""
 
     def on_result(result: Result | RaftoralError) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.errors import PeerError
-from raftoral.ids import MANAGEMENT, NOBODY
+from raftoral.ids import MANAGEMENT, NO_NODE
 from raftoral.raft.messages import Message, MessageType
 from raftoral.transport.frame import Frame, Kind
 
@@ -100,7 +100,7 @@ class Sleep:
         """Put the idle ones among ``groups`` to sleep, and return the others."""
         awake = {}
         for gid, group in groups.items():
-            leader = self._asleep[gid][0] if gid in self._asleep else NOBODY
+            leader = self._asleep[gid][0] if gid in self._asleep else NO_NODE
             if leader:
                 self._wake(gid)
             if group.is_idle and self._try_sleep(group):

@@ -49,7 +49,7 @@ _TIMESTAMP = re.compile(
 _NUMBER = re.compile(r"-?[0-9]{1,40}(?:\.[0-9]{1,40})?\Z")
 
 
-class Misfit(Exception):
+class TypeMismatch(Exception):
     """A value does not match its type. The message names its path and what was expected."""
 
 
@@ -63,7 +63,7 @@ def decode_input(unit: Unit, given: object) -> dict[str, Value]:
         return _decoder(unit, strict=True).fields(
             _by_name(unit.inputs, given, "input"), unit.inputs, "input"
         )
-    except Misfit as mismatch:
+    except TypeMismatch as mismatch:
         raise InvalidInput(str(mismatch)) from None
 
 
@@ -79,7 +79,7 @@ def decode_mail(unit: Unit, noun: str, name: str, given: object) -> dict[str, Va
     try:
         where = f"{noun} {name}"
         return _decoder(unit, strict=True).fields(_by_name(fields, given, where), fields, where)
-    except Misfit as mismatch:
+    except TypeMismatch as mismatch:
         signature = ", ".join(f"{field}: {show(kind)}" for field, kind, _ in fields)
         raise InvalidInput(f"{mismatch}; workflow {unit.name} takes {name}({signature})") from None
 
@@ -104,7 +104,7 @@ def decode_result(unit: Unit, activity: str, given: object) -> Value:
         if name == activity:
             try:
                 return _decoder(unit, strict=False).value(given, kind, "result")
-            except Misfit as mismatch:
+            except TypeMismatch as mismatch:
                 raise WorkflowFailed("BadResult", f"{activity}: {mismatch}") from None
     raise WorkflowFailed("BadResult", f"workflow {unit.name} does not use activity {activity}")
 
@@ -122,11 +122,13 @@ def _by_name(fields: Node, given: object, where: str) -> Mapping[str, object]:
     if isinstance(given, (list, tuple)):
         names = [field[0] for field in fields]
         if len(given) > len(names):
-            raise Misfit(
+            raise TypeMismatch(
                 f"{where}: {len(given)} values are given, and there are {len(names)} to give"
             )
         return dict(zip(names, given, strict=False))
-    raise Misfit(f"{where}: expected a map of names or a list of values, not {_describe(given)}")
+    raise TypeMismatch(
+        f"{where}: expected a map of names or a list of values, not {_describe(given)}"
+    )
 
 
 class Decoder:
@@ -148,19 +150,19 @@ class Decoder:
             elif kind[0] == "optional":
                 found[name] = None
             else:
-                raise Misfit(f"{where}.{name} is missing: expected {show(kind)}")
+                raise TypeMismatch(f"{where}.{name} is missing: expected {show(kind)}")
         if self.strict:
             for name in given:
                 if name not in found:
                     suggestion = closest_match(str(name), found)
                     hint = f"; did you mean {suggestion}?" if suggestion else ""
-                    raise Misfit(f"{where}.{str(name)[:60]} is not declared{hint}")
+                    raise TypeMismatch(f"{where}.{str(name)[:60]} is not declared{hint}")
         return found
 
     def value(self, given: object, kind: Node, where: str) -> Value:
-        """Decode a value of the type ``kind``. Raises `Misfit` if it does not match."""
+        """Decode a value of the type ``kind``. Raises `TypeMismatch` if it does not match."""
         if where.count(".") + where.count("[") > DEPTH_MAX:
-            raise Misfit(f"{where[:80]}... is nested too deeply")
+            raise TypeMismatch(f"{where[:80]}... is nested too deeply")
         match kind:
             case ["optional", inner]:
                 return None if given is None else self.value(given, inner, where)
@@ -209,14 +211,14 @@ class Decoder:
             raise _expected(where, kind, given)
         for key in given:
             if type(key) is not str:
-                raise Misfit(f"{where} has a key that is no text: {_describe(key)}")
+                raise TypeMismatch(f"{where} has a key that is no text: {_describe(key)}")
         _check_size(given, where)
         return given
 
     def json(self, given: object, where: str) -> Value:
         """Decode a value of type `json`, which may be anything that can be stored."""
         if where.count(".") + where.count("[") > DEPTH_MAX:
-            raise Misfit(f"{where[:80]}... is nested too deeply")
+            raise TypeMismatch(f"{where[:80]}... is nested too deeply")
         if isinstance(given, (list, tuple)):
             _check_size(given, where)
             return [self.json(item, f"{where}[{n}]") for n, item in enumerate(given)]
@@ -235,12 +237,12 @@ class Decoder:
 
 def _check_size(given: Any, where: str) -> None:
     if len(given) > ITEMS_MAX:
-        raise Misfit(f"{where} has {len(given):,} items; at most {ITEMS_MAX:,} can be stored")
+        raise TypeMismatch(f"{where} has {len(given):,} items; at most {ITEMS_MAX:,} can be stored")
 
 
 # ------------------------------------------------------------------ scalar types
-def _expected(where: str, kind: Node, given: object, detail: str = "") -> Misfit:
-    return Misfit(f"{where}: expected {show(kind)}{detail}, not {_describe(given)}")
+def _expected(where: str, kind: Node, given: object, detail: str = "") -> TypeMismatch:
+    return TypeMismatch(f"{where}: expected {show(kind)}{detail}, not {_describe(given)}")
 
 
 def _describe(given: object) -> str:
@@ -270,11 +272,13 @@ def _string(given: object, kind: Node, where: str) -> Value:
     if not isinstance(given, str):
         raise _expected(where, kind, given)
     if len(given) > STRING_MAX:
-        raise Misfit(f"{where} has {len(given):,} characters; at most {STRING_MAX:,} are kept")
+        raise TypeMismatch(
+            f"{where} has {len(given):,} characters; at most {STRING_MAX:,} are kept"
+        )
     try:
         given.encode()
     except UnicodeEncodeError:
-        raise Misfit(f"{where} has half a character, which no UTF-8 can hold") from None
+        raise TypeMismatch(f"{where} has half a character, which no UTF-8 can hold") from None
     return str(given)
 
 
@@ -293,7 +297,7 @@ def _int(given: object, kind: Node, where: str) -> Value:
     if isinstance(given, bool) or not isinstance(given, int):
         raise _expected(where, kind, given)
     if not INT_MIN <= given <= INT_MAX:
-        raise Misfit(f"{where} is beyond 64 bit")
+        raise TypeMismatch(f"{where} is beyond 64 bit")
     return int(given)
 
 
@@ -326,7 +330,7 @@ def _money(given: object, currency: str | None, kind: Node, where: str) -> Value
     if money is None or len(money.amount.as_tuple().digits) > EXACT.prec:
         raise _expected(where, kind, given, ' such as "9.99EUR"')
     if currency is not None and money.currency != currency:
-        raise Misfit(f"{where}: expected {currency}, not {money}")
+        raise TypeMismatch(f"{where}: expected {currency}, not {money}")
     return money
 
 

@@ -41,18 +41,18 @@ def statements(block: ast.Block) -> list[ast.Stmt]:
 
 
 def describe_branch_briefly(label: str) -> str:
-    """Describe a branch that `ways` yields, for a list that shows its line number separately."""
+    """Describe a branch that `branches_at` yields, for a list that shows its line number separately."""
     return _DESCRIPTIONS[label][0] if label in _DESCRIPTIONS else label
 
 
 def describe_branch(label: str, line: int) -> str:
-    """Describe a branch that `ways` yields, as in "the loop in line 36 with no iterations"."""
+    """Describe a branch that `branches_at` yields, as in "the loop in line 36 with no iterations"."""
     if label in _DESCRIPTIONS:
         return _DESCRIPTIONS[label][1].format(line)
     return f"the `{label}` in line {line}"
 
 
-def ways(node: ast.Stmt) -> Iterator[tuple[str, int]]:
+def branches_at(node: ast.Stmt) -> Iterator[tuple[str, int]]:
     """Yield the label and the source offset of each branch that a run can take at a statement.
 
     An implicit branch, such as the missing `else` of an `if`, has the offset of the statement.

@@ -17,7 +17,7 @@ from raftoral.lang import ast
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.diagnostics import Diagnostic, replace_fix
 from raftoral.lang.node import changed
-from raftoral.lang.source import QUIET, Source, Span, code_only
+from raftoral.lang.source import STRING_OR_COMMENT, Source, Span, code_only
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -49,7 +49,9 @@ def parseable(source: Source) -> Source:
 def _never_spans(text: str) -> Iterator[Span]:
     if "never" not in text:
         return
-    masked = QUIET.sub(lambda found: (" " if found[0][0] == "#" else '"') * len(found[0]), text)
+    masked = STRING_OR_COMMENT.sub(
+        lambda found: (" " if found[0][0] == "#" else '"') * len(found[0]), text
+    )
     is_name, depth = _POLICY_NAMED_NEVER.search(masked), 0
     for found in _NEVER.finditer(masked):
         if found["word"] is None:
@@ -130,7 +132,7 @@ def _arguments(text: str) -> tuple[str, str, str] | None:
 def _trimmed(text: str) -> str:
     """Strip surrounding whitespace, but keep the newline that ends a trailing comment."""
     text = text.strip()
-    last = [*QUIET.finditer(text)][-1:]
+    last = [*STRING_OR_COMMENT.finditer(text)][-1:]
     return text + "\n" * any(match[0][0] == "#" and match.end() == len(text) for match in last)
 
 

@@ -29,7 +29,7 @@ NEAR_MAX: Final = 400
 """The most candidates that an unknown name is compared with."""
 
 
-class Enough(Exception):
+class TooManyErrors(Exception):
     """Raised to stop checking when `DIAGNOSTICS_MAX` errors have been reported."""
 
 
@@ -126,7 +126,7 @@ class Diagnostics:
     def add(self, diagnostic: Diagnostic) -> None:
         """Add a diagnostic, unless one with the same code starts at the same offset.
 
-        Raises `Enough` after adding the last of `DIAGNOSTICS_MAX` errors, to stop the checker.
+        Raises `TooManyErrors` after adding the last of `DIAGNOSTICS_MAX` errors, to stop the checker.
         Warnings beyond that limit are dropped.
         """
         if isinstance(diagnostic.label, Suggestion) and not diagnostic.fixes:
@@ -142,7 +142,7 @@ class Diagnostics:
                 return
         self._by_location[key] = diagnostic
         if len(self._by_location) - min(self._warnings, DIAGNOSTICS_MAX) >= DIAGNOSTICS_MAX:
-            raise Enough
+            raise TooManyErrors
 
     def error(
         self,

@@ -15,7 +15,7 @@ ROUNDS_MAX: Final = 20
 """Fixing one error can reveal another, so fixes are applied in up to this many rounds."""
 
 
-def applied(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
+def apply_fixes(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
     """Apply fixes, skipping any that overlaps an earlier one. Returns the new text and the number applied."""
     accepted: list[tuple[int, int, str]] = []
     count = 0
@@ -34,7 +34,7 @@ def _overlap(edit: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
     return (edit[0] < other[1] and other[0] < edit[1]) or edit[0] == other[0]
 
 
-def mended(
+def apply_safe_fixes(
     source: Source, check: Callable[[Source], Iterable[Diagnostic]]
 ) -> tuple[Source, list[Diagnostic]]:
     """Apply all safe fixes. Returns the new source and the diagnostics that were fixed."""
@@ -44,7 +44,7 @@ def mended(
             diagnostic for diagnostic in check(source) if any(fix.safe for fix in diagnostic.fixes)
         ]
         safe = [next(fix for fix in diagnostic.fixes if fix.safe) for diagnostic in found]
-        text, count = applied(source.text, safe)
+        text, count = apply_fixes(source.text, safe)
         if not count:
             break
         fixed += found[:count]

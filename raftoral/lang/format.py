@@ -22,8 +22,8 @@ from lark import Token, Tree
 from lark.exceptions import UnexpectedInput
 
 from raftoral.lang import deprecated, grammar
-from raftoral.lang.diagnostics import Diagnostics, Enough
-from raftoral.lang.fixing import mended
+from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
+from raftoral.lang.fixing import apply_safe_fixes
 from raftoral.lang.layout import (
     Broken,
     Cat,
@@ -113,13 +113,13 @@ def modernized(source: Source) -> Source:
 
     def warnings(candidate: Source) -> Iterable[Diagnostic]:
         diagnostics = Diagnostics()
-        with suppress(Enough):
+        with suppress(TooManyErrors):
             file = parse(candidate, diagnostics, explain=False)
             if file is not None and not diagnostics.has_errors:
                 return deprecated.warnings(file, candidate)
         return ()
 
-    return mended(source, warnings)[0] if deprecated.may_contain(source) else source
+    return apply_safe_fixes(source, warnings)[0] if deprecated.may_contain(source) else source
 
 
 @functools.cache

@@ -53,7 +53,7 @@ def path_of(importer: str, written: str) -> str:
     return posixpath.normpath(posixpath.join(posixpath.dirname(importer), written))
 
 
-def gathered(source: Source, load: Callable[[str], Source | None]) -> Source:
+def bundle_imports(source: Source, load: Callable[[str], Source | None]) -> Source:
     """Bundle a source with all its transitive imports that ``load`` can find.
 
     Only the `import` lines are inspected. Missing or invalid files are reported later, by the compiler.

@@ -21,10 +21,10 @@ from raftoral.lang.check.functions import closed, order_of
 from raftoral.lang.check.nodes import numbered
 from raftoral.lang.check.program import Program
 from raftoral.lang.check.units import types_of
-from raftoral.lang.diagnostics import Diagnostics, Enough
-from raftoral.lang.evaluate.effects import Waiting
-from raftoral.lang.evaluate.expressions import Around
-from raftoral.lang.evaluate.frames import Meter, Shared, Sound
+from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
+from raftoral.lang.evaluate.effects import OpenCallback
+from raftoral.lang.evaluate.expressions import ExpressionContext
+from raftoral.lang.evaluate.frames import ErrorBoundary, Meter, Shared
 from raftoral.lang.evaluate.program import Compiler
 from raftoral.lang.parse import parse, parse_expression
 from raftoral.lang.render import render_all
@@ -131,7 +131,7 @@ class Inspector:
         if (key := (id(body), at)) not in self._visible:
             self._visible[key] = [
                 v
-                for v in body.scope.everything
+                for v in body.scope.variables
                 if (
                     0 <= v.first <= at <= v.last
                     or (v.role == "input" and body is not self.workflow)
@@ -170,7 +170,7 @@ class Inspector:
             raise UsageError(found)
         run, kind, slots = found
         meter = Meter(self.unit.fuel, frame[0].shared)
-        with Sound(meter):
+        with ErrorBoundary(meter):
             return Typed(run([meter, *values, *[None] * slots]), kind)
 
     def _compile(
@@ -182,7 +182,7 @@ class Inspector:
         checker.shapes, checker.self_fields = self.workflow.shapes, self.workflow.self_fields
         for v, is_present in zip(self._variables_in_scope(body, at), present, strict=True):
             checker.scope.declare(v.name, types.required(v.type) if is_present else v.type, "input")
-        with suppress(Enough):
+        with suppress(TooManyErrors):
             if (tree := parse_expression(Source("", text), diagnostics)) is not None:
                 kind, ir = (
                     (wanted, checker.value(tree, wanted, "the value"))
@@ -204,9 +204,9 @@ class Inspector:
         ]
         records, enums = types_of(self.workflow, decoded)
         compiler = Compiler(self.unit)
-        compiler.around = Around(Decoder(dict(records), dict(enums), strict=False))
+        compiler.context = ExpressionContext(Decoder(dict(records), dict(enums), strict=False))
         compiler.functions_of(called)
-        return compiler.expr(numbered(ir, numbers)), kind, len(checker.scope.everything)
+        return compiler.expr(numbered(ir, numbers)), kind, len(checker.scope.variables)
 
     def names(self) -> list[str]:
         """Return the names other than variables that an expression can use: functions, constants, types and cases."""
@@ -221,7 +221,7 @@ class Inspector:
         """Yield the fields or items of a value, each with its name, key or index."""
         value, kind, known = whole.value, types.required(whole.type), self._definitions.known
         fields: Mapping[str, Field] = {}
-        if isinstance(value, Waiting):
+        if isinstance(value, OpenCallback):
             value, kind = {"token": value.pending.token}, types.JSON
         elif isinstance(value, WorkflowFailed):
             fields = known.errors[value.name].fields if value.name in known.errors else {}
@@ -262,7 +262,7 @@ class Inspector:
             )
         elif isinstance(value, list):
             yield from self._bracketed("[", whole, "]")
-        elif isinstance(value, dict | Waiting):
+        elif isinstance(value, dict | OpenCallback):
             yield from self._bracketed("{", whole, "}")
         else:
             yield _simple(value)
@@ -289,7 +289,7 @@ _EMPTY = '\nworkflow no.workflow version 1 () { log "" }\n'
 
 def _checked(source: Source, load: Load) -> Program:
     program, diagnostics = Program(load), Diagnostics()
-    with suppress(Enough):
+    with suppress(TooManyErrors):
         if (tree := parse(source, diagnostics)) is not None:
             program.check(tree, source, diagnostics)
     if diagnostics.has_errors:

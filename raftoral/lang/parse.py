@@ -43,12 +43,12 @@ def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> 
     """Return the syntax tree, or None on a syntax error. The error may go unreported if ``explain`` is false."""
     tree = cast("ast.File | None", _parse_rule(source, diagnostics, "start"))
     if tree is None and explain and bounded(source, diagnostics):
-        for diagnostic in explained(source).reports:
+        for diagnostic in diagnose_syntax(source).reports:
             diagnostics.add(diagnostic)
     return tree
 
 
-def explained(
+def diagnose_syntax(
     source: Source,
     judge: Callable[[str], set[int] | None] | None = None,
     refuted: Collection[int] = (),

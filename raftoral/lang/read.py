@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.lang import deprecated
 from raftoral.lang.check.program import Program
-from raftoral.lang.diagnostics import Diagnostic, Diagnostics, Enough
+from raftoral.lang.diagnostics import Diagnostic, Diagnostics, TooManyErrors
 from raftoral.lang.node import changed, node
-from raftoral.lang.parse import bounded, explained, parse
+from raftoral.lang.parse import bounded, diagnose_syntax, parse
 from raftoral.lang.source import Source
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def read(source: Source, load: Callable[[str], Source | None] | None = None) -> 
         return result
     reports = _ErrorRecovery(source, load, result).reports()
     improved = Diagnostics()
-    with suppress(Enough):
+    with suppress(TooManyErrors):
         for diagnostic in reports:
             improved.add(diagnostic)
     return changed(result, diagnostics=improved)
@@ -131,12 +131,12 @@ class _ErrorRecovery:
         """Return one diagnostic per root cause."""
         from raftoral.lang.recovery.behind import independent, refuted
 
-        syntax = explained(self._source, self._error_lines)
+        syntax = diagnose_syntax(self._source, self._error_lines)
         if not syntax.reports:
             return self._improved(self._source, self._original)
         repaired, errors = self._errors_after_repair(syntax.text)
         if lines := refuted(syntax.guesses(), repaired, errors):
-            syntax = explained(self._source, self._error_lines, lines)
+            syntax = diagnose_syntax(self._source, self._error_lines, lines)
             repaired, errors = self._errors_after_repair(syntax.text)
         return [*syntax.reports, *independent(syntax.guesses(), self._source, repaired, errors)]
 
@@ -156,7 +156,7 @@ def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read
 def _checked(source: Source, program: Program) -> Read:
     diagnostics = Diagnostics()
     file = None
-    with suppress(Enough):
+    with suppress(TooManyErrors):
         file = parse(source, diagnostics, explain=False)
         if file is not None:
             for diagnostic in deprecated.warnings(file, source):

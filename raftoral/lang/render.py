@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.lang.diagnostics import Diagnostic, Fix, Label
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -57,7 +57,7 @@ def render(diagnostic: Diagnostic, source: Source) -> str:
         out.append(blank)
     out += [f"{' ' * gutter} = help: {words}" for words in help_]
     out += [f"{' ' * gutter} = note: {words}" for words in diagnostic.notes]
-    return "\n".join(map(harmless, out))
+    return "\n".join(map(sanitize, out))
 
 
 def _corrected(diagnostic: Diagnostic, source: Source) -> list[str]:
@@ -70,7 +70,7 @@ def _corrected(diagnostic: Diagnostic, source: Source) -> list[str]:
     for number in numbers[:_LINES_MAX]:
         line_edits = tuple(edit for edit in edits if source.place(edit.span.start)[0] == number)
         count = 1 + sum(edit.text.count("\n") for edit in line_edits)
-        lines = applied(source.text, [Fix("", line_edits)])[0].split("\n")[number - 1 :][:count]
+        lines = apply_fixes(source.text, [Fix("", line_edits)])[0].split("\n")[number - 1 :][:count]
         lines = [line.strip() for line in lines]
         if max(map(len, lines)) <= _LINE_MAX:
             words = "write " + ", and on the next line ".join(f"`{line}`" for line in lines)
@@ -82,7 +82,7 @@ def _corrected(diagnostic: Diagnostic, source: Source) -> list[str]:
     return shown + [f"and the same in {extra} more lines"] * (extra > 0)
 
 
-def harmless(line: str) -> str:
+def sanitize(line: str) -> str:
     """Replace unprintable characters one for one, so that a terminal cannot interpret them as escapes."""
     return "".join(c if c.isprintable() or c == "\t" else "\ufffd" for c in line)
 

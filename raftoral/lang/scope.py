@@ -63,7 +63,7 @@ class Scope:
     branch: int = 0
     blocks: list[dict[str, Variable]] = field(default_factory=lambda: [{}])
     declared_later: list[frozenset[str]] = field(default_factory=lambda: [frozenset()])
-    everything: list[Variable] = field(default_factory=list)
+    variables: list[Variable] = field(default_factory=list)
 
     def find(self, name: str) -> Variable | None:
         """Return the variable called ``name``, or None."""
@@ -89,8 +89,8 @@ class Scope:
                 "choose another name",
                 labels=(Label(before.name.span, "declared here"),),
             )
-        variable = Variable(name, kind, len(self.everything) + 1, role, self.branch)
-        self.everything.append(variable)
+        variable = Variable(name, kind, len(self.variables) + 1, role, self.branch)
+        self.variables.append(variable)
         if name.text != "_":
             self.blocks[-1][name.text] = variable
         return variable
@@ -98,8 +98,8 @@ class Scope:
     def hidden(self, kind: Type) -> int:
         """Allocate an unnamed slot for the evaluator, and return its number."""
         unnamed = ast.Ident(Span(0, 0), "")
-        variable = Variable(unnamed, kind, len(self.everything) + 1, "loop", used=True)
-        self.everything.append(variable)
+        variable = Variable(unnamed, kind, len(self.variables) + 1, "loop", used=True)
+        self.variables.append(variable)
         return variable.slot
 
     def names(self) -> list[str]:
@@ -112,9 +112,7 @@ class Scope:
             message = f"`{name}` is used before it is declared"
             self.diagnostics.error("RWF0202", message, span, "declared further down")
             return
-        for expired in [variable for variable in self.everything if variable.name.text == name][
-            -1:
-        ]:
+        for expired in [variable for variable in self.variables if variable.name.text == name][-1:]:
             inside = Label(expired.name.span, "declared here, in a block that has ended")
             self.diagnostics.error(
                 "RWF0201",

@@ -72,7 +72,7 @@ class Source:
         return self if text == self.text else Source(self.path, text)
 
 
-QUIET: Final = re.compile(
+STRING_OR_COMMENT: Final = re.compile(
     r'"""[\s\S]*?(?:"""|\Z)|"(?!"")(?:\\.|\{(?:[^{}"\n]|"(?:\\.|[^"\\\n{}])*+")*+\}|[^"\\\n])*+"?|#[^\n]*'
 )
 """Matches a comment or a string, including an unterminated string."""
@@ -80,4 +80,4 @@ QUIET: Final = re.compile(
 
 def code_only(text: str) -> str:
     """Return ``text`` with strings and comments replaced by spaces, so that only code remains."""
-    return QUIET.sub(lambda found: re.sub(".", " ", found[0]), text)
+    return STRING_OR_COMMENT.sub(lambda found: re.sub(".", " ", found[0]), text)

@@ -19,14 +19,14 @@ from pygls.uris import to_fs_path
 
 from raftoral.lang.diagnostics import Diagnostics, Edit, Fix
 from raftoral.lang.editor.completion import Document
-from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, painted
+from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, classify_tokens
 from raftoral.lang.editor.signature_help import signatures
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.format import format_source, modernized
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from raftoral.lang.symbols import outline
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -68,13 +68,13 @@ class _OpenDocument:
     def __init__(self, path: Path, text: str, units: Callable[[str], int]) -> None:
         self.units = units
         self.raw = text
-        self.current = Document(str(path), text, beside(path))
+        self.current = Document(str(path), text, import_loader(path))
         self.last_parsed = self.current
 
     def change(self, path: Path, text: str) -> None:
         """Replace the document's text."""
         self.raw = text
-        self.current = Document(str(path), text, beside(path))
+        self.current = Document(str(path), text, import_loader(path))
         if self.current.index is not None:
             self.last_parsed = self.current
 
@@ -106,7 +106,7 @@ class _OpenDocument:
         text = self.current.source.text
         found: list[int] = []
         column = last = at = 0
-        for token in painted(text, self.current.index) if self.current.readable else ():
+        for token in classify_tokens(text, self.current.index) if self.current.readable else ():
             between = text[at : token.start]
             lines = between.count("\n")
             column = (0 if lines else column) + self.units(between[between.rfind("\n") + 1 :])
@@ -231,7 +231,7 @@ def _register_navigation(server: Server) -> None:
                 kind=_KINDS.get(one.kind, lsp.CompletionItemKind.Variable),
                 detail=one.about or None,
             )
-            for one in text.current.offers(offset, text.last_parsed)
+            for one in text.current.completions(offset, text.last_parsed)
         ]
 
     @server.feature(
@@ -345,9 +345,9 @@ def _register_edits(server: Server) -> None:
 
 def _check_rename(text: _OpenDocument, fix: Fix, name: str) -> None:
     """Reject a rename that would increase the number of errors in the document."""
-    new, _ = applied(text.current.source.text, [fix])
+    new, _ = apply_fixes(text.current.source.text, [fix])
     path = Path(text.current.source.path)
-    found = read(Source(str(path), new).clean(), beside(path)).diagnostics.all()
+    found = read(Source(str(path), new).clean(), import_loader(path)).diagnostics.all()
     before = sum(d.severity == "error" for d in text.current.read.diagnostics.all())
     errors = [d for d in found if d.severity == "error"]
     if len(errors) > before:

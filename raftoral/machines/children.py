@@ -97,7 +97,7 @@ def _end_command(parent: Parent, run_id: RunId, ok: bool, value: bytes) -> Comma
     )
 
 
-def refusal(begin: Begin, failure: Failure) -> Command | None:
+def start_rejected(begin: Begin, failure: Failure) -> Command | None:
     """Return the command that reports a permanently rejected start to the parent; None if no parent awaits it."""
     parent = parent_of(begin.parent)
     if parent is None or not parent.awaited:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.codec import trimmed, unpack_record
 from raftoral.formats import NEEDS, OLDEST
 from raftoral.ids import (
-    NOBODY,
+    NO_NODE,
     Epoch,
     GroupId,
     Index,
@@ -88,7 +88,7 @@ class StartRun(Command):
     parent: bytes = b""
     search: list[str] = field(default_factory=list)
     request: str = ""
-    owner: NodeId = NOBODY
+    owner: NodeId = NO_NODE
     retention: Millis = RETENTION_MS
     id_retention: Millis = ID_RETENTION_MS
     queue: str = ""
@@ -658,7 +658,7 @@ class AddNode(Command):
     name: str
     address: str
     http: str
-    replaces: NodeId = NOBODY
+    replaces: NodeId = NO_NODE
     in_memory: bool = False
 
 
@@ -707,7 +707,7 @@ class Placed(Command):
 class MoveMember(Command):
     """Move a replica of ``group`` from node ``out`` to node ``into``, to balance the cluster.
 
-    If one of the two is `NOBODY`, the group grows or shrinks towards the cluster's number of replicas.
+    If one of the two is `NO_NODE`, the group grows or shrinks towards the cluster's number of replicas.
     """
 
     tag = "movemember"
@@ -796,7 +796,7 @@ class DeployAll(Command):
 
 @command
 class SetStanding(Command):
-    """Activate, retire or remove a version; see `raftoral.registry.catalog.stand`."""
+    """Activate, retire or remove a version; see `raftoral.registry.catalog.set_state`."""
 
     tag = "standing"
     name: str

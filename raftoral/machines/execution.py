@@ -184,7 +184,7 @@ def _apply_atomically(
     overlay = Overlay(context.txn)
     nested = CommandContext(overlay, context.index, context.now, [], context.origin)
     result = handler(nested, command)
-    overlay.pour(context.txn)
+    overlay.copy_to(context.txn)
     context.events += nested.events
     return result
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, assert_never
 
 from raftoral.codec import bare, pack
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
-from raftoral.ids import NOBODY, Epoch, Millis, Position
+from raftoral.ids import NO_NODE, Epoch, Millis, Position
 from raftoral.machines import (
     callbacks,
     children,
@@ -203,10 +203,10 @@ def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: 
     kept_times = [times[position] for position in cut.kept]
     if thorough:
         scheduled_runs.notify_live(context, next_run)
-        if not cut.takes_back:
+        if not cut.retries_compensations:
             _renew_limits(context, events, kept_times)
     rebuild(context, next_run, events)
-    if cut.takes_back:
+    if cut.retries_compensations:
         events.append(history.CompensationsRetried())
         kept_times.append(context.now)
     if next_run.queue:
@@ -284,7 +284,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         input_hash,
         command.catalog_index,
         RUNNING,
-        NOBODY,
+        NO_NODE,
         Epoch(context.index),
         Position(0),
         0,

@@ -72,7 +72,7 @@ def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Resu
         return ["ok", "asked"]
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
-    if queued_runs.waits(run):
+    if queued_runs.is_waiting(run):
         _release(context, _unpark(context, run))  # Otherwise it could not end before its turn.
         run = get_run(context, run.id)
     append_arrival(context, run, without_fault(context, run)._replace(cancel_asked=True), event)
@@ -154,7 +154,7 @@ def pause(context: CommandContext, command: commands.Pause) -> Result:
 def _pause(context: CommandContext, run: Run, command: commands.Pause) -> Result:
     check_live(run)
     separate = command.separate and bool(run.queue)
-    withdraws = separate and queued_runs.waits(run)
+    withdraws = separate and queued_runs.is_waiting(run)
     if run.paused is not None and not withdraws:
         return ["ok", PAUSED]
     reason = check_reason(command.reason)
@@ -233,7 +233,7 @@ def grant(context: CommandContext, command: commands.Grant) -> Result:
         # A late duplicate of the request may have reached the queue after the run left it.
         queued_runs.release(context, run, command.session)
         return ["ok", "returned"]
-    return ["ok", _release(context, run) if queued_runs.waits(run) else run.status]
+    return ["ok", _release(context, run) if queued_runs.is_waiting(run) else run.status]
 
 
 def _apply_once(

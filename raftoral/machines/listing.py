@@ -1,7 +1,7 @@
 """List a group's runs by filter, newest first, and count them.
 
 A list is read from the narrowest applicable index. An index can contain runs that do not match, so the caller
-must check each run with `Filter.fits`.
+must check each run with `Filter.matches`.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class Filter:
     started_before: int | None = None
     cells: dict[str, bytes] = field(default_factory=dict)
     where: str = ""
-    """An expression for `raftoral.runtime.visibility.filters`. It needs a run's view, so `fits` ignores it."""
+    """An expression for `raftoral.runtime.visibility.filters`. It needs a run's view, so `matches` ignores it."""
 
-    def fits(self, reader: Reader, run: Run) -> bool:
+    def matches(self, reader: Reader, run: Run) -> bool:
         """Return whether a run matches."""
         return (
             self.status in (None, run.status)
@@ -90,7 +90,7 @@ def newest_first(
     """Yield the candidate runs for a filter, most recently started first.
 
     ``before`` is a paging cursor, ``(started_at, run id)``: only runs that sort before it are yielded. It need
-    not name a run of this group. The caller checks each run with `Filter.fits`, and may pause between runs.
+    not name a run of this group. The caller checks each run with `Filter.matches`, and may pause between runs.
     """
     return runs_in(reader, wanted.range(), before)
 

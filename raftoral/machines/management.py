@@ -45,7 +45,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST, supports
-from raftoral.ids import MANAGEMENT, NOBODY, SLOTS, GroupId, Index, Millis, NodeId
+from raftoral.ids import MANAGEMENT, NO_NODE, SLOTS, GroupId, Index, Millis, NodeId
 from raftoral.machines import commands, encryption_keys, tokens
 from raftoral.machines.base import Unreadable
 from raftoral.registry import catalog
@@ -139,7 +139,7 @@ def replicas(reader: Reader) -> int:
     return int.from_bytes(reader.get(REPLICAS) or b"", "big") or commands.REPLICAS
 
 
-def size_kept(reader: Reader, group: GroupId) -> int:
+def refill_size(reader: Reader, group: GroupId) -> int:
     """Return the size up to which a group's vacancies are filled immediately: the size that it already had.
 
     Growth beyond that is left to the planner, which copies only a few groups at a time.
@@ -147,12 +147,12 @@ def size_kept(reader: Reader, group: GroupId) -> int:
     wanted = replicas(reader)
     if wanted == commands.REPLICAS:
         return wanted
-    return min(wanted, max(commands.REPLICAS, len(voters_told(reader, group))))
+    return min(wanted, max(commands.REPLICAS, len(reported_voters(reader, group))))
 
 
 def incoming(reader: Reader, group: GroupId) -> NodeId:
-    """Return the node that is being added to a group and does not vote yet; `NOBODY` if there is none."""
-    return next(iter(_members_of(reader, b"i/", group)), NOBODY)
+    """Return the node that is being added to a group and does not vote yet; `NO_NODE` if there is none."""
+    return next(iter(_members_of(reader, b"i/", group)), NO_NODE)
 
 
 def nodes(reader: Reader) -> Iterator[Node]:
@@ -243,7 +243,7 @@ def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
     return Index(index), [NodeId(each) for each in members]
 
 
-def voters_told(reader: Reader, group: GroupId) -> list[NodeId]:
+def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     """Return an execution group's current and imminent voters, according to group 0."""
     reported = placed(reader, group)
     if reported is None:
@@ -252,7 +252,7 @@ def voters_told(reader: Reader, group: GroupId) -> list[NodeId]:
     return [each for each in reported[1] if each not in learner_ids]
 
 
-def resting(reader: Reader) -> list[GroupId]:
+def stable_groups(reader: Reader) -> list[GroupId]:
     """Return the groups whose reported members equal their target members."""
     by_group = learners(reader)
     return [
@@ -322,13 +322,13 @@ def _fill_vacancies(
 ) -> dict[GroupId, list[NodeId]]:
     """Fill vacancies from ``candidates``, preferring the node with the fewest replicas, then the lowest id.
 
-    Groups are filled up to ``size``, by default up to `size_kept`.
+    Groups are filled up to ``size``, by default up to `refill_size`.
     """
     load = Counter(each for members in targets.values() for each in members)
     filled = {}
     for group, members in targets.items():
         filled[group] = members = list(members)
-        while len(members) < (size or size_kept(reader, group)):
+        while len(members) < (size or refill_size(reader, group)):
             free = [
                 each
                 for each in candidates
@@ -599,7 +599,7 @@ def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
     for group, members in targets.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
         _put_moved_out(txn, group, [each for each in moved_out(txn, group) if each not in members])
-        if incoming(txn, group) not in (NOBODY, *members):
+        if incoming(txn, group) not in (NO_NODE, *members):
             txn.delete(b"i/" + group.to_bytes(4, "big"))
 
 
@@ -645,12 +645,14 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
         and move.into not in members
         and may_enter(txn, move.group, move.into)
     )
-    is_changing = move.group not in resting(txn) and move.into not in moved_out(txn, move.group)
+    is_changing = move.group not in stable_groups(txn) and move.into not in moved_out(
+        txn, move.group
+    )
     may_leave = move.out in members if move.out else may_grow(txn, members)
     may_join = free if move.into else may_shrink(txn, members)
     if not may_leave or not may_join or is_changing:
         return ["refused", "stale", f"group {move.group} has changed, or is changing"], ()
-    after = [each for each in (*members, move.into) if each not in (move.out, NOBODY)]
+    after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]
     _put_groups(txn, {move.group: after})
     if move.out:
         _put_moved_out(txn, move.group, [*moved_out(txn, move.group), move.out])
@@ -821,5 +823,5 @@ def _set_standing(
     new = catalog.Standing(
         state, now, command.by, command.note, command.percent, limit=command.limit or ()
     )
-    refusal = catalog.stand(txn, command.name, command.version, new)
+    refusal = catalog.set_state(txn, command.name, command.version, new)
     return (["refused", "definition_refused", refusal] if refusal else ["ok"]), ()

@@ -43,7 +43,7 @@ class Begin:
     """A message that starts a run. The leader completes it from the definition and sends it as a `StartRun`.
 
     ``version`` 0 means the newest. ``input`` is a packed list (positional) or map (by name). A start that is
-    rejected permanently is reported to ``parent`` (`children.refusal`). ``then`` is what to do once the run is
+    rejected permanently is reported to ``parent`` (`children.start_rejected`). ``then`` is what to do once the run is
     known to have started: nothing, `CANCEL` or `TERMINATE`. ``policy`` and ``restored`` are as in `StartRun`.
     """
 

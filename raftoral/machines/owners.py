@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
-from raftoral.ids import NOBODY, SLOTS, Epoch, Millis, NodeId
+from raftoral.ids import NO_NODE, SLOTS, Epoch, Millis, NodeId
 from raftoral.machines import keyspace, runs
 from raftoral.machines.events import OwnerChanged, Regenerated
 from raftoral.machines.lifecycle import status_of, without_fault
@@ -70,7 +70,7 @@ def own_slots(context: CommandContext, command: commands.OwnSlots) -> Result:
 
 def publish(context: CommandContext, command: commands.Publish) -> Result:
     """Mark a member as up, and assign it the parked runs that have no owner."""
-    if command.node == NOBODY:
+    if command.node == NO_NODE:
         raise UsageError("node 0 is nobody")
     members = runs.members(context.txn)
     if members.get(command.node) == (command.incarnation, True):
@@ -98,7 +98,7 @@ def publish(context: CommandContext, command: commands.Publish) -> Result:
 
 def take_over(context: CommandContext, command: commands.TakeOver) -> Result:
     """Mark a member as down, and spread a batch of its runs over the members that are up."""
-    if command.lost == NOBODY:
+    if command.lost == NO_NODE:
         raise UsageError("node 0 is nobody")
     members = runs.members(context.txn)
     if command.lost in members:
@@ -214,7 +214,7 @@ def _assign(
     lost: bool = False,
     on_purpose: bool = False,
 ) -> None:
-    """Assign a run to ``owner`` under a new epoch. `NOBODY` parks it with ``reason``.
+    """Assign a run to ``owner`` under a new epoch. `NO_NODE` parks it with ``reason``.
 
     ``lost`` means that the previous owner's attempts in flight are lost.
     """
@@ -236,7 +236,7 @@ def _assign(
         planned=tuple(at for at in planned if at in loss_times),
     )
     runs.put(context.txn, new, run)
-    context.events.append(OwnerChanged(new, run.owner if run.owner != owner else NOBODY))
+    context.events.append(OwnerChanged(new, run.owner if run.owner != owner else NO_NODE))
 
 
 def _store_members(txn: Transaction, members: dict[NodeId, tuple[str, bool]]) -> None:

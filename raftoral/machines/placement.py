@@ -9,7 +9,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-from raftoral.ids import NOBODY, SLOTS, NodeId
+from raftoral.ids import NO_NODE, SLOTS, NodeId
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -24,11 +24,11 @@ def slot_of(run_id: str) -> int:
 
 
 def home_of(run_id: RunId, nodes: Iterable[NodeId]) -> NodeId:
-    """Return the node among ``nodes`` that should own the run; `NOBODY` if there are none.
+    """Return the node among ``nodes`` that should own the run; `NO_NODE` if there are none.
 
     When a node leaves, only its own runs are reassigned.
     """
-    best, home = b"", NOBODY
+    best, home = b"", NO_NODE
     for node in sorted(nodes):
         weight = blake2b(f"{node}/{run_id}".encode(), digest_size=8).digest()
         if weight > best:

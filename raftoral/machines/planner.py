@@ -14,7 +14,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftoral.ids import NOBODY
+from raftoral.ids import NO_NODE
 from raftoral.machines import management
 from raftoral.machines.commands import MoveMember
 
@@ -49,7 +49,9 @@ def next_move(
         return Plan(None, f"nothing moves while node {leaving[0]} leaves")
     targets = management.groups(reader)
     stable = [
-        each for each in management.resting(reader) if management.incoming(reader, each) not in up
+        each
+        for each in management.stable_groups(reader)
+        if management.incoming(reader, each) not in up
     ]
     changing = sorted(targets.keys() - {*stable})
     for group in changing:
@@ -135,10 +137,10 @@ class _MoveFinder:
             if management.may_shrink(self._reader, members):
                 # Remove an unresponsive member first: removing another could leave no spare voter.
                 *_, out = max(
-                    (each not in up, self._zone_gain(group, each, NOBODY), self._load[each], each)
+                    (each not in up, self._zone_gain(group, each, NO_NODE), self._load[each], each)
                     for each in members
                 )
-                return Plan(MoveMember(group, out, NOBODY), why)
+                return Plan(MoveMember(group, out, NO_NODE), why)
             if management.may_grow(self._reader, members):
                 candidates = [
                     (-self._zone_count([*members, each]), self._load[each], each)
@@ -146,7 +148,7 @@ class _MoveFinder:
                     if each in up and self._can_add(group, each)
                 ]
                 if candidates:
-                    return Plan(MoveMember(group, NOBODY, min(candidates)[-1]), why)
+                    return Plan(MoveMember(group, NO_NODE, min(candidates)[-1]), why)
         return None
 
     def replace_unresponsive(self) -> Plan | None:

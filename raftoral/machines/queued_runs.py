@@ -14,7 +14,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from raftoral.ids import NOBODY
+from raftoral.ids import NO_NODE
 from raftoral.machines import outbox, runs
 from raftoral.machines.commands import AskPermits, Grant, Resume, decode
 from raftoral.machines.outbox import Say
@@ -34,7 +34,7 @@ def request_permit(context: CommandContext, run: Run, queue: str, key: str, prio
     suffix = f" {run.length}" if run.needs_permit else ""  # One entry may request several times.
     name = f"R{blake2b(f'{run.id} {context.index}{suffix}'.encode(), digest_size=16).hexdigest()}"
     command = AskPermits(
-        NOBODY, name, 1, [], [1], [queue], [key], [priority], [context.now], run_id=run.id
+        NO_NODE, name, 1, [], [1], [queue], [key], [priority], [context.now], run_id=run.id
     )
     outbox.post(context, Say(queue, command.encode()))
     return run._replace(queue=(name, queue, key, priority))
@@ -45,7 +45,7 @@ def reason_of(run: Run) -> str:
     return f"{REASON}{run.queue[1]}"
 
 
-def waits(run: Run) -> bool:
+def is_waiting(run: Run) -> bool:
     """Return whether a run waits in its queue."""
     return bool(run.queue) and not run.user_paused and run.paused == reason_of(run)
 
@@ -57,7 +57,7 @@ def is_withdrawn(run: Run) -> bool:
 
 def lacks_permit(run: Run) -> bool:
     """Return whether the run still lacks its queue's permit, so that none of its code may take effect."""
-    return run.needs_permit or waits(run)
+    return run.needs_permit or is_waiting(run)
 
 
 def as_grant(message: bytes) -> bytes:
@@ -82,4 +82,4 @@ def release(context: CommandContext, run: Run, session: str = "") -> None:
     """Release a queued run's position or permit, or that of its earlier ``session``."""
     if run.queue:
         name, queue = session or run.queue[0], run.queue[1]
-        outbox.post(context, Say(queue, AskPermits(NOBODY, name, 2, ended=[name]).encode()))
+        outbox.post(context, Say(queue, AskPermits(NO_NODE, name, 2, ended=[name]).encode()))

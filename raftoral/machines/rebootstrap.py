@@ -47,7 +47,7 @@ _KEPT: Final = (
 """Tokens are not kept: some may have been revoked after the state was saved."""
 
 
-def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
+def reset_topology(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
     """Turn group 0's state into that of a new ``cluster`` with one node; return that node's id.
 
     ``index`` is the state's last applied index. All previous nodes are marked as having left.
@@ -68,7 +68,7 @@ def refound(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
     return NodeId(node)
 
 
-def ask_again(context: CommandContext) -> None:
+def reconcile(context: CommandContext) -> None:
     """Reconcile an execution group with other groups whose states were saved at different times.
 
     Another group may have lost messages that it had acknowledged, or may be ahead of this one. So every run and

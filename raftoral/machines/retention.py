@@ -34,7 +34,7 @@ def age(context: CommandContext) -> Millis:
     return Millis(last_age + min(context.now - at, AGEING_MAX))
 
 
-def waits(reader: Reader) -> bool:
+def has_expiring(reader: Reader) -> bool:
     """Return whether anything is waiting to expire. If not, a `Forget` would do nothing."""
     prefixes = (keyspace.REMOVABLE, keyspace.FREE_IDS, keyspace.STARTED_BY, keyspace.MIGRATED)
     return reader.get(keyspace.PARTIAL_DELETE) is not None or any(
@@ -42,7 +42,7 @@ def waits(reader: Reader) -> bool:
     )
 
 
-def lacks_settings(reader: Reader) -> bool:
+def lacks_retention(reader: Reader) -> bool:
     """Return whether any migrated run still needs `retain`. `Forget` must not be proposed until none does."""
     return any(True for _ in reader.scan(keyspace.MIGRATED))
 

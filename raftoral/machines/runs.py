@@ -415,7 +415,7 @@ def oldest_update(reader: Reader, run_id: RunId, name: str) -> tuple[str, Value]
     return oldest_mail(reader, run_id, name, b"u")
 
 
-def last_ids(reader: Reader, id_prefix: str) -> Iterator[RunId]:
+def ids_descending(reader: Reader, id_prefix: str) -> Iterator[RunId]:
     """Yield the run ids that start with ``id_prefix``, in descending order, skipping children."""
     prefix, start = keyspace.run_prefix(id_prefix)[:-1], b""
     while found := next(reader.scan(prefix, start, reverse=True), None):

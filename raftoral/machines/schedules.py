@@ -121,7 +121,7 @@ class Schedule:
         return self.next_at if self.next_at and self.paused is None else None
 
     @property
-    def behind(self) -> list[Millis]:
+    def backlog(self) -> list[Millis]:
         """Return the missed times whose runs have not started yet, oldest first."""
         first_has_started = bool(self.missed) and run_id_of(self.id, self.missed[0]) == self.current
         return self.missed[first_has_started:]
@@ -180,7 +180,7 @@ def pause(context: CommandContext, command: commands.PauseSchedule) -> Result:
     def change() -> Result:
         if existing.paused is None:
             reason = check_reason(command.reason)
-            new = _count_skipped(existing, len(existing.behind) + bool(existing.waiting))
+            new = _count_skipped(existing, len(existing.backlog) + bool(existing.waiting))
             _store(context, replace(new, paused=reason, waiting=NEVER, missed=[]), existing)
         return ["ok", "paused"]
 
@@ -307,8 +307,8 @@ def run_ended(context: CommandContext, command: commands.ScheduledEnded) -> Resu
         if existing.current:
             return ["ok", "told"]
     spec = existing.plan
-    missed = [at for at in existing.behind if not _is_too_late(context, spec, at)]
-    new = _count_skipped(existing, len(existing.behind) - len(missed))
+    missed = [at for at in existing.backlog if not _is_too_late(context, spec, at)]
+    new = _count_skipped(existing, len(existing.backlog) - len(missed))
     new = replace(new, current="", begun=0, missed=missed)
     _store(context, new if _is_busy(context, new) else _start_next(context, new), existing)
     return ["ok", "told"]

@@ -147,7 +147,7 @@ class OwnerEnvironment(Protocol):
         """Return the group's clock."""
         ...
 
-    def chance(self, below: int) -> int:
+    def random_below(self, below: int) -> int:
         """Return a random number from 0 to ``below`` - 1."""
         ...
 
@@ -584,13 +584,13 @@ class RunOwner:
         except (InvalidInput, LimitExceeded) as error:
             self._parts[key] = error
             return
-        refusal = self.no_room(len(event))
+        refusal = self.capacity_error(len(event))
         if refusal is None:
             self._add_answer(key, event)
         else:
             self._parts[key] = refusal
 
-    def no_room(self, size: int = 0) -> LimitExceeded | None:
+    def capacity_error(self, size: int = 0) -> LimitExceeded | None:
         """Return an error if the history cannot hold another part with an event of ``size`` bytes, else None."""
         events, size = self.run.length + len(self._answers), size + self.run.size
         if self._answers:
@@ -776,9 +776,9 @@ class RunOwner:
             if (
                 isinstance(wait, ComputeWait)
                 and wait.effect.options.once
-                and wait.asked != wait.attempt
+                and wait.claimed_attempt != wait.attempt
                 and not wait.cancelling
-                and self.answered(wait.path, wait.call) is None
+                and self.reused_answer(wait.path, wait.call) is None
             ):
                 return restored_runs.reason(wait.effect.call.activity, wait.path)
         return ""
@@ -850,7 +850,7 @@ class RunOwner:
         """Count the attempts of a step that never finished because their owner was lost."""
         if not self._lost_owners() or wait.effect.options.once:
             return
-        position = wait.begun if self.is_limited(wait) else wait.since
+        position = wait.claimed_at if self.is_limited(wait) else wait.since
         if position is None:
             return  # The step has only waited in its queue.
         requested_at = runs.settled_at(self._env.reader, self.run, position)
@@ -1016,13 +1016,13 @@ class RunOwner:
         """Return the group's clock."""
         return self._env.now()
 
-    def chance(self, below: int) -> int:
+    def random_below(self, below: int) -> int:
         """Return a random number from 0 to ``below`` - 1."""
-        return self._env.chance(below)
+        return self._env.random_below(below)
 
     def token(self, path: str) -> str:
         """Return a new, unguessable token for the callback at ``path``."""
-        secret = self.chance(1 << (8 * callbacks.SECRET_BYTES))
+        secret = self.random_below(1 << (8 * callbacks.SECRET_BYTES))
         data = secret.to_bytes(callbacks.SECRET_BYTES, "big")
         return callbacks.Token(self.run.id, self.run.generation, path, data).encode()
 
@@ -1045,7 +1045,7 @@ class RunOwner:
         assert found is not None, "a callback that is waited for was opened"
         return found.beaten_at
 
-    def under_way(self, path: str) -> bool:
+    def is_in_flight(self, path: str) -> bool:
         """Return whether an attempt of the step is running on this node."""
         return path in self._attempts
 
@@ -1101,7 +1101,7 @@ class RunOwner:
         """Return the settled parts of a step, including those from before the run was retried."""
         tries = wait.attempt - wait.lost - wait.forgiven
         if not (wait.parts or self.run.retried):
-            return Memory(None, self.no_room(), tries)
+            return Memory(None, self.capacity_error(), tries)
         reader = self._env.reader
         parts = {
             part: event
@@ -1112,9 +1112,9 @@ class RunOwner:
             parts[part] = runs.event(reader, self.run, position)
         if self.decrypted is not None:
             parts = {part: self.decrypted.event(data) for part, data in parts.items()}
-        return Memory(parts, self.no_room(), tries)
+        return Memory(parts, self.capacity_error(), tries)
 
-    def answered(self, path: str, call: bytes) -> Event | None:
+    def reused_answer(self, path: str, call: bytes) -> Event | None:
         """Return the step's answer from before the run was retried, or None if there is none to reuse."""
         if not self.run.retried:
             return None

@@ -33,16 +33,16 @@ from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
     ComputeWait,
-    NoteWait,
     SignalWait,
     TimerWait,
     TokenWait,
     UpdateWait,
+    ValueWait,
     Wait,
     due_after,
     is_compensation,
-    note_kind,
     timer_due,
+    value_kind,
 )
 from raftoral.values import format_span, millis_of
 
@@ -121,7 +121,7 @@ class RunState(Protocol):
         """Return the group's clock."""
         ...
 
-    def chance(self, below: int) -> int:
+    def random_below(self, below: int) -> int:
         """Return a random number from 0 to ``below`` - 1."""
         ...
 
@@ -141,14 +141,14 @@ class RunState(Protocol):
         """Return the time of the callback's last heartbeat."""
         ...
 
-    def answered(self, path: str, call: bytes) -> Event | None:
+    def reused_answer(self, path: str, call: bytes) -> Event | None:
         """Return the step's answer from before the run was retried, or None if there is none to reuse.
 
         ``call`` is the packed activity call, or the kind of a recorded value, such as ``now``.
         """
         ...
 
-    def under_way(self, path: str) -> bool:
+    def is_in_flight(self, path: str) -> bool:
         """Return whether this owner is running an attempt of the step."""
         ...
 
@@ -178,8 +178,8 @@ def decide(wait: Wait, state: RunState) -> Decision:
             return _signal(wait, state)
         case UpdateWait():
             return _update(wait, state)
-        case NoteWait(path, note):
-            reused = state.answered(path, note_kind(note).encode())
+        case ValueWait(path, note):
+            reused = state.reused_answer(path, value_kind(note).encode())
             return Settle(reused or _recorded_value(path, note, state))
         case TokenWait(path, callback):
             limit = callback.within
@@ -196,11 +196,11 @@ def decide(wait: Wait, state: RunState) -> Decision:
 
 # ------------------------------------------------------------------ activities
 def _compute(wait: ComputeWait, state: RunState) -> Decision:
-    reused = state.answered(wait.path, wait.call)
+    reused = state.reused_answer(wait.path, wait.call)
     if reused is not None:
         return Settle(reused)
     options = wait.effect.options
-    under_way = state.under_way(wait.path)
+    under_way = state.is_in_flight(wait.path)
     if wait.cancelling:
         return Stop(cut=options.undo is None) if under_way else Settle(cancelled(wait))
     if options.deadline is not None:
@@ -221,7 +221,11 @@ def _compute(wait: ComputeWait, state: RunState) -> Decision:
     if limited and not state.is_permitted(wait.path):
         return Enqueue(wait.due)
     # A queued step also claims its first attempt, so that an owner lost before then counts as no lost attempt.
-    if wait.asked != wait.attempt if options.once else limited and not wait.asked:
+    if (
+        wait.claimed_attempt != wait.attempt
+        if options.once
+        else limited and not wait.claimed_attempt
+    ):
         return Settle(AttemptClaimed(wait.path, wait.attempt))
     if options.once and not state.claimed_here(wait.path):
         reason = "its owner was lost while it ran, and it may be attempted once only"
@@ -296,7 +300,7 @@ def attempted(
         is_unresolved or policy.repeats(str(failure[0]), failures, classes)
     ):
         spread = policy.jitter_percent
-        spread = state.chance(2 * spread + 1) - spread if spread else 0
+        spread = state.random_below(2 * spread + 1) - spread if spread else 0
         at = due_after(policy.pause_after(failures, spread), state.now())
         if wait.due is None or at < wait.due:
             return AttemptFailed(wait.path, wait.attempt, failure, at, wait.lost)
@@ -332,7 +336,7 @@ def not_started(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
     """Return the event that releases the claim of an attempt that never ran. Retry policies do not count it."""
     failure = failure_of(WorkflowFailed("NotStarted", reason))
     if wait.unsure:
-        failure = still_unknown(failure, whatever=True)
+        failure = still_unknown(failure, always=True)
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
 
 
@@ -346,7 +350,7 @@ STOPPED: Final[Failure] = ["Cancelled", "its branch was cancelled", {}]
 """The failure of an attempt that ended because it was cancelled."""
 
 
-def late(name: str, limit: timedelta) -> Failure:
+def timeout_failure(name: str, limit: timedelta) -> Failure:
     """Return the failure for an attempt that produced no result, or no heartbeat, within ``limit``."""
     what = "heartbeat" if name == "HeartbeatTimeout" else "result"
     return [name, f"no {what} within {format_span(limit)}", {}]
@@ -362,7 +366,7 @@ def _failed(wait: ComputeWait, name: str, message: str, unsure: bool = False) ->
 
 
 def _ended(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:
-    stored = still_unknown(failure, whatever=True) if unsure else failure
+    stored = still_unknown(failure, always=True) if unsure else failure
     return ActivityEnded(wait.path, wait.call, False, stored, wait.attempt)
 
 
@@ -420,9 +424,9 @@ def _recorded_value(path: str, effect: Now | Random | Uuid, state: RunState) -> 
         case Now():
             return ValueRecorded(path, "now", state.now())
         case Random(below):
-            return ValueRecorded(path, "random", state.chance(below))
+            return ValueRecorded(path, "random", state.random_below(below))
         case Uuid():
-            return ValueRecorded(path, "uuid", _uuid(state.chance(1 << 128)))
+            return ValueRecorded(path, "uuid", _uuid(state.random_below(1 << 128)))
         case _:
             assert_never(effect)
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from raftoral.ids import NOBODY
+from raftoral.ids import NO_NODE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,7 +77,7 @@ class Config:
     trace: Tracer | None = None
 
     def __post_init__(self) -> None:
-        assert self.id != NOBODY, "node id 0 is reserved"
+        assert self.id != NO_NODE, "node id 0 is reserved"
         assert 0 < self.heartbeat_ticks < self.election_ticks, (
             "heartbeat_ticks must be positive and below election_ticks"
         )

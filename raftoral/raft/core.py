@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import NotLeader, ProposalDropped
-from raftoral.ids import NOBODY, Index, NodeId, Term
+from raftoral.ids import NO_NODE, Index, NodeId, Term
 from raftoral.raft import elections, following, replication
 from raftoral.raft.config import OnRemoval, Role
 from raftoral.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog
@@ -51,8 +51,8 @@ class Core:
         self.id = config.id
         self.log = RaftLog(reader, applied, config.kept_bytes_max, stored_only=config.pipelined)
         self.term: Term = NO_TERM
-        self.vote: NodeId = NOBODY
-        self.leader: NodeId = NOBODY
+        self.vote: NodeId = NO_NODE
+        self.leader: NodeId = NO_NODE
         self.role = Role.FOLLOWER
         self.may_lead = True
 
@@ -60,7 +60,7 @@ class Core:
         self.conf = self.membership.conf_state()
         self.progress: dict[NodeId, Progress] = {}
         self.votes: dict[NodeId, bool] = {}
-        self.transferee: NodeId = NOBODY
+        self.transferee: NodeId = NO_NODE
         self.removal_index = NO_INDEX
         """Once this leader is removed, the commit index that the others must reach before it steps down; else 0."""
         self.pending_conf_index = NO_INDEX
@@ -92,7 +92,7 @@ class Core:
         self._set_members(membership, frozenset())
         self.log.commit_to(hard_state.commit)
         self.term, self.vote = hard_state.term, hard_state.vote
-        self.become_follower(self.term, NOBODY)
+        self.become_follower(self.term, NO_NODE)
 
     # -------------------------------------------------------------- state
     @property
@@ -116,7 +116,7 @@ class Core:
         """Whether this member has heard from a leader within the minimum election timeout."""
         return (
             self.config.check_quorum
-            and self.leader != NOBODY
+            and self.leader != NO_NODE
             and self.election_elapsed < self.config.election_ticks
         )
 
@@ -150,7 +150,7 @@ class Core:
 
     # -------------------------------------------------------------- transitions
     def become_follower(self, term: Term, leader: NodeId) -> None:
-        """Become a follower in ``term``. ``leader`` is `NOBODY` if the leader is unknown."""
+        """Become a follower in ``term``. ``leader`` is `NO_NODE` if the leader is unknown."""
         assert term >= self.term, "terms never go back"
         self._reset(term)
         self.leader = leader
@@ -163,7 +163,7 @@ class Core:
         """Become a pre-candidate. Term and vote are unchanged, so the group is not disrupted."""
         assert self.role is not Role.LEADER, "a leader does not campaign"
         self.votes = {}
-        self.leader = NOBODY
+        self.leader = NO_NODE
         self.role = Role.PRE_CANDIDATE
         self.config.log_line(f"{self.id} became pre-candidate at term {self.term}")
 
@@ -197,19 +197,19 @@ class Core:
     def _reset(self, term: Term) -> None:
         if self.term != term:
             self.term = term
-            self.vote = NOBODY
+            self.vote = NO_NODE
             # Drop queued acknowledgements: the next leader may replace those entries before they are stored.
             self.messages_after_sync = [
                 each
                 for each in self.messages_after_sync
                 if each.type is not MessageType.APPEND_RESPONSE
             ]
-        self.leader = NOBODY
+        self.leader = NO_NODE
         self.election_elapsed = 0
         self.election_timeout = self.config.election_ticks + self.config.random_below(
             self.config.election_ticks
         )
-        self.transferee = NOBODY
+        self.transferee = NO_NODE
         self.removal_index = NO_INDEX
         self.votes = {}
         self.pending_conf_index = NO_INDEX
@@ -238,7 +238,7 @@ class Core:
             if self.config.check_quorum:
                 elections.check_quorum(self)
             # Abort a leadership transfer that has not finished within an election timeout.
-            self.transferee = NOBODY
+            self.transferee = NO_NODE
         if self.role is Role.LEADER and self.heartbeat_elapsed == 0:
             replication.broadcast_heartbeat(self)
 
@@ -298,7 +298,7 @@ class Core:
             return
         if type_ is MessageType.PRE_VOTE_RESPONSE and not message.reject:
             return  # It carries the term that we would campaign in, which we have not entered yet.
-        self.become_follower(message.term, message.from_ if type_ in _FROM_LEADER else NOBODY)
+        self.become_follower(message.term, message.from_ if type_ in _FROM_LEADER else NO_NODE)
 
     def _respond_to_old_term(self, message: Message) -> None:
         """Respond to a message from an older term, so that its sender does not stay stuck there."""
@@ -392,7 +392,7 @@ class Core:
         own = self.progress.get(self.id)
         if own is None or own.is_learner:
             if self.config.on_removal is OnRemoval.STEP_DOWN:
-                self.become_follower(self.term, NOBODY)
+                self.become_follower(self.term, NO_NODE)
             elif self.config.on_removal is OnRemoval.HAND_OVER:
                 self.removal_index = self.log.committed
                 replication.broadcast_heartbeat(self)
@@ -406,7 +406,7 @@ class Core:
             replication.send_missing_entries(self)
         replication.release_reads(self)
         if self.transferee not in self.membership.all_voters:
-            self.transferee = NOBODY
+            self.transferee = NO_NODE
 
     def _set_members(self, membership: Membership, kept: frozenset[NodeId]) -> None:
         """Set the membership, preserving the progress of the followers in ``kept``."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import TYPE_CHECKING, Final, assert_never
 
-from raftoral.ids import NOBODY, Term
+from raftoral.ids import NO_NODE, Term
 from raftoral.raft import replication
 from raftoral.raft.config import Role
 from raftoral.raft.messages import NO_INDEX, NO_TERM, MessageType
@@ -79,7 +79,7 @@ def on_vote_request(core: Core, message: Message) -> None:
     response = MessageType.PRE_VOTE_RESPONSE if is_pre_vote else MessageType.VOTE_RESPONSE
     may_vote = (
         core.vote == message.from_
-        or (core.vote == NOBODY and core.leader == NOBODY)
+        or (core.vote == NO_NODE and core.leader == NO_NODE)
         or (is_pre_vote and message.term > core.term)
     )
     if may_vote and core.log.is_up_to_date(message.index, message.log_term):
@@ -126,7 +126,7 @@ def on_vote_response(core: Core, message: Message) -> None:
             core.become_leader()
             replication.broadcast_append(core)
         case VoteResult.LOST:
-            core.become_follower(core.term, NOBODY)
+            core.become_follower(core.term, NO_NODE)
         case VoteResult.PENDING:
             pass
         case _:
@@ -144,7 +144,7 @@ def _learn_commit(core: Core, message: Message) -> bool:
     core.log.commit_to(message.commit)
     if not core.log.has_unapplied_conf_change():
         return False
-    core.become_follower(core.term, NOBODY)
+    core.become_follower(core.term, NO_NODE)
     return True
 
 
@@ -155,6 +155,6 @@ def check_quorum(core: Core) -> None:
     membership = core.membership
     if joint_vote_result(active, membership.voters, membership.outgoing) is not VoteResult.WON:
         core.config.log_line(f"{core.id} stepped down to follower since quorum is not active")
-        core.become_follower(core.term, NOBODY)
+        core.become_follower(core.term, NO_NODE)
     for node, progress in core.progress.items():
         progress.active = node == core.id

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, assert_never
 
 from raftoral.errors import UsageError
-from raftoral.ids import NOBODY
+from raftoral.ids import NO_NODE
 from raftoral.raft.messages import ConfChange, ConfOp, ConfState
 
 if TYPE_CHECKING:
@@ -174,7 +174,7 @@ class _Draft:
 def _apply_changes(before: Membership, changes: Iterable[tuple[ConfOp, NodeId]]) -> Change:
     draft = _Draft(before)
     for op, node in changes:
-        if node == NOBODY:
+        if node == NO_NODE:
             continue
         match op:
             case ConfOp.ADD_VOTER:

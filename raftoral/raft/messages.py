@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from raftoral.errors import CorruptionError, PeerError
-from raftoral.ids import NOBODY, Index, NodeId, Term
+from raftoral.ids import NO_NODE, Index, NodeId, Term
 
 NUMBER_MAX: Final = 2**63 - 1
 """The largest term, index or node id: the maximum of a signed 64-bit integer."""
@@ -50,7 +50,7 @@ class HardState(NamedTuple):
     """The state that a member must persist before it responds to messages."""
 
     term: Term = NO_TERM
-    vote: NodeId = NOBODY
+    vote: NodeId = NO_NODE
     commit: Index = NO_INDEX
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import NotLeader, PeerError, UsageError
-from raftoral.ids import NOBODY, Index
+from raftoral.ids import NO_NODE, Index
 from raftoral.raft import following, replication
 from raftoral.raft.config import Config, OnRemoval, Role
 from raftoral.raft.core import Core
@@ -138,7 +138,7 @@ class RawNode:
     def __init__(self, config: Config, log: LogReader, applied: Index = NO_INDEX) -> None:
         self._core = Core(config, log, applied)
         self._hard_state = self._core.hard_state
-        self._soft_state = SoftState(NOBODY, Role.FOLLOWER)
+        self._soft_state = SoftState(NO_NODE, Role.FOLLOWER)
         self._pending_ready: Ready | None = None
         self._loopback: list[Message] = []
 
@@ -305,7 +305,7 @@ class RawNode:
         core = self._core
         if self.is_leader:
             replication.serve_read(core, ReadRequest(core.id, context))
-        elif core.leader == NOBODY:
+        elif core.leader == NO_NODE:
             raise NotLeader(None)
         else:
             core.send(MessageType.READ_INDEX, core.leader, term=NO_TERM, context=context)
@@ -323,7 +323,7 @@ class RawNode:
         core = self._core
         if self.is_leader:
             replication.transfer(core, to)
-        elif core.leader == NOBODY:
+        elif core.leader == NO_NODE:
             raise NotLeader(None)
         else:
             core.send(MessageType.TRANSFER_LEADER, core.leader, index=Index(to))
@@ -335,7 +335,7 @@ class RawNode:
     def forget_leader(self) -> None:
         """Forget the current leader, so that this follower can vote without waiting for the lease to expire."""
         if self._core.role is Role.FOLLOWER:
-            self._core.leader = NOBODY
+            self._core.leader = NO_NODE
 
     def report_unreachable(self, node: NodeId) -> None:
         """Report that messages to ``node`` were lost."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftoral.ids import NOBODY, Index, NodeId
+from raftoral.ids import NO_NODE, Index, NodeId
 from raftoral.raft.log import SnapshotNotReadyError
 from raftoral.raft.messages import NO_INDEX, MessageType
 from raftoral.raft.progress import Progress, ProgressState
@@ -258,7 +258,7 @@ def leave(core: Core) -> None:
         if core.progress[node].match == last and known[node] >= core.removal_index:
             core.send(MessageType.TIMEOUT_NOW, node)
             break
-    core.become_follower(core.term, NOBODY)
+    core.become_follower(core.term, NO_NODE)
 
 
 def report_unreachable(core: Core, node: NodeId) -> None:
@@ -350,4 +350,4 @@ def transfer(core: Core, to: NodeId) -> None:
 
 def abort_transfer(core: Core) -> None:
     """Accept proposals again. The transferee may still win if it was already sent TIMEOUT_NOW."""
-    core.transferee = NOBODY
+    core.transferee = NO_NODE

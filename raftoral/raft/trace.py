@@ -27,7 +27,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.ids import NOBODY, Index
+from raftoral.ids import NO_NODE, Index
 from raftoral.raft.messages import NO_INDEX, ConfOp, MessageType
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class Tracer:
         if (
             message.type is MessageType.VOTE
             and message.term == core.term
-            and core.vote == NOBODY != core.leader
+            and core.vote == NO_NODE != core.leader
         ):
             self._omitted.add((core.id, message.from_, message.term))
             return

@@ -100,7 +100,7 @@ def revision(reader: Reader, name: str, version: int, meaning_hash: str) -> Defi
     return newest if data is None else Definition.decode(data)
 
 
-def standing(reader: Reader, name: str, version: int) -> Standing:
+def state_of(reader: Reader, name: str, version: int) -> Standing:
     """Return a version's state. Without a stored state, as after a deploy by release 0.2, it is active."""
     data = reader.get(_key(name, version, b"s")) if 0 <= version < 2**32 else None
     return Standing(*unpack_record(data)) if data is not None else Standing()
@@ -114,7 +114,7 @@ def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | No
     """
     found = None
     for version, data in _versions(reader, name):
-        current = standing(reader, name, version)
+        current = state_of(reader, name, version)
         if current.state == ACTIVE:
             found = data
             if crc32(run_id.encode()) % 100 < current.percent:
@@ -126,7 +126,7 @@ def shares(reader: Reader, name: str) -> dict[int, int]:
     """Return the percentage of new runs that `for_new_runs` assigns to each active version, newest first."""
     found, assigned = {}, 0
     for version, _ in _versions(reader, name):
-        if (current := standing(reader, name, version)).state == ACTIVE:
+        if (current := state_of(reader, name, version)).state == ACTIVE:
             found[version] = max(current.percent - assigned, 0)
             assigned += found[version]
     if found:
@@ -137,7 +137,7 @@ def shares(reader: Reader, name: str) -> dict[int, int]:
 def canary_of(reader: Reader, name: str) -> int | None:
     """Return the newest version that is active or was rolled back, or None."""
     for version, _ in _versions(reader, name):
-        if (current := standing(reader, name, version)).state == ACTIVE or current.rollback:
+        if (current := state_of(reader, name, version)).state == ACTIVE or current.rollback:
             return version
     return None
 
@@ -170,7 +170,7 @@ def roll_back(
     txn: Transaction, name: str, version: int, since: int, outcomes: Outcomes, at: int
 ) -> bool:
     """Retire a canary and return True, unless its state changed after ``since`` or no older version is active."""
-    current = standing(txn, name, version)
+    current = state_of(txn, name, version)
     if (current.state, current.at) != (ACTIVE, since) or not current.limit:
         return False
     if not _has_older(txn, name, version):
@@ -242,7 +242,7 @@ def in_use(reader: Reader) -> list[Definition]:
     fully_served = ""
     for key, data in reader.scan(b"d/", reverse=True):
         name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
-        current = standing(reader, name, version)
+        current = state_of(reader, name, version)
         if current.state == DRAFT or (current.state == ACTIVE and name != fully_served):
             found.append(Definition.decode(data))
             fully_served = (
@@ -253,7 +253,7 @@ def in_use(reader: Reader) -> list[Definition]:
 
 def enact(txn: Transaction, name: str, version: int, at: int) -> None:
     """Activate a draft. Has no effect on a version in any other state."""
-    current = standing(txn, name, version)
+    current = state_of(txn, name, version)
     if current.state == DRAFT:
         _put_state(txn, name, version, current._replace(state=ACTIVE, at=at))
 
@@ -271,7 +271,7 @@ def _refusal(reader: Reader, new: Definition) -> str:
             f"{new} is older than version {newest}, which is deployed. Versions only grow: "
             f"give it version {newest + 1}"
         )
-    removed = standing(reader, new.name, new.version)
+    removed = state_of(reader, new.name, new.version)
     if removed.state == REMOVED and removed.meaning_hash != new.meaning_hash:
         return f"{new} was removed and had different code; give it version {newest + 1}"
     return ""
@@ -329,21 +329,21 @@ def add_all(
 
 def _put_state(txn: Transaction, name: str, version: int, new: Standing) -> None:
     key = _key(name, version, b"s")
-    new = new._replace(check=new.check or standing(txn, name, version).check)
+    new = new._replace(check=new.check or state_of(txn, name, version).check)
     if new == Standing():
         txn.delete(key)  # Release 0.2 does not write this key.
     else:
         txn.put(key, pack_record(trimmed(new)))
 
 
-def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
+def set_state(txn: Transaction, name: str, version: int, new: Standing) -> str:
     """Activate, retire or remove a version. Return the reason if that is refused, otherwise "".
 
     Activating a version for all runs retires the newer versions, which would otherwise still receive the runs. A
     version keeps its failure limit until a new limit is set or its share reaches 100 percent.
     """
     definition = find(txn, name, version)
-    old = standing(txn, name, version)
+    old = state_of(txn, name, version)
     if definition is None:
         if new.state == old.state == REMOVED:
             return ""
@@ -360,7 +360,7 @@ def stand(txn: Transaction, name: str, version: int, new: Standing) -> str:
         others = [
             each
             for each, _ in _versions(txn, name)
-            if each != version and standing(txn, name, each).state == ACTIVE
+            if each != version and state_of(txn, name, each).state == ACTIVE
         ]
         if new.percent < 100 and (not others or max(others) > version):
             return (

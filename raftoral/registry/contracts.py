@@ -97,7 +97,7 @@ def is_mismatch(reason: str) -> bool:
     return any(f"[{code}]" in reason for code in _MISMATCHES)
 
 
-def broken(found: Read, source: Source, registry: Registry) -> tuple[Diagnostic, ...]:
+def breach_diagnostics(found: Read, source: Source, registry: Registry) -> tuple[Diagnostic, ...]:
     """Return a diagnostic for each breach in a file's workflows, located at the activity's declaration.
 
     An activity that is declared in an imported file is reported at the import.

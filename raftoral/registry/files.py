@@ -27,7 +27,7 @@ def read_file(path: Path) -> bytes:
         return file.read(BYTES_MAX)
 
 
-def beside(file: Path) -> Callable[[str], Source | None]:
+def import_loader(file: Path) -> Callable[[str], Source | None]:
     """Return a function that loads the imports of ``file``, by paths relative to its folder."""
 
     def load(path: str) -> Source | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert import EARLIER_VALUES, result_as
+from raftoral.convert import PLAIN_VALUES, result_as
 from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery
 from raftoral.lang import compile as language
 from raftoral.registry import calls
@@ -73,7 +73,7 @@ class Loader:
         """Return a workflow's JSON schemas, to the extent that its types are available here."""
         return schemas_of(definition, self._registry)
 
-    def own(self, name: str, version: int) -> Workflow[Any, Any] | None:
+    def local_workflow(self, name: str, version: int) -> Workflow[Any, Any] | None:
         """Return the application's Python workflow with this name and version, or None."""
         return self._registry.workflows.get((name, version))
 
@@ -94,7 +94,7 @@ class Loader:
         return start_registered
 
     def _python_workflow(self, definition: Definition) -> Workflow[Any, Any]:
-        workflow = self.own(definition.name, definition.version)
+        workflow = self.local_workflow(definition.name, definition.version)
         if workflow is None:
             raise UnknownDefinition(
                 f"{definition} is a Python workflow that this application does not register; "
@@ -149,7 +149,7 @@ class Loader:
         `UnknownDefinition` if this node does not have the workflow's code.
         """
         if definition.kind == "rwf":
-            plain = EARLIER_VALUES.data(payload)
+            plain = PLAIN_VALUES.data(payload)
             return (
                 plain
                 if noun == "callback"
@@ -159,7 +159,7 @@ class Loader:
         mailboxes = self._registry.mailboxes[workflow.name, workflow.version]
         return mailboxes.checked(noun, name, payload, rules.values)
 
-    def answer(
+    def evaluate_query(
         self, definition: Definition, query: str, cells: Mapping[str, Value], rules: Rules = CURRENT
     ) -> Value:
         """Evaluate a query on a run's committed checkpoints, which are keyed by path.
@@ -181,7 +181,7 @@ class Loader:
                 str(message)
             ) from error
         try:
-            return (rules.values if definition.kind == "python" else EARLIER_VALUES).data(result)
+            return (rules.values if definition.kind == "python" else PLAIN_VALUES).data(result)
         except Exception as error:  # An application's serializer may raise anything.
             what = f"the result of query {query} of {definition} cannot be stored"
             raise QueryFailed(what).quoting(str(error)) from None
@@ -201,8 +201,8 @@ class Loader:
         message, unless a parent run receives the error: what workflow code can read must not change.
         """
         if definition.kind == "rwf":
-            return language.decode_input(definition.ir, EARLIER_VALUES.data(given))
-        workflow = self.own(definition.name, definition.version)
+            return language.decode_input(definition.ir, PLAIN_VALUES.data(given))
+        workflow = self.local_workflow(definition.name, definition.version)
         if workflow is not None:
             return (caller_input if for_caller else python_input)(workflow, given, rules)
         return rules.values.unchecked(rules.values.input(_by_parameter(definition, given)))
@@ -211,7 +211,7 @@ class Loader:
         """Raise `InvalidInput` unless ``definition`` accepts the stored input of a run."""
         if definition.kind == "rwf":
             self.checked_input(definition, started.input)
-        elif (workflow := self.own(definition.name, definition.version)) is not None:
+        elif (workflow := self.local_workflow(definition.name, definition.version)) is not None:
             check_started(workflow, started)
 
     def search(self, definition: Definition) -> list[str]:

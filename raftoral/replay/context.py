@@ -52,7 +52,7 @@ class ResultAccess(Protocol):
 class Pulse:
     """Heartbeat and cancellation state that an attempt shares with its owner. Any thread may poll or set it."""
 
-    __slots__ = ("beaten_at", "cancelled", "clock", "results", "told")
+    __slots__ = ("beaten_at", "cancelled", "clock", "details", "results")
 
     def __init__(
         self, clock: Callable[[], float] = lambda: 0.0, last_heartbeat: Value = None
@@ -60,13 +60,13 @@ class Pulse:
         """``clock`` returns monotonic seconds. ``last_heartbeat`` is kept until the attempt reports new details."""
         self.clock = clock
         self.beaten_at = clock()
-        self.told = b"" if last_heartbeat is None else pack(last_heartbeat)
+        self.details = b"" if last_heartbeat is None else pack(last_heartbeat)
         self.cancelled = False
         self.results: ResultAccess | None = None
 
     def beat(self, packed: bytes) -> None:
         """Record a heartbeat with its packed details. Empty details keep the previous ones."""
-        self.told = packed or self.told
+        self.details = packed or self.details
         self.beaten_at = self.clock()
 
 

@@ -59,16 +59,16 @@ def outcome_unknown(failure: Value) -> bool:
             return False
 
 
-def still_unknown(failure: Failure, *, whatever: bool = False) -> Failure:
+def still_unknown(failure: Failure, *, always: bool = False) -> Failure:
     """Return the failure to record for an attempt that follows one with an unknown outcome.
 
-    The step's outcome stays unknown if the new failure says nothing about earlier attempts, or if ``whatever`` is
+    The step's outcome stays unknown if the new failure says nothing about earlier attempts, or if ``always`` is
     set.
     """
     name, message, details, *where = failure
     if not isinstance(details, dict):
         return failure
-    if not (whatever or name in _NOT_REACHED or details.get("outcome") == UNREACHED):
+    if not (always or name in _NOT_REACHED or details.get("outcome") == UNREACHED):
         return failure
     return [name, message, {**details, "outcome": "unknown"}, *where]
 

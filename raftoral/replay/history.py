@@ -286,7 +286,7 @@ class AttemptClaimed(NamedTuple):
 
 
 class ValueRecorded(NamedTuple):
-    """The owner supplied the current time or a random value. ``kind`` is one of `NOTES`."""
+    """The owner supplied the current time or a random value. ``kind`` is one of `VALUE_KINDS`."""
 
     path: str
     kind: str
@@ -326,7 +326,7 @@ class RunEnded(NamedTuple):
 CLOSINGS: Final = ("abandon", "cancel", "terminate")
 """The close policies: what happens to a child when its parent ends."""
 
-NOTES: Final = ("now", "random", "uuid")
+VALUE_KINDS: Final = ("now", "random", "uuid")
 """The kinds of `ValueRecorded`: a timestamp, a non-negative 64-bit integer, and a string."""
 
 Yielded: TypeAlias = (
@@ -762,7 +762,7 @@ def _is_valid(event: Event) -> bool:
         case ChildRequested(str(), str(), str(), int(), list() | dict(), close, bool()):
             return close in CLOSINGS
         case ValueRecorded(str(), kind, _):
-            return kind in NOTES
+            return kind in VALUE_KINDS
         case CallbackOpened(str(), str(), int(due), int(beat)):
             return type(due) is type(beat) is int and 0 <= due <= DUE_MAX and 0 <= beat <= DUE_MAX
         case AttemptClaimed(str(), int()) | ChildAbandoned(str()):

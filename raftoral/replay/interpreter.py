@@ -32,9 +32,9 @@ from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
 from raftoral.replay.context import heartbeat_of
 from raftoral.replay.describe import describe
-from raftoral.replay.effects import Compute, Pending, Sleep, undoing
+from raftoral.replay.effects import Compute, Pending, Sleep, compensation_for
 from raftoral.replay.effects.branches import RACE
-from raftoral.replay.effects.sagas import OUTCOME, PATIENCE, UNDO, Doubt
+from raftoral.replay.effects.sagas import BLOCKING_ATTEMPTS_MAX, OUTCOME, UNDO, InDoubt
 from raftoral.replay.failures import as_error, outcome_unknown, thrown
 from raftoral.replay.history import (
     HISTORY_TOO_LONG,
@@ -83,11 +83,11 @@ from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
     ComputeWait,
-    NoteWait,
     SignalWait,
     TimerWait,
     TokenWait,
     UpdateWait,
+    ValueWait,
     Wait,
     describe_waiting,
     is_compensation,
@@ -177,11 +177,11 @@ class Replay(Scheduler):
 
     def line_of(self, path: str) -> str:
         """Return the ``file:line`` of the branch that waits at ``path``; "" if unknown."""
-        return self.where(self._owners.get(path))
+        return self.where(self._branch_of.get(path))
 
-    def asked_at(self, path: str) -> tuple[int, Position]:
+    def wait_location(self, path: str) -> tuple[int, Position]:
         """Return the line at which the code waits for a step (0 if unknown), and the position since which it has."""
-        line, branch = self.line_of(path).rpartition(":")[2], self._owners.get(path, self.root)
+        line, branch = self.line_of(path).rpartition(":")[2], self._branch_of.get(path, self.root)
         return int(line) if line.isdecimal() else 0, Position(branch.blocked_since)
 
     def compensations(self) -> dict[str, bytes]:
@@ -190,7 +190,7 @@ class Replay(Scheduler):
         The call is empty for a step whose outcome is unknown.
         """
         calls, seen = {}, set[int]()
-        for branch in {*self._owners.values()}:
+        for branch in {*self._branch_of.values()}:
             undo = branch.scopes.undo
             while undo is not None and id(undo) not in seen:
                 seen.add(id(undo))
@@ -222,7 +222,7 @@ class Replay(Scheduler):
     def _on_yielded(self, event: Event, data: bytes) -> None:
         """Match a recorded event against the oldest unconfirmed event of the branch that owns its path."""
         path: str = getattr(event, "path", "")
-        branch = self._owners.get(path) if path else self.root
+        branch = self._branch_of.get(path) if path else self.root
         if branch is None or not self._pending.confirm(branch, data, self.rules):
             raise self._divergence(event, branch)
         if isinstance(event, CellSet):
@@ -284,7 +284,7 @@ class Replay(Scheduler):
         if compensation is None:
             return
         if isinstance(compensation.blocked, ComputeWait):
-            self._drop(compensation.blocked.path)
+            self._remove_wait(compensation.blocked.path)
             self._abandoned.add(compensation.blocked.path)
         self.bugs.pop(compensation, None)
         _close_branch(compensation)
@@ -312,7 +312,7 @@ class Replay(Scheduler):
         for path, wait in self.waits.items():
             if isinstance(wait, TimerWait):
                 # A sleep that starts a branch of a race is the time limit of the other branches.
-                branch = self._owners[path]
+                branch = self._branch_of[path]
                 is_first = path.rpartition("/")[0] == branch.path and steps_in[branch.path] == 1
                 if not (isinstance(wait.effect, Sleep) and _is_in_race(branch) and is_first):
                     continue
@@ -338,16 +338,16 @@ class Replay(Scheduler):
             return
         wait = self.waits.get(path)
         if not isinstance(wait, ChildWait | CallbackWait):
-            raise self._divergence(event, self._owners.get(path))
+            raise self._divergence(event, self._branch_of.get(path))
         self.run_ahead()
-        self._drop(path)
+        self._remove_wait(path)
         self._arrived[path] = event
         if isinstance(wait, CallbackWait):
             # A callback can have any number of waiting branches, including none.
             callers, kind = self._callback_waiters.pop(path, {}), wait.kind
         else:
             callers, kind = (
-                {self._owners[path]: None},
+                {self._branch_of[path]: None},
                 self.rules.hints.flow_result(wait.effect.target),
             )
         for branch in callers:
@@ -376,7 +376,7 @@ class Replay(Scheduler):
                 data
             )  # The step was in flight when its branch was cancelled.
             return
-        branch = self._owners.get(path)
+        branch = self._branch_of.get(path)
         if wait is None or branch is None or branch.outbox:
             raise self._divergence(event, branch)
         if not self._matches_wait(event, wait):
@@ -386,10 +386,13 @@ class Replay(Scheduler):
             self.run_ahead()  # A compensation runs concurrently with its caller, so treat it like an arrival.
         if type(event) is not ActivityEnded and self._apply_progress(event, wait):
             self.changed[path] = None
-            if isinstance(event, AttemptFailed) and event.attempt - event.lost >= PATIENCE:
+            if (
+                isinstance(event, AttemptFailed)
+                and event.attempt - event.lost >= BLOCKING_ATTEMPTS_MAX
+            ):
                 self._unblock_older_compensations(branch)
             return
-        self._drop(path)
+        self._remove_wait(path)
         if type(wait) is ComputeWait and type(event) is ActivityEnded:
             self._deliver_activity_end(branch, wait, event)
         else:
@@ -401,7 +404,7 @@ class Replay(Scheduler):
         caller = branch.caller
         if not self.rules.compensates_concurrently:
             return
-        if caller is not None and caller.blocked is branch.takes_back:
+        if caller is not None and caller.blocked is branch.compensation:
             self._resume(caller, None)
             self._run_ready()
 
@@ -421,7 +424,7 @@ class Replay(Scheduler):
                 return True
             case TimerStarted(), ComputeWait():
                 return wait.effect.options.deadline is not None
-            case ValueRecorded(_, kind), NoteWait():
+            case ValueRecorded(_, kind), ValueWait():
                 return bool(kind == type(wait.effect).__name__.lower())
             case _:
                 return False
@@ -448,7 +451,7 @@ class Replay(Scheduler):
             case HeartbeatNoted(), ComputeWait():
                 wait.last_heartbeat = event.details
             case AttemptClaimed(), ComputeWait():
-                wait.asked, wait.begun = event.attempt, Position(self.position - 1)
+                wait.claimed_attempt, wait.claimed_at = event.attempt, Position(self.position - 1)
             case TimerStarted(), ComputeWait() | TimerWait() | SignalWait():
                 wait.due = event.due
             case UpdateAnswered(ok=False), _:
@@ -480,7 +483,7 @@ class Replay(Scheduler):
             failure = thrown(event.value, event.attempts)
             unsure = compensates_in_doubt and undo is not None and outcome_unknown(event.value)
             if unsure and branch.scopes.undo is not None:
-                branch.scopes.undo.add(event.path, Doubt(wait.effect, failure))
+                branch.scopes.undo.add(event.path, InDoubt(wait.effect, failure))
                 self._parts_in_doubt[event.path] = wait.parts
             stopped = wait.cancelling and (unsure or failure.name == "Cancelled")
             if stopped and branch.cancel_due is not None:
@@ -503,7 +506,7 @@ class Replay(Scheduler):
             return
         if undo is not None and branch.scopes.undo is not None:
             try:
-                branch.scopes.undo.add(event.path, undoing(undo, value))
+                branch.scopes.undo.add(event.path, compensation_for(undo, value))
             except Exception as error:
                 self._throw(branch, error)
                 return
@@ -652,7 +655,7 @@ def advance(run_id: RunId, begin: Begin, history: Iterable[bytes]) -> Outcome:
     return Outcome(tuple(replay.waits.values()), ended, yielded)
 
 
-def undone_otherwise(old: Replay, new: Replay) -> str:
+def changed_compensation(old: Replay, new: Replay) -> str:
     """Describe a completed step that the new code would compensate differently or not at all; empty if none."""
     now = new.compensations()
     for path, call in old.compensations().items():

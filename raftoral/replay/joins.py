@@ -29,14 +29,14 @@ from raftoral.replay.effects.branches import (
     Plan,
     Won,
 )
-from raftoral.replay.effects.sagas import not_undone
+from raftoral.replay.effects.sagas import merge_compensation_errors
 from raftoral.replay.history import BRANCHES_MAX, ITEMS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
 
     from raftoral.replay.effects import Cell, Effect, Scopes
-    from raftoral.replay.effects.sagas import Broken, TakeBack, TakenBack
+    from raftoral.replay.effects.sagas import AwaitCompensations, Broken, Compensate
     from raftoral.replay.rules import Rules
     from raftoral.replay.waits import Wait
 
@@ -52,7 +52,7 @@ class Branch:
       and value to assign then.
     - ``cancelling``: its cancellation was requested.
     - ``cancel_due``: the exception to raise at its next blocking effect.
-    - ``takes_back``, ``caller``: the compensation that it runs, and the branch that requested it.
+    - ``compensation``, ``caller``: the compensation that it runs, and the branch that requested it.
     - ``variables``: the `contextvars` context in which its code runs.
     """
 
@@ -63,21 +63,21 @@ class Branch:
     depth: int = 0
     generator: Generator[Effect[Any], Any, Any] | None = None
     outbox: deque[int] = field(default_factory=deque)
-    blocked: Wait | Join | Broken | TakeBack | TakenBack | None = None
+    blocked: Wait | Join | Broken | Compensate | AwaitCompensations | None = None
     held: Callable[[], None] | None = None
     unset: tuple[Cell[Any], object] | None = None
     cancelling: bool = False
     cancel_due: Cancelled | WorkflowFailed | None = None
     ended: bool = False
     blocked_since: int = 0
-    takes_back: TakeBack | None = None
+    compensation: Compensate | None = None
     caller: Branch | None = None
     variables: Context = field(default_factory=Context)
 
 
 def check_size(plan: Plan, rules: Rules) -> None:
     """Raise if a group has too many branches in total. Concurrency is limited separately, per run."""
-    size = len(plan.makers)
+    size = len(plan.factories)
     if size > BRANCHES_MAX and not rules.long_fan_outs:
         raise UsageError(
             f"a group has at most {BRANCHES_MAX:,} branches, not {size:,}, in a run that started before "
@@ -132,7 +132,7 @@ class Join:
     @property
     def size(self) -> int:
         """The total number of branches, whether started or not."""
-        return len(self.plan.makers)
+        return len(self.plan.factories)
 
     @property
     def is_finished(self) -> bool:
@@ -175,7 +175,7 @@ class Join:
                 and _is_compensation_failure(error)
                 and (self.merges or not self.compensation_error)
             ):
-                self.compensation_error = not_undone(error, self.compensation_error)
+                self.compensation_error = merge_compensation_errors(error, self.compensation_error)
             return False
         self.stopping = self._ends_group(status, error)
         return self.stopping
@@ -209,9 +209,13 @@ class Join:
         error = self.error
         if cancelled is not None:
             hidden = self.merges and _is_compensation_failure(error)
-            error = not_undone(error, cancelled) if error is not None and hidden else cancelled
+            error = (
+                merge_compensation_errors(error, cancelled)
+                if error is not None and hidden
+                else cancelled
+            )
         if self.compensation_error is not None:
-            error = not_undone(self.compensation_error, error)
+            error = merge_compensation_errors(self.compensation_error, error)
         if error is not None:
             raise error
         if plan.mode == RACE:

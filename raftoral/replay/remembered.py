@@ -38,9 +38,9 @@ class Memory:
         "_known",
         "redo",
         "refusal",
+        "running_names",
         "settle",
         "tries",
-        "under_way",
         "unreadable",
     )
 
@@ -58,7 +58,7 @@ class Memory:
         """Why the code cannot read a settled part. If the attempt fails then, its run is parked instead."""
         self.redo: dict[str, None] = {}
         """The parts that the next attempt repeats if this one fails."""
-        self.under_way: set[str] = set()
+        self.running_names: set[str] = set()
         """The base names of the `claim_next` parts that are currently running."""
         self._in_progress: set[str] = set()
         self._known = known or {}
@@ -100,7 +100,7 @@ class Memory:
         return None
 
     @contextmanager
-    def in_hand(self, part: str) -> Iterator[None]:
+    def in_progress(self, part: str) -> Iterator[None]:
         """Mark a part as in progress while it runs and until its result is settled."""
         self._in_progress.add(part)
         try:
@@ -108,7 +108,7 @@ class Memory:
         finally:
             self._in_progress.discard(part)
 
-    def rests(self, blocked: Collection[str]) -> bool:
+    def is_waiting_for(self, blocked: Collection[str]) -> bool:
         """Return whether the attempt is only waiting: each part in progress is or encloses one in ``blocked``."""
         in_progress = tuple(
             self._in_progress

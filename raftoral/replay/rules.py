@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Final
 
-from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, Values
+from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, Values
 from raftoral.convert.hints import ALL_OR_NOTHING, EACH_ALONE, Hints
 from raftoral.formats import supports
 
@@ -48,7 +48,7 @@ CURRENT: Final = Rules(number=1)
 EARLIER: Final = Rules(
     number=0,
     hints=ALL_OR_NOTHING,
-    values=EARLIER_VALUES,
+    values=PLAIN_VALUES,
     explains_failures=False,
     long_fan_outs=False,
     marks_done=False,
@@ -77,7 +77,7 @@ def rules_of(number: int) -> Rules:
 @cache
 def for_language(rules: Rules) -> Rules:
     """Return rules for a `.rwf` workflow: its values are plain data, which its own types describe."""
-    return replace(rules, values=EARLIER_VALUES)
+    return replace(rules, values=PLAIN_VALUES)
 
 
 def is_known(number: object) -> bool:

@@ -47,11 +47,11 @@ from raftoral.replay.effects import (
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.effects.sagas import (
     UNDO,
+    AwaitCompensations,
     Broken,
+    Compensate,
     CompensationFailed,
-    TakeBack,
-    TakenBack,
-    remaining,
+    final_error,
 )
 from raftoral.replay.failures import thrown
 from raftoral.replay.history import (
@@ -74,11 +74,11 @@ from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
     ComputeWait,
-    NoteWait,
     SignalWait,
     TimerWait,
     TokenWait,
     UpdateWait,
+    ValueWait,
     Wait,
 )
 
@@ -173,7 +173,7 @@ class Scheduler:
         self._pending = Outbox()
         self._lockstep = lockstep
         self._observe = observe
-        self._owners: dict[str, Branch] = {}
+        self._branch_of: dict[str, Branch] = {}
         self._callback_waiters: dict[str, dict[Branch, None]] = {}
         """The branches that wait for each callback, in the order in which they started waiting."""
         self._paths: set[str] = set()
@@ -191,7 +191,7 @@ class Scheduler:
         """The branches that run compensations, by the path of the compensated step."""
         self._skipped: set[str] = set()
         """The steps whose compensation was skipped."""
-        self._failed_compensations: dict[str, TakeBack] = {}
+        self._failed_compensations: dict[str, Compensate] = {}
         """The steps whose compensation failed, by path."""
         self._ended_with: tuple[object, BaseException | None] = None, None
         """The workflow's return value and its exception."""
@@ -271,7 +271,7 @@ class Scheduler:
         except (Exception, SystemExit, GeneratorExit, Cancelled) as failure:
             # No exception from a workflow may escape into the node's loop.
             if self.is_bug(failure):
-                self._stand_still(branch, failure)
+                self._suspend_on_bug(branch, failure)
             else:
                 self._finish(branch, None, failure)
         finally:
@@ -281,7 +281,7 @@ class Scheduler:
         """Return whether ``error`` is a bug in the workflow, rather than raised on purpose."""
         return self.rules.parks_on_bug and self.body is not None and bool(self.body.bug(error))
 
-    def _stand_still(self, branch: Branch, error: BaseException) -> None:
+    def _suspend_on_bug(self, branch: Branch, error: BaseException) -> None:
         """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
         assert self.body is not None
         branch.blocked = Broken(error)
@@ -294,8 +294,8 @@ class Scheduler:
         if join is not None:
             self._branch_ended(join, branch, value, error)
             return
-        if branch.takes_back is not None:
-            self._compensation_ended(branch.takes_back, branch.caller, error)
+        if branch.compensation is not None:
+            self._compensation_ended(branch.compensation, branch.caller, error)
             return
         self._ended_with = value, error
         if self._compensating:
@@ -305,7 +305,7 @@ class Scheduler:
         if is_plain and self._failed_compensations and not self.rules.compensates_concurrently:
             # After a retry of the compensations, the run must not end with the old message.
             self._ended_with = value, CompensationFailed(self._failed_compensations.values(), None)
-        error = remaining(error, self._failed_compensations.values())
+        error = final_error(error, self._failed_compensations.values())
         if error is not None:
             data = failed_bytes(error, self.rules)
         else:
@@ -399,7 +399,7 @@ class Scheduler:
                 wait = UpdateWait(self._path(branch, effect.key, effect.name), effect, self.rules)
             case Now(key) | Random(_, key) | Uuid(key):
                 kind = type(effect).__name__.lower()
-                wait = NoteWait(self._path(branch, key, kind), effect)
+                wait = ValueWait(self._path(branch, key, kind), effect)
             case Callback(key=key):
                 wait = TokenWait(self._path(branch, key, "callback"), effect)
             case CallWorkflow(key=key):
@@ -412,9 +412,9 @@ class Scheduler:
                 self._open_group(branch, effect)
                 return _LATER  # An empty group has already queued its result.
             case Broken(error=error):
-                self._stand_still(branch, error)
+                self._suspend_on_bug(branch, error)
                 return None
-            case TakeBack() | TakenBack():
+            case Compensate() | AwaitCompensations():
                 self._compensate(branch, effect)
                 return None
             case Saga():
@@ -436,9 +436,9 @@ class Scheduler:
         branch.blocked, branch.blocked_since = wait, self._pending.last_input
         self.waits[wait.path] = wait
         self.changed[wait.path] = None
-        self._owners[wait.path] = branch
+        self._branch_of[wait.path] = branch
 
-    def _drop(self, path: str) -> None:
+    def _remove_wait(self, path: str) -> None:
         """Remove a wait, because it was resolved or its branch was cancelled."""
         if self.waits.pop(path, None) is not None:
             self.changed[path] = None
@@ -454,7 +454,7 @@ class Scheduler:
             type(effect.value) if kind is None else kind,
             declared=kind is not None,
         )
-        self._owners[path] = branch
+        self._branch_of[path] = branch
         try:
             self._set_cell(branch, cell, effect.value)
         except UsageError:
@@ -465,7 +465,7 @@ class Scheduler:
 
     def _set_cell(self, branch: Branch, cell: Cell[Any], value: object) -> None:
         """Yield a `CellSet`. The checkpoint then holds the value as it will be read back."""
-        if self._owners.get(cell.path) is not branch:
+        if self._branch_of.get(cell.path) is not branch:
             raise UsageError(
                 f"checkpoint `{cell.path}` belongs to another branch; give the result back and set "
                 "it there"
@@ -487,7 +487,7 @@ class Scheduler:
     def _yield(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
         recorded = self._pending.put(branch, data, lambda: self.where(branch), source)
         if not recorded and path:
-            self._owners[path] = branch
+            self._branch_of[path] = branch
         return recorded
 
     def _path(self, branch: Branch, key: str | None, kind: str = "") -> str:
@@ -525,7 +525,7 @@ class Scheduler:
                 raise thrown(arrived.value)
             return self._read(arrived, kind)
         branch.blocked = self.waits[path]
-        self._owners[path] = branch
+        self._branch_of[path] = branch
         self._callback_waiters.setdefault(path, {})[branch] = None
         return None
 
@@ -538,10 +538,10 @@ class Scheduler:
         if self._compensating:
             self._deferred_end = partial(self._resume, branch, effect)
             return _LATER
-        failed = remaining(None, self._failed_compensations.values())
+        failed = final_error(None, self._failed_compensations.values())
         if failed is not None:
             for step in self._failed_compensations.values():
-                step.alone = False  # The failure is raised in the code here.
+                step.detached = False  # The failure is raised in the code here.
             raise failed
         assert self.body is not None
         new_input = self.body.new_input(effect.given)
@@ -573,7 +573,9 @@ class Scheduler:
     def _open_group(self, branch: Branch, effect: Group[Any]) -> None:
         plan = effect.plan
         check_size(plan, self.rules)
-        starting = len(plan.makers) if plan.limit is None else min(plan.limit, len(plan.makers))
+        starting = (
+            len(plan.factories) if plan.limit is None else min(plan.limit, len(plan.factories))
+        )
         if self._live_branches + starting > LIVE_BRANCHES_MAX:
             raise LimitExceeded(
                 f"a run has at most {LIVE_BRANCHES_MAX:,} branches under way; use `.limit(n)`"
@@ -611,7 +613,7 @@ class Scheduler:
         self._live_branches += 1
         self._notify_observer(branch, "begun")
         try:
-            flow = variables.run(join.plan.makers[index])
+            flow = variables.run(join.plan.factories[index])
             branch.generator = iter(Saga(flow)) if join.plan.mode == RACE else flow
         except Exception as error:
             branch.generator = _failing_generator(error)
@@ -659,9 +661,9 @@ class Scheduler:
             self._resume(parent, result)
 
     # -------------------------------------------------------------- compensation
-    def _compensate(self, branch: Branch, effect: TakeBack | TakenBack) -> None:
+    def _compensate(self, branch: Branch, effect: Compensate | AwaitCompensations) -> None:
         """Start a compensation, or wait for running ones. A cancelled branch does not wait."""
-        if isinstance(effect, TakenBack):
+        if isinstance(effect, AwaitCompensations):
             if branch.cancelling:
                 _detach(effect)
             elif not effect.over:
@@ -671,12 +673,12 @@ class Scheduler:
             effect.over = True
             return
         branch.blocked = effect
-        effect.in_turn = not self.rules.compensates_concurrently
+        effect.sequential = not self.rules.compensates_concurrently
         self._start_compensation(branch, effect)
 
-    def _start_compensation(self, caller: Branch, step: TakeBack) -> None:
+    def _start_compensation(self, caller: Branch, step: Compensate) -> None:
         branch = Branch(
-            Scopes(), step.path, takes_back=step, caller=caller, variables=caller.variables.copy()
+            Scopes(), step.path, compensation=step, caller=caller, variables=caller.variables.copy()
         )
         branch.scopes.shield = 1
         branch.generator = step.flow()
@@ -684,7 +686,7 @@ class Scheduler:
         self._resume(branch, None)
 
     def _compensation_ended(
-        self, step: TakeBack, caller: Branch | None, error: BaseException | None
+        self, step: Compensate, caller: Branch | None, error: BaseException | None
     ) -> None:
         """Record how a compensation ended, and resume whatever waits for it."""
         step.over, step.error = True, error
@@ -692,7 +694,7 @@ class Scheduler:
         if error is not None:
             self._failed_compensations[step.path] = step
         blocked = None if caller is None else caller.blocked
-        if blocked is step or (isinstance(blocked, TakenBack) and blocked.over):
+        if blocked is step or (isinstance(blocked, AwaitCompensations) and blocked.over):
             assert caller is not None
             self._resume(caller, None)
         if self._deferred_end is not None and not self._compensating:
@@ -710,12 +712,12 @@ class Scheduler:
             return
         branch.cancelling = error is None
         cancelled = error or Cancelled(reason)
-        if branch.cancelling and isinstance(branch.blocked, TakenBack):
+        if branch.cancelling and isinstance(branch.blocked, AwaitCompensations):
             _detach(branch.blocked)
             self._resume(branch, None)
         blocked = None if branch.scopes.shield else branch.blocked
         match blocked:
-            case None | TakeBack() | TakenBack():
+            case None | Compensate() | AwaitCompensations():
                 branch.cancel_due = cancelled
             case Join():
                 branch.cancel_due = cancelled
@@ -744,7 +746,7 @@ class Scheduler:
     def _abandon_wait(
         self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed
     ) -> None:
-        self._drop(path)
+        self._remove_wait(path)
         self._abandoned.add(path)
         self._throw(branch, cancelled)
 
@@ -768,10 +770,10 @@ def _is_bug_in(replay: weakref.ref[Scheduler], error: BaseException) -> bool:
     return scheduler is not None and scheduler.is_bug(error)
 
 
-def _detach(effect: TakenBack) -> None:
+def _detach(effect: AwaitCompensations) -> None:
     """Detach unfinished compensations from their branch, so that the end of the run waits for them instead."""
     for step in effect.steps:
-        step.alone = not step.over
+        step.detached = not step.over
 
 
 def _failing_generator(error: Exception) -> Generator[Effect[Any], Any, Any]:

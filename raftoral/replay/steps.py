@@ -50,11 +50,11 @@ from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
     ComputeWait,
-    NoteWait,
     SignalWait,
     TimerWait,
     TokenWait,
     UpdateWait,
+    ValueWait,
     Wait,
 )
 
@@ -330,7 +330,7 @@ def _step_of_wait(wait: Wait) -> Step | None:
             return Step("receive", path, None, f"receive {path}")
         case UpdateWait(path):
             return Step("update", path, None, f"update {path}")
-        case NoteWait(path, effect):
+        case ValueWait(path, effect):
             kind = type(effect).__name__.lower()
             return Step(kind, path, None, f"{kind} {path}")
         case TokenWait(path):

@@ -44,8 +44,8 @@ class ComputeWait:
     - ``failure``: the most recent failure.
     - ``lost``: how many earlier attempts never finished, because their owner was lost.
     - ``owners_lost``: the times of such losses since the most recent failure.
-    - ``asked``, ``begun``: the number and position of the last `AttemptClaimed`. It is recorded before each
-      attempt of an `at_most_once` step, and before the first attempt of a queued step.
+    - ``claimed_attempt``, ``claimed_at``: the number and position of the last `AttemptClaimed`. It is recorded
+      before each attempt of an `at_most_once` step, and before the first attempt of a queued step.
     - ``cancelling``: the branch was cancelled, so the attempt must be stopped and the step settled with its outcome.
     - ``last_heartbeat``: the last details that an attempt reported.
     - ``unsure``: an earlier attempt may have taken effect.
@@ -60,8 +60,8 @@ class ComputeWait:
     attempt: int = 1
     not_before: Millis | None = None
     due: Millis | None = None
-    asked: int = 0
-    begun: Position | None = None
+    claimed_attempt: int = 0
+    claimed_at: Position | None = None
     cancelling: bool = False
     last_heartbeat: Value = None
     unsure: bool = False
@@ -112,7 +112,7 @@ class UpdateWait:
 
 
 @dataclass(slots=True)
-class NoteWait:
+class ValueWait:
     """A wait for the owner to supply the current time or a random value."""
 
     path: str
@@ -152,7 +152,7 @@ Wait: TypeAlias = (
     | TimerWait
     | SignalWait
     | UpdateWait
-    | NoteWait
+    | ValueWait
     | TokenWait
     | CallbackWait
     | ChildWait
@@ -175,8 +175,8 @@ def describe_waiting(waiting: Wait) -> str:
             return f"signal {effect.name} ({path})"
         case UpdateWait(path, request):
             return f"update {request.name} ({path})"
-        case NoteWait(path, note):
-            return f"{note_kind(note)} {path}"
+        case ValueWait(path, note):
+            return f"{value_kind(note)} {path}"
         case TokenWait(path) | CallbackWait(path):
             return f"callback {path}"
         case ChildWait(path, child, call_effect):
@@ -185,7 +185,7 @@ def describe_waiting(waiting: Wait) -> str:
             assert_never(waiting)
 
 
-def note_kind(effect: Now | Random | Uuid) -> str:
+def value_kind(effect: Now | Random | Uuid) -> str:
     """Return the `ValueRecorded.kind` of an effect."""
     match effect:
         case Now():

@@ -26,7 +26,7 @@ from raftoral.errors import (
 from raftoral.formats import MIGRATED, supports
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
-from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, Millis, NodeId
+from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, Index, Millis, NodeId
 from raftoral.machines import management, tokens
 from raftoral.machines.execution import Execution, Rewritten
 from raftoral.machines.management import Management
@@ -39,7 +39,7 @@ from raftoral.runtime.cluster.keys import Keys
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.names import Names
 from raftoral.runtime.cluster.node_reports import Condition
-from raftoral.runtime.cluster.registration import deploy_all, settle_in, until_copied
+from raftoral.runtime.cluster.registration import deploy_all, register_node, wait_for_replicas
 from raftoral.runtime.cluster.seeds import Seeds
 from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
 from raftoral.runtime.environment import Environment, real_environment
@@ -129,11 +129,11 @@ class Engine:
         self._attempts = Attempts(
             registry, application, config.activity_threads, config.activity_processes
         )
-        self.counters = self._attempts.tally
+        self.counters = self._attempts.counters
         self.lanes = lanes()
         """Admission queues for requests that are about to enter this loop; used from the callers' threads."""
         self.incarnation = self._environment.unique()
-        self.is_settled = False
+        self.is_running = False
         """Whether this node is registered in group 0 and running: startup has finished and shutdown has not started."""
         self.phase = "it is opening its data"
         """Describes the current phase of startup or shutdown, for log lines and errors."""
@@ -163,7 +163,7 @@ class Engine:
                 f"the certificate {config.tls.cert} belongs to {tls.name!r}, not to {config.name!r}; "
                 "omit --name, or issue a certificate for that name"
             )
-        if tls.key_is_open:
+        if tls.key_is_exposed:
             key = config.tls.key
             text = f"other users of this machine can read the key {key}"
             hint = f"Run `chmod 600 {key}`; for a Kubernetes Secret, set `defaultMode: 0400`"
@@ -214,7 +214,7 @@ class Engine:
             expected = self.config.expect or 0
             self._is_bootstrapping = membership.is_new and membership.identity.node <= expected
             await self._run_unless_failed(self._register(membership.identity))
-            self.is_settled, self._is_bootstrapping = True, False
+            self.is_running, self._is_bootstrapping = True, False
         except asyncio.CancelledError:
             if self._start_task is None:
                 raise NodeStopped("this node was stopped during startup") from None
@@ -281,7 +281,7 @@ class Engine:
             return await joining.join(
                 store, self.transport, self.config, self._seeds, self._set_phase
             )
-        return joining.found(store, self.config)
+        return joining.bootstrap_cluster(store, self.config)
 
     def _set_phase(self, phase: str) -> None:
         self.phase = phase
@@ -303,7 +303,7 @@ class Engine:
             ),
         )
         self.host.on_applied = self._on_applied
-        self.host.around_reports = self._attempts.together
+        self.host.around_reports = self._attempts.phases
         self.host.on_snapshot = self._on_state_replaced
         self.host.on_failure = self._fail
         self.host.add_group(MANAGEMENT, Management())
@@ -363,7 +363,7 @@ class Engine:
         """Poll the seeds for peer addresses while group 0 has no known leader: all peers may have moved."""
         while self.config.join:
             if not self.host.groups[MANAGEMENT].leader:
-                await self._seeds.ask()
+                await self._seeds.query()
             await asyncio.sleep(POLL_SEEDS_EVERY_S)
 
     def condition(self) -> Condition:
@@ -379,7 +379,7 @@ class Engine:
         topology = self.host.groups[MANAGEMENT].state
         if group == MANAGEMENT:
             return [each.id for each in management.nodes(topology)]
-        return management.voters_told(topology, group)
+        return management.reported_voters(topology, group)
 
     def _is_removed(self, node: NodeId) -> bool:
         """Return whether ``node`` has been removed and has had time to learn of its removal."""
@@ -390,12 +390,12 @@ class Engine:
 
     async def _register(self, identity: Identity) -> None:
         self.phase = "it is registering with the cluster"
-        await settle_in(self.host, identity, self.config, len(self.executors))
+        await register_node(self.host, identity, self.config, len(self.executors))
         if self._is_bootstrapping:
-            await until_copied(self.host, cast("int", self.config.expect), self._set_phase)
+            await wait_for_replicas(self.host, cast("int", self.config.expect), self._set_phase)
         if self.services.routing.encryption.is_on:
             try:
-                await self.services.routing.encryption.agreed()
+                await self.services.routing.encryption.registered_sealer()
             except Unavailable as error:
                 log.warning("this node cannot encrypt, so it starts no runs: %s", error)
             await self._keys.report()
@@ -512,7 +512,7 @@ class Engine:
         keeps_old_code = definition.kind == "rwf" and supports(
             management.cluster_format(topology), "revisions"
         )
-        if not keeps_old_code or any(each.owners()[NOBODY] for each in self.executors.values()):
+        if not keeps_old_code or any(each.owners()[NO_NODE] for each in self.executors.values()):
             # Runs without an owner are assigned one only when a node publishes again.
             self.application_changed("" if keeps_old_code else definition.name)
         for executor in self.executors.values():
@@ -564,7 +564,7 @@ class Engine:
 
     def _log_warnings(self) -> None:
         """Log new and resolved health warnings. During startup, `_log_waiting` logs instead."""
-        if not self.is_settled:
+        if not self.is_running:
             return
         appeared, resolved = self._logged_warnings.update(warnings_now(self))
         levels = {"error": logging.ERROR, "warning": logging.WARNING, "note": logging.INFO}
@@ -600,14 +600,14 @@ class Engine:
         no other process repeats them while they run. That wait is bounded if this process is exiting, or if no
         other process could repeat them.
         """
-        if not self.is_settled or self.failed.done() or self._manager is None:
+        if not self.is_running or self.failed.done() or self._manager is None:
             return
         topology = self.host.groups[MANAGEMENT].state
         is_only_node = self.config.in_memory and len([*management.nodes(topology)]) == 1
-        if is_only_node and not any(each.under_way() for each in self.executors.values()):
+        if is_only_node and not any(each.attempts_in_flight() for each in self.executors.values()):
             return
         linger_s = LINGER_S if is_only_node or is_exiting() else math.inf
-        self.is_settled, self.phase = (
+        self.is_running, self.phase = (
             False,
             "it is stopping and handing its runs over to other nodes",
         )
@@ -658,7 +658,7 @@ class Engine:
         for executor in self.executors.values():
             executor.close()
         if hasattr(self, "services"):
-            await self.services.permits.rest()
+            await self.services.permits.drain()
             await self.services.ended_run_reporter.drain()
             self.services.close()
         if hasattr(self, "host"):
@@ -682,7 +682,7 @@ class Engine:
             return
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
-                await self.services.removal.ask(self.node)
+                await self.services.removal.request(self.node)
         except (RaftoralError, TimeoutError) as error:
             log.warning(
                 "this node could not leave the cluster; its peers will remove it after a minute: %s",

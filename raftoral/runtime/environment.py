@@ -18,7 +18,7 @@ from raftoral.groups.clock import SystemClock
 from raftoral.ids import NodeId
 from raftoral.runtime.execution.watchdog import Watchdog
 from raftoral.storage.base import MigrationNeeded
-from raftoral.storage.disk_space import DiskSpace, room_of
+from raftoral.storage.disk_space import DiskSpace, disk_space_of
 from raftoral.storage.folder import Claim
 from raftoral.storage.memory import MemoryNodeStore
 from raftoral.storage.rocks import RocksNodeStore
@@ -108,12 +108,12 @@ def real_environment(
             Local("", NodeId(0), config.name),
             config.listen,
             wall=clock.wall,
-            chance=random_below,
+            random_below=random_below,
             tls=tls,
             insecure=config.insecure,
         ),
         open_store,
-        DiskSpace if config.data is None else partial(room_of, config.data),
+        DiskSpace if config.data is None else partial(disk_space_of, config.data),
         _memory_trimmer(),
         None if config.data is None else partial(open_folder, config.data, claim),
     )

@@ -41,7 +41,7 @@ class Why(NamedTuple):
 def why(run: RunView, now: int) -> Why:
     """Explain the state of a run. ``now`` is in milliseconds since the Unix epoch."""
     if run.ended:
-        return _explain_ended(run, f"{took(now - (run.ended_at or now))} ago")
+        return _explain_ended(run, f"{duration_text(now - (run.ended_at or now))} ago")
     if run.status == "parked" and not run.owner:
         return Why(
             "parked",
@@ -91,14 +91,14 @@ def _explain_waiting(steps: list[StandingView], now: int) -> Why:
     if signals := awaited(steps):
         names = " or ".join(dict.fromkeys(each.name for each in signals))
         due = min((each.due for each in steps if each.due), default=0)
-        end = f"The wait times out in {took(due - now)}."
-        then = f"It has been waiting for {took(now - signals[0].since)}. {end if due else 'There is no time limit.'}"
+        end = f"The wait times out in {duration_text(due - now)}."
+        then = f"It has been waiting for {duration_text(now - signals[0].since)}. {end if due else 'There is no time limit.'}"
         return Why("waits", f"It is waiting for the signal {names}", "", then)
     step = max(steps, key=lambda each: (each.attempt, each.kind == "call"))
-    since = f"The step started {took(now - step.since)} ago."
+    since = f"The step started {duration_text(now - step.since)} ago."
     if step.error:
         of = f" of {step.of:,}" if step.of else ""
-        when = f"starts in {took(step.due - now)}" if step.due > now else "is running"
+        when = f"starts in {duration_text(step.due - now)}" if step.due > now else "is running"
         title = f"Attempt {step.attempt:,}{of} of {step.name} {when}"
         then = f"{since} It is retried automatically."
         kind = "failing" if failing(steps) else "running"
@@ -111,7 +111,7 @@ def _explain_waiting(steps: list[StandingView], now: int) -> Why:
     others = ", in parallel with other steps" * (
         sum(each.kind in ("compute", "call") for each in steps) > 1
     )
-    end = f" It continues in {took(step.due - now)} at the latest." * (step.due > now)
+    end = f" It continues in {duration_text(step.due - now)} at the latest." * (step.due > now)
     return Why("running", title + others, "", since + end)
 
 
@@ -155,7 +155,7 @@ def headline(view: AttentionView) -> str:
     return ". ".join(parts) or "Nothing needs attention"
 
 
-def took(ms: int) -> str:
+def duration_text(ms: int) -> str:
     """Format a duration in milliseconds, such as ``312 ms`` or ``2 h 18 min``. Negative durations become 0."""
     minutes = ms // 60_000
     if ms < 60_000:

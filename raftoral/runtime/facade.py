@@ -97,14 +97,14 @@ class RunCalls(OperationCaller):
     async def _auto_deploy(self, workflow: Workflow[Any, Any]) -> None:
         """Deploy a workflow before starting it, in subclasses that deploy automatically."""
 
-    async def _started(self, op: ops.runs.Start) -> Run[Any]:
+    async def _start_run(self, op: ops.runs.Start) -> Run[Any]:
         if op.code is not None:
             await self._auto_deploy(op.code)
         kind = result_kind(op.code)
         return Run(self, await self._perform(op), kind)
 
     async def _result(self, op: ops.runs.Start, timeout: float | None) -> Any:
-        return await (await self._started(op)).result(timeout)
+        return await (await self._start_run(op)).result(timeout)
 
     async def _warn_of_options(
         self, op: ops.runs.Start, args: Sequence[object], **options: object
@@ -198,7 +198,7 @@ class RunCalls(OperationCaller):
         await self._warn_of_options(
             op, args, id=id, version=version, policy=policy_given, request=request
         )
-        return await self._started(op)
+        return await self._start_run(op)
 
     async def start_run(
         self,
@@ -233,7 +233,7 @@ class RunCalls(OperationCaller):
         existing run is still joined.
         """
         op = _start_operation(workflow, input, id, version, policy, request, queue, key, priority)
-        return await self._started(op)
+        return await self._start_run(op)
 
     @overload
     async def run(

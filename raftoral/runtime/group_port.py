@@ -75,7 +75,7 @@ class GroupPort:
 
     def published(self) -> bool:
         """Return whether the group has applied the `Publish` of this node's current incarnation."""
-        if self._engine.config.dev and not self._engine.is_settled:
+        if self._engine.config.dev and not self._engine.is_running:
             return False  # Runs would be parked because of code that is about to be replaced.
         # True even if the node has since been marked down: only the owner can hand a run over without losing work.
         member = runs.members(self.reader).get(self._engine.node)
@@ -86,11 +86,11 @@ class GroupPort:
         # Fast path, as this runs for every step: in the newest format the host refuses nothing.
         return self._host.refusal is None or self._engine.services.routing.supports(feature)
 
-    def ask_permit(
+    def request_permit(
         self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
         """Request a queue permit for a call."""
-        return self._engine.services.permits.ask(place, since, on_change)
+        return self._engine.services.permits.request(place, since, on_change)
 
     def definition(self, run: Run) -> Definition | None:
         """Return the definition that the run is pinned to, or None if this node's catalog is still behind."""

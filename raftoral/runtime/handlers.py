@@ -215,7 +215,7 @@ async def _amend(e: Engine, op: definitions.Amend) -> list[DefinitionView]:
 
 
 async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
-    await e.services.removal.ask(op.node, None if op.grace is None else as_span(op.grace))
+    await e.services.removal.request(op.node, None if op.grace is None else as_span(op.grace))
 
 
 async def _set_replicas(e: Engine, op: cluster.SetReplicas) -> None:

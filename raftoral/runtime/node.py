@@ -24,7 +24,7 @@ from raftoral.replay.effects import Workflow, as_span
 from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.execution.thread_bridge import Bridge
-from raftoral.runtime.execution.threads import loop_in_thread, run_apart
+from raftoral.runtime.execution.threads import loop_in_thread, run_on_loop
 from raftoral.runtime.execution.workers import MAIN
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.handlers import LocalTransport
@@ -241,7 +241,7 @@ class Node(Calls):
         self._loop = loop
         http = await self._serve()
         self._engine = await self._call(self._create_engine(asyncio.get_running_loop(), http))
-        self._start = run_apart(self._engine.start(), self._loop)
+        self._start = run_on_loop(self._engine.start(), self._loop)
         await asyncio.wrap_future(self._start)
 
     async def _serve(self) -> str:
@@ -253,7 +253,7 @@ class Node(Calls):
             replace(self.config, http=http), self.registry, application, claim=self._claim
         )
 
-    async def _unserve(self) -> None:
+    async def _stop_serving(self) -> None:
         """Stop the HTTP server."""
 
     async def stop(self) -> None:
@@ -277,7 +277,7 @@ class Node(Calls):
                 self._process = None
 
     async def _close(self) -> None:
-        await self._unserve()
+        await self._stop_serving()
         engine, self._engine = self._engine, None
         if engine is not None:
             await self._call(engine.stop())
@@ -303,7 +303,7 @@ class Node(Calls):
 
     async def check_certificate(self, serial: str) -> None:
         """Raise `Unauthenticated` if a certificate is revoked. Used by the node's own server."""
-        await self._ask(lambda engine: engine.services.access.check_certificate(serial))
+        await self._with_engine(lambda engine: engine.services.access.check_certificate(serial))
 
     async def failed(self) -> BaseException:
         """Wait until the node fails, and return the error, for example a `StorageFailed`.
@@ -314,7 +314,7 @@ class Node(Calls):
         async def wait(engine: Engine) -> BaseException:
             return await asyncio.shield(engine.failed)
 
-        return await self._ask(wait)
+        return await self._with_engine(wait)
 
     async def __aenter__(self) -> Self:
         return await self.start()
@@ -353,7 +353,7 @@ class Node(Calls):
 
     async def schemas(self) -> list[Schemas]:
         """Return the JSON schemas of the newest version of each workflow, as `/openapi.json` shows them."""
-        newest = await self._ask(lambda engine: engine.services.definitions.newest())
+        newest = await self._with_engine(lambda engine: engine.services.definitions.newest())
         return [schemas_of(definition, self.registry) for definition in newest]
 
     # -------------------------------------------------------------- calls into the node's thread
@@ -368,7 +368,7 @@ class Node(Calls):
         self._engine.check_open()
         return self._engine
 
-    async def _ask(self, work: Callable[[Engine], Coroutine[Any, Any, T]]) -> T:
+    async def _with_engine(self, work: Callable[[Engine], Coroutine[Any, Any, T]]) -> T:
         return await self._call(work(self._running()))
 
     @property
@@ -386,9 +386,11 @@ class Node(Calls):
         is_new = not self._is_registered(workflow)
         if is_new:
             self.registry.add_workflow(workflow, replace=self.config.dev)
-        view = await self._ask(lambda engine: engine.services.definitions.deploy_python(workflow))
+        view = await self._with_engine(
+            lambda engine: engine.services.definitions.deploy_python(workflow)
+        )
         if is_new:
-            await self._ask(changed)
+            await self._with_engine(changed)
         return view
 
     def _is_registered(self, workflow: Workflow[Any, Any]) -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_origin, get_typ
 from raftoral.errors import RaftoralError, WorkflowFailed, from_fields
 from raftoral.machines import queued_runs
 from raftoral.machines.owners import NOBODY_YET
-from raftoral.runtime.execution.step_counts import SPOTS_MAX
+from raftoral.runtime.execution.step_counts import PENDING_STEPS_MAX
 from raftoral.runtime.marks import Mark, PublicKeys
 from raftoral.runtime.views import (
     AttemptView,
@@ -126,7 +126,7 @@ def _waiting_for(steps: list[StandingView]) -> str:
         first = f"{step.kind} {step.path} = {step.name}"
     else:
         first = f"{step.kind} {step.path}"
-    if len(steps) >= SPOTS_MAX:
+    if len(steps) >= PENDING_STEPS_MAX:
         return f"{first}, and at least {more} more"
     return f"{first}, and {more} more" if more else first
 

@@ -70,7 +70,7 @@ def _in_thread(
             raise UsageError(
                 f"part `{context.part}` is an async function, and its activity is not: write `async def` there"
             )
-        with context.memory.in_hand(context.part):
+        with context.memory.in_progress(context.part):
             token = attempt_context.set(context)
             try:
                 result = function(*args, **kwargs)
@@ -89,7 +89,7 @@ async def _on_loop(
 ) -> Any:
     recorded = context.memory.recall(context.part)
     if recorded is None:
-        with context.memory.in_hand(context.part):
+        with context.memory.in_progress(context.part):
             token = attempt_context.set(context)
             try:
                 result = function(*args, **kwargs)

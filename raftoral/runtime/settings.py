@@ -261,7 +261,7 @@ SETTINGS: Final = (
 )
 
 
-class Found(NamedTuple):
+class ResolvedSetting(NamedTuple):
     """The value of a setting, and a readable description of its source."""
 
     setting: Setting
@@ -269,7 +269,7 @@ class Found(NamedTuple):
     source: str
 
 
-def find(given: Mapping[str, object], environment: Mapping[str, str]) -> list[Found]:
+def find(given: Mapping[str, object], environment: Mapping[str, str]) -> list[ResolvedSetting]:
     """Resolve all settings, in the order of `SETTINGS`.
 
     ``given`` holds the arguments, with None for omitted ones. An empty environment variable counts as unset.
@@ -286,19 +286,19 @@ def _resolve(
     environment: Mapping[str, str],
     file: Mapping[str, object],
     path: str,
-) -> Found:
+) -> ResolvedSetting:
     if (value := given.get(setting.name)) is not None:
         return _read(setting, value, setting.option, "argument")
     if value := environment.get(setting.variable):
         return _read(setting, value, setting.variable, f"environment, {setting.variable}")
     if setting.name in file:
         return _read(setting, file[setting.name], f"{setting.name} in {path}", path)
-    return Found(setting, setting.default, "default")
+    return ResolvedSetting(setting, setting.default, "default")
 
 
-def _read(setting: Setting, value: Any, label: str, source: str) -> Found:
+def _read(setting: Setting, value: Any, label: str, source: str) -> ResolvedSetting:
     try:
-        return Found(setting, setting.kind.read(value), source)
+        return ResolvedSetting(setting, setting.kind.read(value), source)
     except (ValueError, TypeError, OverflowError):
         raise UsageError(f"{label} must be {setting.kind.what}, not {value!r:.100}") from None
 
@@ -332,7 +332,7 @@ def _load_file(path: Path) -> dict[str, object]:
     return table
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Format a setting's value for display."""
     if value is None:
         return "-"
@@ -341,7 +341,7 @@ def shown(value: object) -> str:
     return ", ".join(value) if isinstance(value, list) else str(value)
 
 
-def arguments(resolved: list[Found]) -> dict[str, Any]:
+def arguments(resolved: list[ResolvedSetting]) -> dict[str, Any]:
     """Return the keyword arguments for `raftoral.Node`, omitting settings that have no value.
 
     Raises `UsageError` if the TLS files are given twice or are incomplete.

@@ -104,7 +104,7 @@ class Services:
         self.backups = Backups(self.routing, host, unique)
         self._rollback_detector = RollbackDetector(self.routing, host)
         self.node_reports = NodeReports(self.routing, host, condition)
-        self.comparing = ReplicaChecker(self.routing, host)
+        self.replica_checker = ReplicaChecker(self.routing, host)
         self._outboxes = Outboxes(self.routing, self.starts, self.lookup)
         self._schedule_runner = ScheduleRunner(self.routing, host.stamp_now)
         self._queue_leader = QueueLeader(self.routing, self.permits, host.stamp_now)
@@ -125,7 +125,7 @@ class Services:
             return
         self._queue_leader.applied(group, events)
         if execution.OutboxGrew in kinds:
-            self._outboxes.grew(group)
+            self._outboxes.poll(group)
         if execution.ScheduleChanged in kinds:
             self._schedule_runner.changed(group)
 
@@ -139,7 +139,7 @@ class Services:
 
     def replaced(self, group: GroupId) -> None:
         """Called when an execution group's state was replaced, or the group was removed from this node."""
-        self.subscriptions.unsure(group)
+        self.subscriptions.wake_group(group)
         if not self.routing.is_here(group):
             self.leads(group, is_leader=False)
 
@@ -158,7 +158,7 @@ class Services:
         self.backups.tick()
         self._rollback_detector.tick()
         self.node_reports.tick()
-        self.comparing.tick()
+        self.replica_checker.tick()
         self.permits.tick()
         self._queue_leader.tick()
         self._count_enabler.tick()
@@ -171,7 +171,7 @@ class Services:
         self.access.close()
         self._rollback_detector.close()
         self.node_reports.close()
-        self.comparing.close()
+        self.replica_checker.close()
         self.permits.close()
         self._queue_leader.close()
         self.replays.close()

@@ -47,7 +47,7 @@ class TlsFiles:
         return cls(str(path / "ca.crt"), str(path / "node.crt"), str(path / "node.key"))
 
 
-class Watched:
+class FileWatcher:
     """Detects changes to files that may be replaced while the process runs."""
 
     def __init__(self, *paths: str) -> None:
@@ -108,7 +108,7 @@ class Tls:
         self.revoked: set[str] = set()
         """The serial numbers of the certificates that are refused."""
         self._files = files
-        self._watched = Watched(files.ca, files.cert, files.key)
+        self._watched = FileWatcher(files.ca, files.cert, files.key)
         self._load(files, now)
 
     def renew(self, now: datetime) -> None:
@@ -152,7 +152,7 @@ class Tls:
             certificate.until,
             authority.until,
         )
-        self.key_is_open = is_exposed(files.key)
+        self.key_is_exposed = is_exposed(files.key)
         """Whether others on this machine can read the key."""
 
     def accept(self) -> Channel:

@@ -55,7 +55,7 @@ class DiskSpace(NamedTuple):
         return Level.FILLING if self.free < warn_below else Level.AMPLE
 
 
-def room_of(path: str) -> DiskSpace:
+def disk_space_of(path: str) -> DiskSpace:
     """Return the space on the disk that holds ``path``. Raises `StorageFailed` if it cannot be read."""
     try:
         usage = disk_usage(path)
@@ -76,6 +76,6 @@ def group_level(voters: int, reachable: Sequence[Level]) -> Level | None:
     return sorted(reachable)[majority - 1] if len(reachable) >= majority else None
 
 
-def in_words(size: int) -> str:
+def format_size(size: int) -> str:
     """Format a size in bytes for display, such as ``812 MB`` or ``1.5 GB``."""
     return f"{size / 1e9:.1f} GB" if size >= 1e9 else f"{size // 1_000_000} MB"

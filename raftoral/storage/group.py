@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UsageError
-from raftoral.ids import NOBODY, GroupId, Index, NodeId, Term
+from raftoral.ids import NO_NODE, GroupId, Index, NodeId, Term
 from raftoral.kv import Overlay, prefix_end
 from raftoral.raft.messages import ConfState, EntryKind, HardState, Snapshot, SnapshotMeta
 from raftoral.storage import records
@@ -257,7 +257,7 @@ class GroupStore:
         self.applied = meta.index
         self._set(records.APPLIED, [meta.index])
         hard = self._hard
-        vote = hard.vote if hard.term >= meta.term else NOBODY
+        vote = hard.vote if hard.term >= meta.term else NO_NODE
         self.set_hard_state(
             HardState(max(hard.term, meta.term), vote, max(hard.commit, meta.index))
         )

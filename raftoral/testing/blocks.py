@@ -14,8 +14,8 @@ from raftoral.convert import to_plain
 from raftoral.errors import InvalidInput, RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang.boundary import Decoder
 from raftoral.lang.check.nodes import numbered
-from raftoral.lang.evaluate.expressions import Around, expression
-from raftoral.lang.evaluate.frames import Meter, Shared, Sound
+from raftoral.lang.evaluate.expressions import ExpressionContext, expression
+from raftoral.lang.evaluate.frames import ErrorBoundary, Meter, Shared
 from raftoral.lang.evaluate.program import Compiler, load
 from raftoral.lang.evaluate.run import queries_of
 from raftoral.lang.ir import FUEL, INPUT, Unit
@@ -106,7 +106,7 @@ def run_trial(
     attempt fail; a callback that the test then completes too early is completed as soon as it opens. ``coverage``
     records the statements and branches that are reached.
     """
-    runner = _Trying(trial, compiled, crash_behind, fault)
+    runner = _TrialRunner(trial, compiled, crash_behind, fault)
     if coverage is not None:
         runner.instrument(coverage)
     return runner.verdict()
@@ -172,7 +172,7 @@ def _stub_workflow(
     return Definition(name, version, "rwf", stub.meaning_hash(), "", "", ir)
 
 
-class _Trying:
+class _TrialRunner:
     def __init__(
         self,
         trial: Trial,
@@ -193,8 +193,10 @@ class _Trying:
         program = load(unit.ir).unit
         self.numbers: Mapping[tuple[str, str], int] = trial.numbers
         compiler = Compiler(program)
-        self.around = Around(Decoder(dict(program.records), dict(program.enums), strict=False))
-        compiler.around = self.around
+        self.context = ExpressionContext(
+            Decoder(dict(program.records), dict(program.enums), strict=False)
+        )
+        compiler.context = self.context
         compiler.functions_of(trial.functions)
         units = [load(each.ir).unit for each in compiled.units]
         results = {name: result for each in units for name, _, result, _, _ in each.activities}
@@ -222,10 +224,10 @@ class _Trying:
     # -------------------------------------------------------------- values
     def value(self, node: Node, frame: list[Any] | None = None) -> Any:
         """Evaluate an expression of the test block."""
-        run = expression(numbered(node, self.numbers), self.around)
+        run = expression(numbered(node, self.numbers), self.context)
         meter = Meter(FUEL, Shared({}))
         slots = [meter, *(frame or ())]
-        with Sound(meter):
+        with ErrorBoundary(meter):
             return run(slots + [None] * (self.trial.slots + 1 - len(slots)))
 
     # -------------------------------------------------------------- mocks
@@ -306,7 +308,7 @@ class _Trying:
         trial, world = self.trial, self.world
         started_at = self.ended_at = world.clock
         history: list[bytes] = []
-        world.settled = self.note
+        world.settled = self.on_settled
         world.choose = partial(self.choose, world.choose)
         try:
             for expectation in trial.expectations:
@@ -317,7 +319,7 @@ class _Trying:
                         when + timedelta(milliseconds=1),
                         partial(self.check, expectation, [None, None, when]),
                     )
-            for event in trial.happenings:
+            for event in trial.events:
                 world.at(self.value(event.when), partial(self.send_event, event))
             arguments = {name: self.value(node) for name, node in trial.given}
             world.start(trial.workflow, arguments, run_id=_RUN, version=trial.version)
@@ -348,7 +350,7 @@ class _Trying:
             return outcome_of(fault.failure)
         return default(name, real)
 
-    def note(self, run_id: RunId, event: Event) -> None:
+    def on_settled(self, run_id: RunId, event: Event) -> None:
         self.settled.append((run_id, event))
         if len(self.settled) > EVENTS_MAX:
             raise UsageError(f"the test does not end: its runs have written {EVENTS_MAX:,} events")

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
-from raftoral.lang.branches import statements, ways
+from raftoral.lang.branches import branches_at, statements
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.notes import Notes
 from raftoral.lang.evaluate.program import Program, load
@@ -86,7 +86,7 @@ def _covered(unit: Unit, body: list[ast.Stmt], notes: Notes, source: Source) -> 
     for number, statement in enumerate(body):
         if number not in notes.reached:
             missed.add(source.place(statement.span.start)[0])
-        for branch, (label, start) in enumerate(ways(statement)):
+        for branch, (label, start) in enumerate(branches_at(statement)):
             branches += 1
             if (number, branch) not in notes.taken:
                 skipped.append((source.place(start)[0], label))

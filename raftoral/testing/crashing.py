@@ -155,10 +155,10 @@ def comparable(events: Iterable[Event]) -> list[bytes]:
     `Remembered` events are dropped: they are not workflow steps, and their values may contain times and ids.
     """
     steps = (event for event in events if not isinstance(event, Remembered))
-    return [encode(uncounted(event), floats=True) for event in steps]
+    return [encode(without_lost_attempts(event), floats=True) for event in steps]
 
 
-def uncounted(event: Event) -> Event:
+def without_lost_attempts(event: Event) -> Event:
     """Return an event without the traces of attempts that were lost in a crash.
 
     A lost attempt increments the next attempt's number, changes the backoff, and marks the outcome of a later
@@ -246,6 +246,10 @@ def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) ->
     )
     for left, right in zip(expected, actual, strict=False):
         if comparable([left]) != comparable([right]):
-            show = describe if describe(uncounted(left)) != describe(uncounted(right)) else repr
+            show = (
+                describe
+                if describe(without_lost_attempts(left)) != describe(without_lost_attempts(right))
+                else repr
+            )
             return f"  without it: {show(left)}\n  with it:    {show(right)}"
     return f"  {len(expected)} events without the crash, {len(actual)} with it"

@@ -18,7 +18,7 @@ from raftoral.lang.ir import decode_value
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import RunEnded
 from raftoral.testing.blocks import Fault, run_trial
-from raftoral.testing.world import BEGINNING
+from raftoral.testing.world import START_TIME
 from raftoral.values import Money, instant_of
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ UNAVAILABLE: Final = WorkflowFailed("Unavailable", "it fails once, to see what c
 
 _SIMPLEST: Final[dict[str, Any]] = {
     "bool": False, "bytes": b"", "decimal": Decimal(0), "duration": timedelta(0), "int": 0,
-    "json": None, "optional": None, "string": "", "timestamp": instant_of(BEGINNING),
+    "json": None, "optional": None, "string": "", "timestamp": instant_of(START_TIME),
 }  # fmt: skip
 
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack
 from raftoral.errors import UsageError
 from raftoral.replay.effects import Workflow
 from raftoral.testing.mocks import Takes
-from raftoral.testing.replay_process import DIVERGED, Where
+from raftoral.testing.replay_process import DIVERGED, CodeLocation
 from raftoral.testing.running import Options, Plan, Tested, plan_of
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def run_twice(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> 
         paths = [Path(folder) / name for name in ("first.rhx", "other-latencies.rhx")]
         for path, tested in zip(paths, (first, second), strict=True):
             tested.save(path)
-        report = replayed_elsewhere(paths, where)
+        report = replay_in_subprocesses(paths, where)
     if report:
         raise AssertionError(report)
     return first
@@ -75,10 +75,10 @@ def _add_latencies(world: World, mocks: Mocks) -> None:
     world.choose = choose
 
 
-def locate(workflow: Tests[Any]) -> Where:
+def locate(workflow: Tests[Any]) -> CodeLocation:
     """Return the location from which a subprocess can load a workflow. Raises `UsageError` if it cannot."""
     if not isinstance(workflow, Workflow):
-        return Where()
+        return CodeLocation()
     function = inspect.unwrap(workflow.function)
     module = sys.modules.get(function.__module__)
     file = inspect.getsourcefile(function)
@@ -87,10 +87,10 @@ def locate(workflow: Tests[Any]) -> Where:
             f"another process cannot find the workflow {workflow.name}: define it at module level, "
             f"not inside {function.__qualname__.rpartition('.')[0] or 'an interactive session'}"
         )
-    return Where("", module.__name__, file, workflow.name, workflow.version)
+    return CodeLocation("", module.__name__, file, workflow.name, workflow.version)
 
 
-def replayed_elsewhere(paths: Iterable[Path], where: Where) -> str:
+def replay_in_subprocesses(paths: Iterable[Path], where: CodeLocation) -> str:
     """Replay histories under each hash seed. Return a report of the divergences; empty if there are none.
 
     Raises `UsageError` with the output of a subprocess that could not load the code or crashed.

@@ -18,7 +18,7 @@ from raftoral.registry.definition import Definition
 from raftoral.registry.python import check_started, start_python
 from raftoral.replay.divergence import Divergence, explain, render
 from raftoral.replay.history import RunStarted, check, decode
-from raftoral.replay.interpreter import Replay, undone_otherwise
+from raftoral.replay.interpreter import Replay, changed_compensation
 from raftoral.runtime.base.sealing import readable
 from raftoral.runtime.execution.watchdog import StepTooLong
 from raftoral.runtime.history.rhx import read_rhx
@@ -45,7 +45,7 @@ def replay(path: str | Path, code: Code = None) -> None:
     a table of both sides and the source lines. Raises `UsageError` if the file is not a history, or if the code
     is for another workflow.
     """
-    difference = departure(load(path), code)
+    difference = find_divergence(load(path), code)
     if difference is not None:
         report = "\n".join(render(difference))
         raise AssertionError(f"the code diverges from the history in {path}\n{report}")
@@ -67,12 +67,12 @@ def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
     return readable(view, codec)
 
 
-def departure(view: HistoryView, code: Code = None) -> Divergence | None:
+def find_divergence(view: HistoryView, code: Code = None) -> Divergence | None:
     """Return the divergence of ``code`` from a history, or None if the history replays."""
-    return explain(RunId(view.run_id), begin_of(chosen(view, code)), view.events)
+    return explain(RunId(view.run_id), begin_of(select_code(view, code)), view.events)
 
 
-def misfit(
+def replay_problems(
     view: HistoryView, code: Code = None, watchdog: AbstractContextManager[None] = _NO_WATCHDOG
 ) -> list[str]:
     """Return lines that explain why a node could not continue a run on ``code``; empty if it could.
@@ -80,7 +80,7 @@ def misfit(
     This replays as a node does, and analyses the difference only if that fails. A started ``watchdog`` interrupts
     infinite loops, as on a node.
     """
-    selected = chosen(view, code)
+    selected = select_code(view, code)
     run_id, begin = RunId(view.run_id), begin_of(selected)
     replay = Replay(run_id, begin, known=view.events)
     try:
@@ -115,7 +115,7 @@ def _check_input(code: Workflow[..., Any] | Definition, first: Event) -> None:
             check_started(code, first)
 
 
-def undo_differs(view: HistoryView, code: Code) -> str:
+def compensation_mismatch(view: HistoryView, code: Code) -> str:
     """Describe a completed step that ``code`` would compensate differently from the run's own code.
 
     Returns an empty string if there is none, or if the history does not contain its own code (as for Python).
@@ -123,10 +123,10 @@ def undo_differs(view: HistoryView, code: Code) -> str:
     if not view.ir or view.kind == "python":
         return ""
     run_id, replays = RunId(view.run_id), []
-    for each in (chosen(view, None), chosen(view, code)):
+    for each in (select_code(view, None), select_code(view, code)):
         replays.append(Replay(run_id, begin_of(each), known=view.events))
         replays[-1].feed_all(view.events)
-    found = undone_otherwise(*replays)
+    found = changed_compensation(*replays)
     for replay in replays:
         replay.close()
     return found
@@ -149,7 +149,7 @@ def begin_of(code: Workflow[..., Any] | Definition) -> Begin:
     return begin
 
 
-def chosen(view: HistoryView, code: Code) -> Workflow[..., Any] | Definition:
+def select_code(view: HistoryView, code: Code) -> Workflow[..., Any] | Definition:
     """Select the code to replay a history on. Raises `UsageError` if it is missing or is another workflow."""
     carries_code = view.kind != "python" and bool(view.ir)
     if isinstance(code, Registry):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from raftoral.owner.decisions import late
+from raftoral.owner.decisions import timeout_failure
 from raftoral.replay.effects import Span, as_span
 from raftoral.values import millis_of
 
@@ -46,12 +46,15 @@ def limits_of(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int,
     """Yield each timeout that applies to an attempt: the milliseconds until it expires, and its failure."""
     options = wait.effect.options
     if options.within is not None:
-        yield millis_of(options.within), late("Timeout", options.within)
+        yield millis_of(options.within), timeout_failure("Timeout", options.within)
     if options.heartbeat is not None:
         heartbeat_timeout = millis_of(options.heartbeat)
         last = 0
         for beat in (*(millis_of(as_span(each)) for each in takes.beats), span):
             if beat - last > heartbeat_timeout:
-                yield last + heartbeat_timeout, late("HeartbeatTimeout", options.heartbeat)
+                yield (
+                    last + heartbeat_timeout,
+                    timeout_failure("HeartbeatTimeout", options.heartbeat),
+                )
                 return
             last = beat

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import UsageError
 from raftoral.replay.divergence import render
 from raftoral.replay.effects import Workflow
-from raftoral.testing.histories import departure, load
+from raftoral.testing.histories import find_divergence, load
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,7 +24,7 @@ DIVERGED: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Where:
+class CodeLocation:
     """The location of the code: an application's registry, or a workflow in a module.
 
     If all fields are empty, each history replays on the `.rwf` code stored in it.
@@ -39,10 +39,10 @@ class Where:
 
 def main(argv: Sequence[str]) -> int:
     """Replay histories and return the exit code. ``argv`` is the code's location as JSON, then the files."""
-    code = _load_code(Where(**json.loads(argv[0])))
+    code = _load_code(CodeLocation(**json.loads(argv[0])))
     diverged = False
     for path in argv[1:]:
-        difference = departure(load(path), code)
+        difference = find_divergence(load(path), code)
         if difference is not None:
             diverged = True
             report = "\n".join(render(difference))
@@ -50,7 +50,7 @@ def main(argv: Sequence[str]) -> int:
     return DIVERGED if diverged else 0
 
 
-def _load_code(where: Where) -> Code:
+def _load_code(where: CodeLocation) -> Code:
     from raftoral.registry.apps import load_app, load_file
 
     if where.app:

@@ -20,14 +20,14 @@ from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, rwf_definition
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
 from raftoral.replay.failures import thrown
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
 from raftoral.runtime.history.rhx import exported, write_rhx
 from raftoral.testing.failed import RECENT
 from raftoral.testing.mocks import Takes, outcome_of
-from raftoral.testing.world import BEGINNING, World
+from raftoral.testing.world import START_TIME, World
 from raftoral.values import format_span, instant_of, millis_since_epoch
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def rwf(path: str | Path, name: str = "") -> Definition:
         source = Source.from_bytes(str(path), Path(path).read_bytes())
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
-    compiled = compile_source(source, beside(Path(path)))
+    compiled = compile_source(source, import_loader(Path(path)))
     if compiled.has_errors:
         report = render_all(compiled.diagnostics, compiled.source).rstrip()
         raise UsageError(f"{path} does not compile\n{report}")
@@ -213,7 +213,7 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
         tuple(options.get("updates", ())),
         dict(options.get("callbacks", {})),
         options.get("cancel_after"),
-        BEGINNING if clock is None else Millis(millis_since_epoch(clock)),
+        START_TIME if clock is None else Millis(millis_since_epoch(clock)),
         options.get("seed", 0),
         *_collect_workflows(workflow, options),
     )

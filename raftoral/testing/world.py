@@ -22,7 +22,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack
-from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, result_as
+from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, result_as
 from raftoral.deprecated import start_arguments
 from raftoral.errors import (
     InvalidInput,
@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
     from raftoral.values import Value
 
-BEGINNING: Final = Millis(1_767_225_600_000)
+START_TIME: Final = Millis(1_767_225_600_000)
 """The default start time of the virtual clock: 1 January 2026."""
 
 STEPS_MAX: Final = 1_000_000
@@ -146,7 +146,7 @@ class World:
         definitions: Iterable[Definition] = (),
         mocks: Mapping[str, Any] | None = None,
         seed: int = 0,
-        start: Millis = BEGINNING,
+        start: Millis = START_TIME,
         observe: Observer | None = None,
     ) -> None:
         self.registry = registry or Registry()
@@ -227,7 +227,7 @@ class World:
         if isinstance(workflow, Workflow):
             version, input_value, workflow = workflow.version, args, workflow.name
         definition = self._definition(workflow, version)
-        checked = self._loader.checked_input(definition, input_value)
+        checked = self._loader.checked_input(definition, input_value, for_caller=True)
         chosen = runs.check_run_id(run_id)
         self.propose(self._start_command(definition, chosen, checked, policy, b""))
         return chosen
@@ -280,7 +280,7 @@ class World:
         if (run := runs.find(self._store, RunId(run_id))) is not None:
             definition = self._definition(run.name, run.version)
             if definition.kind == "rwf":
-                stored = EARLIER_VALUES.data(stored)
+                stored = PLAIN_VALUES.data(stored)
             else:
                 with suppress(InvalidInput) if kind != "callback" else nullcontext():
                     stored = self._loader.checked_mail(definition, kind, name, stored)
@@ -446,7 +446,7 @@ class World:
             wait.unsure = outcome_unknown(wait.failure)  # This attempt replaces the lost one.
         pulse = Pulse(last_heartbeat=wait.last_heartbeat)
         pulse.results = PlainResults(f"{self._token}/{run.started_at}")
-        last_heartbeat = pulse.told
+        last_heartbeat = pulse.details
         context = live.core.context(wait, pulse)
         context.memory.settle = partial(self._settle_part, live, wait.path, context.memory)
         self.ended_before = wait.attempt - wait.lost - 1
@@ -468,8 +468,8 @@ class World:
         for limit, failure in limits_of(wait, takes, span):
             if limit < span:
                 span, result = limit, as_error(failure)
-        if pulse.told != last_heartbeat:
-            live.core.step(HeartbeatReported(wait.path, unpack(pulse.told)))
+        if pulse.details != last_heartbeat:
+            live.core.step(HeartbeatReported(wait.path, unpack(pulse.details)))
         started_at = self._lost_attempts.pop((run.id, wait.path), self.clock)
         ends_at = Millis(started_at + span)
         return Attempt(wait.effect, wait.attempt, started_at, ends_at, result, context)
@@ -494,7 +494,7 @@ class World:
                 raise _Paused
         if self._pending_crash is not None:
             raise _Crash  # Crash after that event, in the middle of the attempt.
-        memory.refusal = live.core.no_room()
+        memory.refusal = live.core.capacity_error()
         return future
 
     def _call(self, wait: ComputeWait, context: ActivityContext) -> Any:
@@ -534,7 +534,7 @@ class World:
             failure = raised(
                 attempt.outcome, attempt.effect.call.errors, context.rules, located=False
             )
-            failure = for_next_attempt(failure, context.pulse.told, context)
+            failure = for_next_attempt(failure, context.pulse.details, context)
             return AttemptEnded(path, as_error(failure))
         effect = attempt.effect
         definition = self._definition(live.core.run.name, live.core.run.version)
@@ -557,7 +557,7 @@ class World:
             if result[:2] == ["refused", "unavailable"]:
                 continue
             if result[0] == "refused" and isinstance(message, outbox.Begin):
-                notification = children.refusal(message, failure_of(refusal_of(result)))
+                notification = children.start_rejected(message, failure_of(refusal_of(result)))
                 if notification is not None:
                     self._apply(notification)
             self._apply(commands.OutboxDone([number]))
@@ -571,7 +571,7 @@ class World:
             definition = self._definition(message.name, message.version)
             input_value = self._loader.checked_input(definition, unpack(message.input))
         except RaftoralError as error:
-            refused = children.refusal(message, [type(error).__name__, str(error), {}])
+            refused = children.start_rejected(message, [type(error).__name__, str(error), {}])
             return None if refused is None else refused.encode()
         return self._start_command(
             definition, message.run_id, input_value, message.policy, message.parent

@@ -129,6 +129,6 @@ class Transport(Protocol):
         """
         ...
 
-    def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
-        """Register the handler for ``method``. Unidentified peers may call it only with ``open_to_strangers``."""
+    def serve(self, method: str, handler: Handler, *, allow_unidentified: bool = False) -> None:
+        """Register the handler for ``method``. Unidentified peers may call it only with ``allow_unidentified``."""
         ...

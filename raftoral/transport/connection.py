@@ -12,7 +12,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final, cast
 
 from raftoral.errors import NotTrusted, PeerError, Unavailable
-from raftoral.ids import NOBODY, NodeId
+from raftoral.ids import NO_NODE, NodeId
 from raftoral.security.tls import LISTENER_SPEAKS_TLS, NotTls, refuse_tls
 from raftoral.transport.base import REMOVED, Local
 from raftoral.transport.frame import (
@@ -63,7 +63,7 @@ class Connection(asyncio.Protocol):
         frames only. The listening end learns this from the handshake.
         """
         self.is_bulk = is_bulk
-        self.peer = NOBODY
+        self.peer = NO_NODE
         self.name = ""
         self.fileno = -1
         self.lost = asyncio.Event()
@@ -238,7 +238,7 @@ class Connection(asyncio.Protocol):
     # -------------------------------------------------------------- receiving
     def _on_frame(self, frame: Frame) -> None:
         kind = frame.kind
-        if kind is Kind.RAFT and self.peer != NOBODY and not self.is_bulk:
+        if kind is Kind.RAFT and self.peer != NO_NODE and not self.is_bulk:
             self._owner.on_frame(self.peer, frame)
         elif self.is_bulk and (self.has_dialled or kind is not Kind.SNAPSHOT):
             raise PeerError(
@@ -248,7 +248,7 @@ class Connection(asyncio.Protocol):
             self._owner.rpc.on_request(self, frame)
         elif kind is Kind.REPLY:
             self._owner.rpc.on_reply(frame)
-        elif self.peer == NOBODY or kind in (Kind.HELLO, Kind.BULK, Kind.REFUSED):
+        elif self.peer == NO_NODE or kind in (Kind.HELLO, Kind.BULK, Kind.REFUSED):
             raise PeerError(
                 f"the peer sent a {kind.name} frame, which is not allowed at this point"
             )
@@ -266,7 +266,7 @@ class Connection(asyncio.Protocol):
                 version, hello, wall = read_hello(frame)
             case Kind.REFUSED if self._dialled_as is not None:
                 (reason,) = fields_of(frame, str)
-                if reason == REMOVED and self._dialled_as.node != NOBODY:
+                if reason == REMOVED and self._dialled_as.node != NO_NODE:
                     self._owner.on_expelled()
                 message = f"{self._address} refuses this node: {reason:.200}"
                 self._fail_handshake(
@@ -311,7 +311,7 @@ class Connection(asyncio.Protocol):
 
     def _on_listener_hello(self, mine: Local, hello: Local, wall: Millis) -> None:
         """At the dialling end, verify that the intended node responded."""
-        is_unidentified = mine.node == NOBODY
+        is_unidentified = mine.node == NO_NODE
         if mine.cluster and hello.cluster != mine.cluster:
             self._fail_handshake(
                 PeerError(
@@ -325,14 +325,14 @@ class Connection(asyncio.Protocol):
         elif (reason := self._identity_mismatch(hello, is_caller=is_unidentified)) is not None:
             self._fail_handshake(PeerError(f"{self._address}: {reason}"))
         else:
-            self._become_open(NOBODY if is_unidentified else hello.node, hello.name, wall)
+            self._become_open(NO_NODE if is_unidentified else hello.node, hello.name, wall)
             if not self.handshake_done.done():
                 self.handshake_done.set_result(None)
 
     def _identity_mismatch(self, hello: Local, *, is_caller: bool) -> str | None:
         if self._channel is None:
             return None
-        known = None if hello.node == NOBODY else self._owner.name_of(hello.node)
+        known = None if hello.node == NO_NODE else self._owner.name_of(hello.node)
         return identity_mismatch(hello, self._channel.peer, known, is_caller=is_caller)
 
     def _refuse(self, reason: str) -> None:

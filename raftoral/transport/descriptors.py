@@ -13,7 +13,7 @@ from raftoral.system import allow_open_files, open_files_max
 OPEN_FILES_WANTED: Final = 65_536
 """The highest limit to request. Some child programs iterate over every possible descriptor."""
 CONNECTIONS_MAX: Final = 1_000
-ACCEPTED_AT_ONCE: Final = 32
+ACCEPT_BATCH: Final = 32
 """Connections accepted per loop iteration. Kept small, because excess ones are closed only some iterations later."""
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftoral.errors import PeerError
-from raftoral.ids import NOBODY, Millis, NodeId
+from raftoral.ids import NO_NODE, Millis, NodeId
 from raftoral.transport.base import NAME_LENGTH_MAX, Local
 from raftoral.transport.frame import PROTOCOL_VERSION, Frame, Kind, fields_of, frame_of
 
@@ -34,23 +34,23 @@ def read_hello(frame: Frame) -> tuple[int, Local, Millis]:
     return version, Local(cluster, NodeId(node), name), Millis(wall)
 
 
-def objection(
-    mine: Local, hello: Local, version: int, *, strangers: int, is_bulk: bool
+def rejection(
+    mine: Local, hello: Local, version: int, *, unidentified_count: int, is_bulk: bool
 ) -> str | None:
     """Return the reason to reject a dialling node, or None. Conflicts with connected peers are not checked here.
 
-    ``strangers`` is the number of unidentified connections, including this one.
+    ``unidentified_count`` is the number of unidentified connections, including this one.
     """
     match hello:
         case _ if version != PROTOCOL_VERSION:
             return f"it uses protocol {version}, but this node uses {PROTOCOL_VERSION}"
         case Local(node=0) if is_bulk:
             return "a node without an id cannot send snapshots"
-        case Local(cluster="", node=0) if strangers <= UNIDENTIFIED_MAX:
+        case Local(cluster="", node=0) if unidentified_count <= UNIDENTIFIED_MAX:
             return None
-        case Local(node=0) if strangers > UNIDENTIFIED_MAX:
+        case Local(node=0) if unidentified_count > UNIDENTIFIED_MAX:
             return "too many unidentified connections; try again"
-        case _ if mine.node == NOBODY:
+        case _ if mine.node == NO_NODE:
             return STARTING
         case _ if hello.cluster != mine.cluster:
             return f"it belongs to cluster {hello.cluster!r}, but this node belongs to {mine.cluster!r}"
@@ -75,7 +75,7 @@ def identity_mismatch(
             f"it is named {hello.name!r}, but its certificate is for {certified!r}; start it under that "
             "name, or issue it its own certificate"
         )
-    if hello.node == NOBODY or known == certified or (is_caller and known is None):
+    if hello.node == NO_NODE or known == certified or (is_caller and known is None):
         return None
     return (
         f"it claims to be node {hello.node}, which is {known!r}, but its certificate is for "

@@ -5,7 +5,7 @@
 Invariants:
 
 - Every call ends: with its response, the handler's error, the loss of its link, or a timeout.
-- An unidentified peer can call only the methods registered with ``open_to_strangers``.
+- An unidentified peer can call only the methods registered with ``allow_unidentified``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftoral.errors import (
     UsageError,
     WorkflowFailed,
 )
-from raftoral.ids import NOBODY, NodeId
+from raftoral.ids import NO_NODE, NodeId
 from raftoral.transport.base import CERTIFIED
 from raftoral.transport.frame import Frame, Kind, fields_of, frame_of
 
@@ -70,7 +70,7 @@ class Link(Protocol):
 @dataclass(frozen=True, slots=True)
 class _Method:
     handler: Handler
-    open_to_strangers: bool
+    allow_unidentified: bool
 
 
 class Rpc:
@@ -82,9 +82,9 @@ class Rpc:
         self._serving: set[asyncio.Task[None]] = set()
         self._last_id = 0
 
-    def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
+    def serve(self, method: str, handler: Handler, *, allow_unidentified: bool = False) -> None:
         """Register ``handler`` for ``method``, replacing any earlier handler."""
-        self._methods[method] = _Method(handler, open_to_strangers)
+        self._methods[method] = _Method(handler, allow_unidentified)
 
     async def call(self, link: Link, method: str, body: Value, timeout: float) -> Value:
         """Call ``method`` over ``link`` and return the response. See `Transport.call` for the errors."""
@@ -142,7 +142,7 @@ class Rpc:
         except CorruptionError:
             raise PeerError("the peer sent a malformed request") from None
         method = self._methods.get(name)
-        if method is None or (link.peer == NOBODY and not method.open_to_strangers):
+        if method is None or (link.peer == NO_NODE and not method.allow_unidentified):
             self._reply(link, request_id, _no_such_call(name))
         elif len(self._serving) >= CONCURRENT_CALLS_MAX:
             self._reply(link, request_id, Unavailable("too many concurrent calls; try again"))

@@ -22,16 +22,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.at_fork import close_in_forks
 from raftoral.errors import PeerError, Unavailable, UsageError
-from raftoral.ids import NOBODY, Millis, NodeId
+from raftoral.ids import NO_NODE, Millis, NodeId
 from raftoral.transport.addresses import split_address
 from raftoral.transport.base import REMOVED, Handler, Local
 from raftoral.transport.connection import HANDSHAKE_TIMEOUT_S, Connection
-from raftoral.transport.descriptors import ACCEPTED_AT_ONCE, connections_max
+from raftoral.transport.descriptors import ACCEPT_BATCH, connections_max
 from raftoral.transport.frame import Frame, Kind, encode
-from raftoral.transport.handshake import STARTING, objection
+from raftoral.transport.handshake import STARTING, rejection
 from raftoral.transport.ports import holder_of
 from raftoral.transport.rpc import Rpc
-from raftoral.transport.users import stranger
+from raftoral.transport.users import user_rejection
 
 if TYPE_CHECKING:
     import socket
@@ -58,11 +58,11 @@ class TcpTransport:
         listen: str,
         *,
         wall: Callable[[], Millis],
-        chance: Callable[[int], int],
+        random_below: Callable[[int], int],
         tls: Tls | None = None,
         insecure: bool = False,
     ) -> None:
-        """``wall`` reads the wall clock. ``chance(n)`` returns a random number from 0 to n - 1, for jitter.
+        """``wall`` reads the wall clock. ``random_below(n)`` returns a random number from 0 to n - 1, for jitter.
 
         Without ``tls``, all traffic is plaintext and each peer is trusted to be the node that it claims to be.
         Peers on this machine must then run as the same user or as root, unless ``insecure`` is set.
@@ -86,7 +86,7 @@ class TcpTransport:
         self.wall = wall
         self._local = local
         self._listen = listen
-        self._chance = chance
+        self._random_below = random_below
         self._tls = tls
         self._accepts_all_users = insecure or (tls is not None and tls.mode == "require")
         self._connections_max = connections_max()
@@ -114,7 +114,7 @@ class TcpTransport:
         host, port = split_address(self._listen)
         try:
             self._server = await asyncio.get_running_loop().create_server(
-                self._new_incoming, host, port, backlog=ACCEPTED_AT_ONCE
+                self._new_incoming, host, port, backlog=ACCEPT_BATCH
             )
         except OSError as error:
             holder = holder_of(port) if error.errno == errno.EADDRINUSE else None
@@ -236,9 +236,9 @@ class TcpTransport:
             connection.resume_if_known()
 
     # -------------------------------------------------------------- calls
-    def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
+    def serve(self, method: str, handler: Handler, *, allow_unidentified: bool = False) -> None:
         """Register the handler for ``method``."""
-        self.rpc.serve(method, handler, open_to_strangers=open_to_strangers)
+        self.rpc.serve(method, handler, allow_unidentified=allow_unidentified)
 
     async def call(self, target: NodeId | str, method: str, body: Value, timeout: float) -> Value:
         """Call a node by id or by address; see `base.Transport`."""
@@ -253,7 +253,7 @@ class TcpTransport:
 
     async def _call_address(self, address: str, method: str, body: Value, timeout: float) -> Value:
         deadline = asyncio.get_running_loop().time() + timeout
-        unidentified = Local(self._local.cluster, NOBODY, self._local.name)
+        unidentified = Local(self._local.cluster, NO_NODE, self._local.name)
         connection = await self._connect(address, unidentified, timeout)
         try:
             remaining = max(0.0, deadline - asyncio.get_running_loop().time())
@@ -264,7 +264,7 @@ class TcpTransport:
     # -------------------------------------------------------------- dialling
     def _dial_all(self) -> None:
         """Ensure that each peer has a dialling task, and a second one if it needs a bulk connection."""
-        if self._local.node == NOBODY:
+        if self._local.node == NO_NODE:
             return
         for node in self._peers:
             if node == self._local.node:
@@ -294,7 +294,7 @@ class TcpTransport:
                 if is_bulk or node not in self._open:
                     self.record_refusal(node, str(error))
             # Add jitter, so that two restarted nodes do not retry in lockstep.
-            seconds = (pause_ms + self._chance(pause_ms)) / 1_000
+            seconds = (pause_ms + self._random_below(pause_ms)) / 1_000
             await (asyncio.sleep(seconds) if is_bulk else self._pause(node, seconds))
             pause_ms = min(2 * pause_ms, REDIAL_MAX_MS)
 
@@ -367,9 +367,11 @@ class TcpTransport:
     # -------------------------------------------------------------- called by connections
     def rejection(self, hello: Local, version: int, *, is_bulk: bool) -> str | None:
         """Return the reason to reject a dialling node, or None."""
-        strangers = sum(1 for other in self._all if other.peer == NOBODY)
-        reason = objection(self._local, hello, version, strangers=strangers, is_bulk=is_bulk)
-        if reason is not None or hello.node == NOBODY:
+        unidentified_count = sum(1 for other in self._all if other.peer == NO_NODE)
+        reason = rejection(
+            self._local, hello, version, unidentified_count=unidentified_count, is_bulk=is_bulk
+        )
+        if reason is not None or hello.node == NO_NODE:
             return reason
         if self.is_removed(hello.node):
             return REMOVED
@@ -388,11 +390,11 @@ class TcpTransport:
 
     def is_unknown(self, node: NodeId) -> bool:
         """Return whether this node knows of no node with this id."""
-        return node != NOBODY and self.name_of(node) is None
+        return node != NO_NODE and self.name_of(node) is None
 
     def on_opened(self, connection: Connection, wall: Millis) -> None:
         """Register a connection whose handshake succeeded, resolving any duplicate."""
-        if connection.peer == NOBODY:
+        if connection.peer == NO_NODE:
             return
         connections = self._open
         if connection.is_bulk:
@@ -431,7 +433,7 @@ class TcpTransport:
 
     def user_rejection(self, sock: socket.socket) -> str | None:
         """Return the reason to reject a local process because of its user, or None."""
-        return None if self._accepts_all_users else stranger(sock)
+        return None if self._accepts_all_users else user_rejection(sock)
 
     def on_closed(self, connection: Connection) -> None:
         """Unregister a connection that either end has closed."""

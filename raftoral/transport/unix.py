@@ -20,7 +20,7 @@ UNIX: Final = "unix:"
 NAME: Final = "node.sock"
 PATH_BYTES_MAX: Final = 103
 """The longest socket path that all systems accept."""
-WAITING_MAX: Final = 128
+LISTEN_BACKLOG: Final = 128
 """The listen backlog."""
 
 
@@ -71,7 +71,7 @@ def listener(path: Path) -> socket.socket:
             path.unlink()
         sock.bind(str(path))
         path.chmod(0o600)  # Before listening, so that other users never have a chance to connect.
-        sock.listen(WAITING_MAX)
+        sock.listen(LISTEN_BACKLOG)
         close_in_forks(sock.fileno())
     except OSError as error:
         sock.close()

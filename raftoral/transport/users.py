@@ -36,7 +36,7 @@ _RESPONSE: Final = struct.Struct("=BBBB48xIIII")
 """Family, state, two timers; the socket's endpoints; then expiry, two queues, and the user id."""
 
 
-def stranger(sock: socket.socket) -> str | None:
+def user_rejection(sock: socket.socket) -> str | None:
     """Return the reason to reject an accepted connection because of its user, or None.
 
     Only loopback connections are checked. A Unix socket is already protected by its file mode.

@@ -70,7 +70,7 @@ def write_lines(terminal: Terminal, lines: Iterable[Line | str]) -> None:
         terminal.write(line)
 
 
-def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
+def interact(session: Session, terminal: Terminal, problem: str = "") -> None:
     """Execute commands until the user quits. ``problem`` is the error, if no run could be opened."""
     write_lines(terminal, [Line(f"error: {problem}", "error")] if problem else [])
     if session.opened or (session.sources.draft and not problem):
@@ -94,7 +94,7 @@ def converse(session: Session, terminal: Terminal, problem: str = "") -> None:
             write_lines(terminal, [Line(f"error: {error}", "error")])
 
 
-class Checked(NamedTuple):
+class CommandResult(NamedTuple):
     """The outcome of one script command. If the exit ``code`` is not 0, ``wrong`` is the reason.
 
     The field names are the keys of `raftoral debug --format json`.
@@ -108,13 +108,13 @@ class Checked(NamedTuple):
     wrong: str = ""
 
 
-def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
+def run_script(session: Session, lines: Iterable[str]) -> Iterator[CommandResult]:
     """Run commands until one is invalid, then report each divergence that no `expect-diverge` has covered."""
     seen = dict.fromkeys(session.run.histories if session.opened else ())
     for number, text in read_commands(lines):
         if not text.strip() or text.lstrip().startswith("#"):
             continue
-        result = Checked(number, session.prompt, text.strip(), [])
+        result = CommandResult(number, session.prompt, text.strip(), [])
         try:
             result.output.extend(line.text for line in execute(session, text))
         except EOFError:
@@ -130,4 +130,4 @@ def run_script(session: Session, lines: Iterable[str]) -> Iterator[Checked]:
     for history in seen:
         if history.trace.problem and not history.may_diverge:
             wrong = "\n".join(line.text for line in words.ending(history))
-            yield Checked(0, "", f"replay of {history.name}", [], DIVERGED, wrong)
+            yield CommandResult(0, "", f"replay of {history.name}", [], DIVERGED, wrong)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.lang.inspecting import Inspector
 from raftoral.registry.apps import INSTALLED, load_app
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.python import Project, PythonCode
 from raftoral_repl.rwf import RwfCode, source_of
@@ -79,7 +79,7 @@ class Draft:
             self.problem = ""
 
     def _load_rwf(self) -> None:
-        read = beside(Path(self.path))
+        read = import_loader(Path(self.path))
 
         def read_and_watch(path: str) -> Source | None:
             file = str(Path(self.path).parent / path)

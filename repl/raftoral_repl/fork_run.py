@@ -20,11 +20,11 @@ from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
     ComputeWait,
-    NoteWait,
     SignalWait,
     TimerWait,
     TokenWait,
     UpdateWait,
+    ValueWait,
 )
 from raftoral_repl.history import NEXT, History, RecordedEvent
 from raftoral_repl.trace import Trace, path_of
@@ -110,7 +110,7 @@ class ForkRun:
         self._sequence = [*(base.sequence or range(cut))[:cut]]
         self._recorded: defaultdict[str, deque[RecordedEvent]] = defaultdict(deque)
         for entry in base.external_events(cut):
-            is_message = isinstance(entry.event, h.SignalReceived | h.UpdateAnswered)
+            is_message = isinstance(entry.event, h.MailReceived)
             self._recorded[
                 ""
                 if entry.wait is None
@@ -143,7 +143,7 @@ class ForkRun:
     @property
     def has_ended(self) -> bool:
         """Whether this generation has ended or has too many events."""
-        is_last = isinstance(self._last, h.RunEnded | h.ContinuedAsNew)
+        is_last = isinstance(self._last, h.GenerationEnd)
         return is_last or len(self._events) >= 2 * h.HISTORY_EVENTS_MAX
 
     @property
@@ -210,7 +210,7 @@ class ForkRun:
                 self.add(h.CallbackEnded(wait.path, ok, value))
             case SignalWait() if ok:
                 self.add(h.SignalReceived(wait.path, "debugger", value))
-            case NoteWait() if ok:
+            case ValueWait() if ok:
                 self.add(h.ValueRecorded(wait.path, type(wait.effect).__name__.lower(), value))
             case _:
                 raise UsageError(
@@ -350,7 +350,7 @@ class ForkRun:
                 self._start_child(event)
             elif isinstance(event, h.ChildAbandoned):
                 self._close_child(event.path)
-            elif isinstance(event, h.RunEnded | h.ContinuedAsNew):
+            elif isinstance(event, h.GenerationEnd):
                 for path in [*self.children]:
                     self._close_child(path)
                 if isinstance(event, h.ContinuedAsNew):
@@ -431,7 +431,7 @@ class ForkRun:
     def now(self) -> Millis:
         return Millis(self._shared.clock)
 
-    def chance(self, below: int) -> int:
+    def random_below(self, below: int) -> int:
         return self._shared.rng.randrange(below)
 
     def token(self, path: str) -> str:
@@ -452,10 +452,10 @@ class ForkRun:
         )
         return Millis(next(opened)) if self._shared.is_local else self.now()
 
-    def answered(self, path: str, call: bytes) -> None:
+    def reused_answer(self, path: str, call: bytes) -> None:
         return None
 
-    def under_way(self, path: str) -> bool:
+    def is_in_flight(self, path: str) -> bool:
         return False
 
     def is_limited(self, wait: ComputeWait) -> bool:
@@ -482,7 +482,7 @@ def _request_key(wait: Wait | None) -> Any:
             return wait.effect.name, wait.effect.given
         case SignalWait():
             return wait.effect.name, wait.effect.within
-        case TimerWait() | NoteWait():
+        case TimerWait() | ValueWait():
             return wait.effect
         case _:
             return isinstance(wait, TokenWait | CallbackWait)

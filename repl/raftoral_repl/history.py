@@ -72,7 +72,7 @@ class History:
     @property
     def has_ended(self) -> bool:
         """Whether this generation has ended."""
-        return isinstance(self.trace.events[-1], h.RunEnded | h.ContinuedAsNew)
+        return isinstance(self.trace.events[-1], h.GenerationEnd)
 
     @property
     def newest(self) -> History:
@@ -110,7 +110,7 @@ class History:
             if isinstance(event, h.CancelRequested):
                 if not self.started.parent or event.reason == BY_USER or not self.sequence:
                     yield RecordedEvent(*when, event, None)
-            elif isinstance(event, h.HistoryFull | h.StepSkipped | h.LimitsRenewed):
+            elif isinstance(event, h.KeptInLocalFork):
                 yield RecordedEvent(*when, event, None)
             elif isinstance(event, h.ChildEnded) and self.can_rerun(event.path):
                 continue

@@ -18,7 +18,7 @@ from raftoral.lang.inspecting import Inspector
 from raftoral.lang.render import render_all
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_app, load_workflows
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral.runtime.base.sealing import readable
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
@@ -106,7 +106,7 @@ class Sources:
             if (code.definition.name, code.definition.version) == (name, version):
                 return code
         if on is not None and on.endswith(".rwf"):
-            return RwfCode(Inspector(source_of(on), beside(Path(on)), name, version))
+            return RwfCode(Inspector(source_of(on), import_loader(Path(on)), name, version))
         if on is not None and not (on[:1] == "v" and on[1:].isdecimal()):
             return _python_code(_load_workflows(on), name, version, exact=False)
         version = version if on is None else int(on[1:])
@@ -154,7 +154,7 @@ def is_file(target: str) -> bool:
 
 def verdicts(path: str) -> list[Verdict]:
     """Run the tests of a `.rwf` file."""
-    compiled = compile_source(source_of(path), beside(Path(path)))
+    compiled = compile_source(source_of(path), import_loader(Path(path)))
     if compiled.has_errors:
         raise UsageError(
             f"{path} does not compile\n{render_all(compiled.diagnostics, compiled.source).rstrip()}"

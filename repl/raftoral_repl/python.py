@@ -24,7 +24,7 @@ from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.inspecting import Typed
 from raftoral.registry.apps import INSTALLED
 from raftoral.registry.definition import python_definition
-from raftoral.registry.python import check_started, python_input
+from raftoral.registry.python import caller_input, check_started
 from raftoral.replay.effects import Activity, Cell, Compute, Workflow, workflow
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import text_of
@@ -159,7 +159,7 @@ class PythonCode(Code):
             raise UsageError(f"{error}; expected {usage}") from None
 
     def stored_input(self, value: object) -> Value:
-        return python_input(self.workflow, value)
+        return caller_input(self.workflow, value)
 
     def checked_start(self, started: RunStarted) -> Value:
         check_started(self.workflow, started)

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral import system
 from raftoral.errors import UsageError, WorkflowFailed
+from raftoral.lang.branches import describe_branch
 from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.definitions import ERRORS
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import format_source
 from raftoral.lang.inspecting import Inspector, Typed
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral.replay import history as h
 from raftoral.replay.effects import Workflow
 from raftoral.replay.failures import as_error
@@ -28,7 +29,7 @@ from raftoral.replay.waits import ChildWait, ComputeWait
 from raftoral.testing import InTurn, Request, Signal, Takes, run_trial
 from raftoral.testing.coverage import Coverage
 from raftoral.testing.running import plan_of
-from raftoral.testing.world import BEGINNING
+from raftoral.testing.world import START_TIME
 from raftoral.values import format_span, instant_of, span_of
 from raftoral_repl.history import BY_USER, without_restarts
 from raftoral_repl.python import PythonCode, define_workflow
@@ -134,12 +135,12 @@ def test_of(history: History, title: str, file: Path | None) -> str:
 
 def untested_branches(file: str) -> list[str]:
     """Return the branches of a `.rwf` file that none of its tests takes."""
-    compiled = compile_source(source_of(file), beside(Path(file)))
+    compiled = compile_source(source_of(file), import_loader(Path(file)))
     coverage = Coverage(compiled)
     for trial in compiled.trials:
         run_trial(trial, compiled, coverage=coverage)
     return [
-        f"`{word}` in line {line}" for each in coverage.covered() for line, word in each.skipped
+        describe_branch(word, line) for each in coverage.covered() for line, word in each.skipped
     ]
 
 
@@ -182,7 +183,7 @@ class _Tree:
             if isinstance(event, h.RunStarted):
                 first = self.top.started.generation * (run_id == settled[0][0])
                 generations[run_id] = generations.get(run_id, first - 1) + 1
-            elif isinstance(event, h.AttemptFailed | h.ActivityEnded | h.ChildEnded):
+            elif isinstance(event, h.MockedOutcome):
                 step = run_id.removeprefix(settled[0][0]), generations.get(run_id, 0), event.path
                 attempts[step] += 1
                 calls += [Call(step, attempts[step], _outcome(event))] * (step in self.mocked_steps)
@@ -217,7 +218,7 @@ class _Tree:
             is_cancel = isinstance(event, h.CancelRequested) and (
                 not each.child or event.reason == BY_USER
             )
-            is_message = isinstance(event, h.SignalReceived | h.UpdateAnswered | h.CallbackEnded)
+            is_message = isinstance(event, h.MailReceived | h.CallbackEnded)
             if is_cancel or (is_message and not is_timeout):
                 after = max(each.after, events[-1].after if events else 0) + 1
                 events.append(each._replace(after=after) if spread else each)
@@ -254,7 +255,9 @@ class _TestBlockWriter:
         self._tree, self._recorded, self._code = tree, code, code
         if file is not None:
             name, version = code.definition.name, code.definition.version
-            self._code = RwfCode(Inspector(source_of(str(file)), beside(file), name, version))
+            self._code = RwfCode(
+                Inspector(source_of(str(file)), import_loader(file), name, version)
+            )
         self._inspector = self._code.inspector
 
     def obstacle(self) -> str:
@@ -343,7 +346,7 @@ class _TestBlockWriter:
     def _event_line(self, timed: TimedEvent) -> str:
         event, at, trace = timed.event, f"at {_format_duration(timed.after)}", timed.run.trace
         to = f"{trace.code.definition.name}." * timed.child
-        if isinstance(event, h.SignalReceived | h.UpdateAnswered):
+        if isinstance(event, h.MailReceived):
             kind: Any = _code_of(timed.run).result_type(trace.steps[event.path][1])
             return f"{at} {kind.name.replace(' ', f' {to}')}{_literal(timed.run, Typed(event.value, kind))}"
         if isinstance(event, h.CallbackEnded):
@@ -501,10 +504,8 @@ class _PytestWriter:
                 )
             else:
                 options["cancel_after"] = after
-        has_time = any(
-            isinstance(e, h.ValueRecorded | h.TimerStarted) for _, e in self._tree.settled
-        )
-        if has_time and top.times[0] != BEGINNING:
+        has_time = any(isinstance(e, h.ClockDependent) for _, e in self._tree.settled)
+        if has_time and top.times[0] != START_TIME:
             options["clock"] = instant_of(top.times[0])
         return options
 

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert import EARLIER_VALUES
+from raftoral.convert import PLAIN_VALUES
 from raftoral.errors import Cancelled, RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang import boundary, types
 from raftoral.lang.evaluate.notes import Notes
@@ -127,7 +127,7 @@ class RwfCode(Code):
         return values
 
     def stored_input(self, value: object) -> Value:
-        return dict(boundary.decode_input(self.inspector.unit, EARLIER_VALUES.data(value)))
+        return dict(boundary.decode_input(self.inspector.unit, PLAIN_VALUES.data(value)))
 
     def checked_start(self, started: RunStarted) -> Value:
         return self.stored_input(started.input)
@@ -215,7 +215,7 @@ class RwfCode(Code):
                 word = "signal" if isinstance(wait, SignalWait) else "update"
                 return types.RecordType(f"{word} {wait.effect.name}")
             case _:
-                for binding in workflow.scope.everything:
+                for binding in workflow.scope.variables:
                     if (
                         isinstance(binding.type, types.CallbackType)
                         and binding.name.text == wait.path.split("/")[-1]

@@ -12,7 +12,7 @@ from uuid import UUID
 
 from raftoral.convert.hints import bare, has_fields, hints_of
 from raftoral.lang import types
-from raftoral.testing.world import BEGINNING
+from raftoral.testing.world import START_TIME
 from raftoral.values import Money, instant_of
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ _RWF: Final[dict[str, object]] = {
     "duration": timedelta(seconds=1),
     "int": 1,
     "string": "text",
-    "timestamp": instant_of(BEGINNING),
+    "timestamp": instant_of(START_TIME),
 }
 _PYTHON: Final[dict[Any, str]] = {
     bool: "True",

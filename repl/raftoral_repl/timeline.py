@@ -17,7 +17,7 @@ from raftoral.replay.failures import as_error
 from raftoral.replay.text import short
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.step_counts import kind_of
-from raftoral.runtime.explanations import took
+from raftoral.runtime.explanations import duration_text
 from raftoral.runtime.views import BranchView, LaneView, ReplayView, StopView
 from raftoral_repl.trace import Trace, path_of
 
@@ -33,10 +33,6 @@ COLUMNS: Final = 200
 LANES_MAX: Final = 60
 BRANCHES_MAX: Final = 12
 LABELS_MAX: Final = 30
-
-_ENDS: Final = (h.ActivityEnded, h.ChildEnded, h.CallbackEnded, h.UpdateAnswered)
-_DONE: Final = (*_ENDS, h.TimerFired, h.SignalReceived, h.ValueRecorded)
-_NON_STEP_EVENTS: Final = (h.Logged, h.BranchesOpened, h.BranchesClosed)
 
 
 class Timeline:
@@ -118,10 +114,12 @@ class Timeline:
     def _all_lanes(self) -> Iterator[LaneView]:
         numbers: dict[tuple[str, str, str], list[int]] = defaultdict(list)
         for number, event in enumerate(self._events):
-            if path_of(event) and not isinstance(event, _NON_STEP_EVENTS):
+            if path_of(event) and not isinstance(event, h.WithoutLane):
                 step, mark = self._step(event), self._marks[number]
                 numbers[step].append(number)
-                if (mark or isinstance(event, _DONE)) and not event.path.startswith("undo/"):
+                if (mark or isinstance(event, h.WaitResolved)) and not event.path.startswith(
+                    "undo/"
+                ):
                     self._outcome_positions[step[2]][("", "failed", "retry").index(mark)].append(
                         number + 1
                     )
@@ -139,7 +137,7 @@ class Timeline:
         columns = ["."] * min(total, COLUMNS)
         for number in numbers:
             at = number * len(columns) // total
-            ok_letter = "o" if isinstance(self._events[number], (*_DONE, h.CellSet)) else "b"
+            ok_letter = "o" if isinstance(self._events[number], h.WaitResolved | h.CellSet) else "b"
             letter = {"": ok_letter, "retry": "r", "failed": "x"}[self._marks[number]]
             columns[at] = max(columns[at], letter)
         first = numbers[0] + 1 if numbers else total + 1
@@ -151,14 +149,16 @@ class Timeline:
                 for n in numbers[:LABELS_MAX]
             }
         elif numbers:
-            summary = self._summary(numbers) + (summary or [took(self._duration(numbers))])
+            summary = self._summary(numbers) + (summary or [duration_text(self._duration(numbers))])
         return LaneView(
             name, kind, place, first, last, "".join(columns), ", ".join(summary), labels
         )
 
     def _summary(self, numbers: list[int]) -> list[str]:
         marks = Counter(
-            self._marks[n] for n in numbers if self._marks[n] or isinstance(self._events[n], _DONE)
+            self._marks[n]
+            for n in numbers
+            if self._marks[n] or isinstance(self._events[n], h.WaitResolved)
         )
         if marks[""] + marks["failed"] > 1:
             return [f"{marks['']:,} done", *[f"{marks['failed']:,} failed"] * bool(marks["failed"])]

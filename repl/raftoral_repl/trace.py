@@ -241,7 +241,7 @@ class _Recorder(Replay):
         thread = self._threads.get(branch)
         if thread is not None and thread.stops:
             return thread.stops[-1]
-        if branch.takes_back is not None and branch.path in self._trace.steps:
+        if branch.compensation is not None and branch.path in self._trace.steps:
             return self._trace.steps[branch.path][0]
         outer = branch.caller or (branch.join.parent if branch.join else None)
         return -1 if outer is None else self._current_statement(outer)
@@ -297,7 +297,7 @@ class _Recorder(Replay):
     def add_marker(self, kind: Literal["event", "end"], path: str) -> None:
         """Add an event or end stop, located at the current statement of the branch that owns ``path``."""
         stops, code = self._trace.stops, self._trace.code
-        at = self._current_statement(self._owners.get(path, self.root))
+        at = self._current_statement(self._branch_of.get(path, self.root))
         if at < 0:
             stops.append(
                 Stop(
@@ -337,13 +337,13 @@ class _Recorder(Replay):
         self._trace.requested_at[wait.path] = self.position
         super()._wait(branch, wait)
 
-    def _drop(self, path: str) -> None:
+    def _remove_wait(self, path: str) -> None:
         self._trace.finished_at[path] = len(self._trace.event_stops)
-        super()._drop(path)
+        super()._remove_wait(path)
 
-    def _stand_still(self, branch: Branch, error: BaseException) -> None:
+    def _suspend_on_bug(self, branch: Branch, error: BaseException) -> None:
         self.raised(error)
-        super()._stand_still(branch, error)
+        super()._suspend_on_bug(branch, error)
 
     def _finish(self, branch: Branch, value: object, error: BaseException | None) -> None:
         if error is not None:

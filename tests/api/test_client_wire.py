@@ -156,10 +156,10 @@ def test_an_async_client_serves_one_loop_after_another_and_need_not_be_closed(no
 @pytest.mark.parametrize(
     ("response", "message"),
     [
-        (None, "did not answer in time"),
-        (b"", "broke off"),
-        (b"SSH-2.0\r\n\r\n", "broke off"),
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{", "broke off"),
+        (None, "did not respond in time"),
+        (b"", "connection to the node at .* failed"),
+        (b"SSH-2.0\r\n\r\n", "connection to the node at .* failed"),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{", "connection to the node at .* failed"),
         (b"HTTP/1.1 302 Found\r\nlocation: /login\r\ncontent-length: 0\r\n\r\n", "HTTP 302"),
     ],
 )

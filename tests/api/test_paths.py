@@ -302,7 +302,7 @@ def test_an_update_that_is_not_answered_is_no_error() -> None:
     }
 
     def use(client: Client) -> None:
-        with pytest.raises(TimeoutError, match="ask again with the same id"):
+        with pytest.raises(TimeoutError, match="send it again with the same id"):
             client.update("r", "add", timeout=0)
 
     with_client(node, use)

@@ -25,7 +25,7 @@ def member(data, command="", **options):
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
     monkeypatch.setattr(workers, "SERVER_WAIT_S", 0.0)
-    monkeypatch.setattr(workers, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(workers, "POLL_INTERVAL_S", 0.01)
 
 
 def test_a_client_never_claims_the_folder(tmp_path):

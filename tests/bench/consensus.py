@@ -256,7 +256,7 @@ async def _node(place: Place, certificates: str, host_type: type[Host]) -> None:
     local = Local("bench", node, f"n{node}")
     files = TlsFiles.of_folder(Path(certificates) / local.name)
     tls = Tls(files, datetime.now(UTC)) if certificates else None
-    transport = TcpTransport(local, peers[node], wall=clock.wall, chance=chance, tls=tls)
+    transport = TcpTransport(local, peers[node], wall=clock.wall, random_below=chance, tls=tls)
     transport.name_of = {peer: f"n{peer}" for peer in peers}.get
     host = host_type(node, RocksNodeStore(place.folder), transport, clock, chance)
     conf = ConfState(voters=tuple(peers))
@@ -265,7 +265,7 @@ async def _node(place: Place, certificates: str, host_type: type[Host]) -> None:
     transport.set_peers(peers)
     host.start()
     if place.followers:
-        while not group.reigns:
+        while not group.is_active_leader:
             if group.leader not in (0, node):
                 host.transfer_leadership(GROUP, node)
             await asyncio.sleep(0.1)

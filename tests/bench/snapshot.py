@@ -152,7 +152,7 @@ async def _node(node: NodeId, ports: list[int], folder: str, report: Connection)
     clock = SystemClock()
     peers = {NodeId(n): f"127.0.0.1:{port}" for n, port in enumerate(ports, start=1)}
     transport = TcpTransport(
-        Local("bench", node, f"n{node}"), peers[node], wall=clock.wall, chance=chance
+        Local("bench", node, f"n{node}"), peers[node], wall=clock.wall, random_below=chance
     )
     host = Host(node, RocksNodeStore(folder), transport, clock, chance)
     conf = ConfState(voters=tuple(peer for peer in peers if peer != JOINER))
@@ -167,7 +167,7 @@ async def _node(node: NodeId, ports: list[int], folder: str, report: Connection)
     transport.set_peers(peers)
     host.start()
     if node == 1:
-        while not group.reigns or len(transport.connected()) < 3:
+        while not group.is_active_leader or len(transport.connected()) < 3:
             if group.leader not in (0, node):
                 host.transfer_leadership(GROUP, node)
             await asyncio.sleep(0.1)

@@ -84,7 +84,7 @@ def test_a_filter_has_ranges_alternatives_and_errors(client: Client) -> None:
         "1",
         "not " * 400 + "a",
     ):
-        with pytest.raises(InvalidInput, match="this is no filter"):
+        with pytest.raises(InvalidInput, match="invalid filter"):
             client.list(where=where)
 
 

@@ -174,12 +174,12 @@ def test_a_rollback_needs_the_share_that_was_judged():
     zero = Versions()
     third = Definition("w", 3, "rwf", "m3", "t", "s", b"").encode()
     zero.apply(commands.DeployAll([third], [], "ann", "", [], 10, [500, 20]))
-    since = catalog.standing(zero.state, "w", 3).at
+    since = catalog.state_of(zero.state, "w", 3).at
     assert zero.apply(commands.RollBack("w", 3, since - 1, 9, 20)) == ["ok", False]
     assert catalog.shares(zero.state, "w") == {3: 10, 2: 90, 1: 0}
     assert zero.apply(commands.RollBack("w", 3, since, 9, 20)) == ["ok", True]
     assert zero.apply(commands.RollBack("w", 3, since, 10, 21)) == ["ok", False]
-    assert canary.Rollback(*catalog.standing(zero.state, "w", 3).rollback) == (since, 9, 20)
+    assert canary.Rollback(*catalog.state_of(zero.state, "w", 3).rollback) == (since, 9, 20)
     assert catalog.shares(zero.state, "w") == {2: 100, 1: 0}
 
 

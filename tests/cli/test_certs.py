@@ -139,7 +139,7 @@ def test_a_joiner_of_another_authority_gets_one_message(certs: Path, tmp_path: P
         assert joined.returncode == 2
         (line,) = joined.stderr.splitlines()[-1:]
         assert "cannot join" in line
-        assert "one `raftoral certs init`" in line
+        assert "the same `raftoral certs init`" in line
         first.send_signal(signal.SIGINT)
         _, told = first.communicate(timeout=20)
     finally:

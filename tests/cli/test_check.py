@@ -46,7 +46,7 @@ def test_what_is_right_is_told_with_its_largest_history(capsys: Capture) -> None
     """A file without mistakes gets the bound of each of its workflows, and exit code 0."""
     assert main(["check", ORDER]) == 0
     shown = capsys.readouterr()
-    assert shown.out.startswith("order version 1: at most ")
+    assert shown.out.startswith("order version 1: history of at most ")
     assert shown.err == "1 file checked: no problems found\n"
 
 
@@ -57,8 +57,8 @@ def test_all_mistakes_are_told_at_once(tmp_path: Path, capsys: Capture) -> None:
     assert main(["check", "."]) == 1
     shown = capsys.readouterr()
     assert "error[RWF0005]: `elif` is written `else if`" in shown.out
-    assert "error[RWF0005]: statements need no `;`" in shown.out
-    assert "warning[RWF0505]: `a.b` may take for ever" in shown.out
+    assert "error[RWF0005]: statements do not end in `;`" in shown.out
+    assert "warning[RWF0505]: `a.b` has no timeout and may wait forever" in shown.out
     assert "2 files checked: 3 errors, 1 warning" in shown.err
 
 
@@ -116,7 +116,7 @@ def test_the_application_is_compared(tmp_path: Path, capsys: Capture) -> None:
     (tmp_path / "app_of_check.py").write_text(APP)
     assert main(["check", "a.rwf", "--with", "app_of_check.py:registry"]) == 1
     shown = capsys.readouterr().out
-    assert "error[RWF0702]: `a.b` is declared with 1 parameters, and its function takes 2" in shown
+    assert "error[RWF0702]: `a.b` is declared with 1 parameter, but its function takes 2" in shown
     assert " --> a.rwf:1:10" in shown
     assert main(["check", "a.rwf", "--with", "nothing.py:registry"]) == 2
     assert "there is no file nothing.py" in capsys.readouterr().err

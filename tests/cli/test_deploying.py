@@ -12,7 +12,7 @@ from raftoral import BlockingNode, Registry
 from raftoral.cli import main
 from raftoral.errors import DefinitionRefused, InvalidInput, RunConflict, UsageError
 from raftoral.testing import World, rwf
-from raftoral.testing.histories import misfit
+from raftoral.testing.histories import replay_problems
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -77,7 +77,7 @@ def test_a_version_is_checked_against_all_that_depends_on_it(
         (SECOND.replace('== "p-1"', '== "p-2"'), "test 'an order is charged' fails"),
         (SECOND.replace("payments.charge", "payments.pay"), "needs the activity payments.pay"),
         (SECOND.replace("signal go()", "signal start()").replace("await go", "await start").replace(
-            "signal go", "signal start"), "signal go is gone"),
+            "signal go", "signal start"), "signal go was removed"),
         (SECOND.replace("workflow", "workfow"), "error["),
     ):  # fmt: skip
         assert deployed(tmp_path, hello, text) == 1
@@ -173,7 +173,7 @@ def test_live_runs_move_to_a_version_that_fits_them(
     assert node.wait("o-1").result == "O-1, reserved"
     assert main(["migrate", "order", "--from", "2", "--to", "1"]) == 1
     shown = capsys.readouterr().out
-    assert "run o-3 does not fit order version 1: " in shown
+    assert "run o-3 is not compatible with order version 1: " in shown
     assert "0 runs continue with order@1, 1 stay" in shown
     node.signal("o-3", "go")
     assert node.wait("o-3").result == "O-3, reserved"
@@ -336,11 +336,11 @@ workflow pay version 1 (id: string) -> string {
     new = text.replace("version 1", "version 2").replace(" compensate stock.reserve(id)", "")
     assert deployed(tmp_path, new) == 1
     shown = capsys.readouterr().out
-    assert "step `payment` is done, and the new code would undo it no more" in shown
+    assert "step `payment` is done, and the new code would no longer compensate it" in shown
     assert deployed(tmp_path, new, options=("--breaking",)) == 0
     move = ["migrate", "pay", "--from", "1", "--to", "2"]
     assert main(move) == 1
-    assert "would undo it no more" in capsys.readouterr().out
+    assert "would no longer compensate it" in capsys.readouterr().out
     assert main([*move, option]) == 0
     assert node.show("p-1").version == 2
     assert "version 2" in node.history("p-1").source, "its history comes with the code of now"
@@ -411,14 +411,14 @@ def test_a_correction_moves_the_runs_that_fit_and_the_others_keep_their_code(
     for each, result in (("o-1", "O-1 NEW"), ("o-2", "O-2")):
         node.signal(each, "go")
         assert node.wait(each, 10).result == result
-        assert not misfit(node.history(each))
+        assert not replay_problems(node.history(each))
 
 
 def test_code_that_reads_its_own_start_is_replayed_with_it(node: BlockingNode) -> None:
     """The check gives the code all that a node gives it."""
     node.deploy("workflow w version 1 () { checkpoint since = self.started }")
     node.run("w", id="w")
-    assert not misfit(node.history("w"))
+    assert not replay_problems(node.history("w"))
 
 
 def test_a_file_with_imports_can_be_replayed_on(tmp_path: Path) -> None:
@@ -447,9 +447,12 @@ def test_a_node_can_ask_for_signed_deployments(
     ) as node:
         monkeypatch.setenv("RAFTORAL_NODE", node.node.url)
         assert main(deploy) == 1
-        assert "and it has none; deploy with --sign KEY; nothing" in capsys.readouterr().err
+        assert (
+            "and this one has no signature; deploy with --sign KEY; nothing"
+            in capsys.readouterr().err
+        )
         assert main([*deploy, "--sign", str(other / "deploy.key")]) == 1
-        assert "of another key, or of other code" in capsys.readouterr().err
+        assert "from another key, or for other code" in capsys.readouterr().err
         with pytest.raises(DefinitionRefused, match="signed"):
             node.deploy(file)
         assert main([*deploy, *sign]) == 0

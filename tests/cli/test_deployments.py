@@ -272,7 +272,7 @@ def test_a_service_waits_for_the_machines_that_its_file_names(
     here.certify()
     process = begin(here, machines[0], stack)
     waits = ""
-    while "no cluster is there yet, and 3 nodes are to found it" not in waits:
+    while "there is no cluster yet, and 3 nodes are needed to bootstrap it" not in waits:
         assert process.poll() is None
         time.sleep(0.05)
         try:

@@ -60,7 +60,7 @@ def test_findings_are_shown_as_the_compiler_shows_its_own(
         "7 |     return time.time()\n"
         "  |            ^^^^^^^^^\n"
         "  |\n"
-        "  = help: read the group's clock, once and recorded: `now = yield from Now()`\n"
+        "  = help: read the time with an effect, which records it: `now = yield from Now()`\n"
         "  = note: `stamp` is called from `late` (app_that_is_late.py:13)\n"
         "\n"
         "2 workflows checked: 1 error, 0 warnings\n"
@@ -105,7 +105,7 @@ def test_a_file_that_is_no_python_is_one_error(
     """What cannot be read is reported by its place and not by a traceback."""
     (app / "broken.py").write_text("x = 1\ndef (\n")
     assert main(["lint", "broken.py"]) == 1
-    assert capsys.readouterr().out.startswith("error[RPY25]: this is no Python: invalid syntax\n")
+    assert capsys.readouterr().out.startswith("error[RPY25]: Python syntax error: invalid syntax\n")
     (app / "zero.py").write_bytes(b"x = '\0'\n")
     assert main(["lint", "zero.py"]) == 1
 

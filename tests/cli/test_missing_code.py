@@ -108,7 +108,7 @@ def test_parked_runs_move_on_without_their_code(started, tmp_path, capsys):
         assert "no node has its code" in capsys.readouterr().out
         assert main(["migrate", "order", "--from", "1", "--to", "2"]) == 1
         shown = capsys.readouterr().out
-        assert "run unfit does not fit order version 2" in shown
+        assert "run unfit is not compatible with order version 2" in shown
         assert "2 runs continue with order@2, 1 stay" in shown
         node.signal("a", "go")
         assert (node.wait("a", 20).result, node.wait("b", 20).status) == (2, "cancelled")

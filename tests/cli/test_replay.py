@@ -80,9 +80,9 @@ def test_a_change_is_told_with_its_table(folder: Path, capsys: pytest.CaptureFix
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["python.rhx"], "give its workflow, or the registry"),
+        (["python.rhx"], "pass that workflow, or a registry"),
         (["nothing.rhx"], "cannot read nothing.rhx"),
-        (["keeping.py"], "keeping.py is no history that can be read"),
+        (["keeping.py"], "keeping.py is not a readable history"),
         (["python.rhx", "--app", "keeping.py:nobody"], "has nothing named"),
         (["rwf.rhx", "--on", "keeping.py"], "does not compile"),
         (["rwf.rhx", "--on", "keep.rwf", "--twice"], "--twice is for Python workflows"),

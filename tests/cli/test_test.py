@@ -246,7 +246,7 @@ def test_a_crash_that_is_felt_is_told(
     assert main(["test", path, "--crash", "every"]) == 1
     shown = capsys.readouterr().out
     assert "  FAILED  it takes as long as the longer one (6 crashes)\n" in shown
-    assert "after a crash behind event 3 (ActivityEnded got/address/address" in shown
+    assert "after a crash following event 3 (ActivityEnded got/address/address" in shown
 
 
 def test_a_bar_tells_how_far_a_long_test_is(
@@ -279,10 +279,10 @@ def test_faults_have_to_end_as_declared(folder: Path, capsys: Capture) -> None:
         "  FAILED  it is paid (2 faults)\n"
         f"{place}"
         "            when attempt 1 (bank.charge) fails with Declined\n"
-        "              the run ends with Declined; catch it, or let the workflow say `raises Declined`\n"
+        "              the run ends with Declined; catch it, or declare `raises Declined` on the workflow\n"
         f"{place}"
         "            when attempt 1 (bank.charge) fails with Unavailable\n"
-        "              the run does not end, it waits for signal paid (paid#0)\n"
+        "              the run does not end; it waits for signal paid (paid#0)\n"
     )
     assert shown.err == "1 file: 0 tests passed, 1 failed, 2 runs with a fault\n"
     (folder / "a.rwf").write_text(
@@ -321,9 +321,11 @@ def test_branches_that_no_test_takes_are_told(folder: Path, capsys: Capture) -> 
         "a.rwf\n"
         "  ok      to the left\n"
         "  ways version 1: 21 of 31 statements reached, not lines 11, 25, 32, 39-41;"
-        " 9 of 24 branches taken, not lines 6 (else), 11 (case), 13 (no turn), 17 (no turn),"
-        " 24 (catch), 32 (on), 34 (branch), 36 (in time), 39 (a turn), 39 (no turn),"
-        " 40 (as required), 40 (else), 41 (else), 41 (if), 41 (if)\n"
+        " 9 of 24 branches taken, not lines 6 (else), 11 (case), 13 (loop with no iterations),"
+        " 17 (loop with no iterations),"
+        " 24 (catch), 32 (on), 34 (branch), 36 (await without timing out), 39 (loop body),"
+        " 39 (loop with no iterations),"
+        " 40 (require passing), 40 (else), 41 (else), 41 (if), 41 (if)\n"
         "b.rwf\n"
         "  ok      four times\n"
         "  twice version 1: 3 of 3 statements reached\n"

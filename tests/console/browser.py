@@ -217,7 +217,7 @@ def test_keyboard_approve(page: Page, day: Shop) -> None:
     page.wait_for_timeout(2_000)
     tab_to(page, "ok", "y")
     tab_to(page, "Send approved", "\n\n")
-    expect(page.locator("#told")).to_contain_text("It completed")
+    expect(page.locator("#told")).to_contain_text("The run completed")
     assert len(day.client.show("o-7724").actions) == 1
     visit(page, "/runs/v-1")
     tab_to(page, "weight", "9007199254740993\n")

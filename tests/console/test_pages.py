@@ -108,8 +108,8 @@ def test_what_needs_a_person_has_one_row_for_each_cause(
     [
         ("o-7719", "payments.charge failed 5 times"),
         ("o-7713", "It ended with CardDeclined"),
-        ("o-7724", "Without an answer it stops waiting in 23 h"),
-        ("v-1", "It waits for the signal yes or no"),
+        ("o-7724", "The wait times out in 23 h"),
+        ("v-1", "It is waiting for the signal yes or no"),
         ("f-1", "of 50 of echo"),
         ("b-1", "KeyError: 'espresso'"),
         ("s-214", "No node can run it"),
@@ -272,12 +272,12 @@ def test_a_deploy_keeps_what_its_replays_found(day: Shop, tmp_path: Path) -> Non
     assert main(["deploy", str(file), "--node", day.member.url]) == 0
     day.client.set_version("order", 1, "active")
     page = day.web.get("/workflows/order", headers={"x-raftoral-fresh": "1"}).text
-    assert re.search(r"live: 1 run .* o-7724: fits", page)
-    assert re.search(r"ended: .* not fit", page)
+    assert re.search(r"live: 1 run .* o-7724: compatible", page)
+    assert re.search(r"ended: .* incompatible", page)
     assert "+  sleep 1s" in page
     hidden = day.web.get("/workflows/order", headers=day.signed_in("read")).text
-    assert re.search(r"live: 1 run .* o-7724: fits", hidden)
-    assert re.search(r"ended: .* not fit</p>", hidden)
+    assert re.search(r"live: 1 run .* o-7724: compatible", hidden)
+    assert re.search(r"ended: .* incompatible</p>", hidden)
 
 
 @pytest.mark.parametrize("end", ["", "."])
@@ -362,5 +362,5 @@ def test_a_mounted_console_of_an_encrypted_cluster(tmp_path: Path) -> None:
 
 def test_silent_nodes_are_no_good_news() -> None:
     """Only an owner knows that its runs wait."""
-    assert headline(AttentionView([])) == "Nothing needs a person"
-    assert headline(AttentionView([], silent=[1, 2])).startswith("No answer from node 1, 2")
+    assert headline(AttentionView([])) == "Nothing needs attention"
+    assert headline(AttentionView([], silent=[1, 2])).startswith("No response from node 1, 2")

@@ -21,7 +21,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftoral.errors import RaftoralError, Unavailable
-from raftoral.ids import NOBODY, Index, NodeId, Term
+from raftoral.ids import NO_NODE, Index, NodeId, Term
 from raftoral.raft.config import OnRemoval, Role
 from raftoral.raft.log import NO_LIMIT
 from raftoral.raft.membership import ConfChangeError
@@ -243,7 +243,7 @@ class Group:
 
     def _propose(self, peer: Peer, entry: Entry, propose: Callable[[RawNode], object]) -> None:
         raw = peer.raw
-        if raw.role is not Role.FOLLOWER or raw.leader == NOBODY:
+        if raw.role is not Role.FOLLOWER or raw.leader == NO_NODE:
             propose(raw)
             return
         leader = raw.leader
@@ -257,7 +257,7 @@ class Group:
     def _do_transfer_leadership(self, block: Block) -> None:
         from_, to = _number(block, "from"), _number(block, "to")
         raw = self._peer(from_).raw
-        if raw.leader != NOBODY:  # Elsewhere the wish is dropped, and only the logger says so.
+        if raw.leader != NO_NODE:  # Elsewhere the wish is dropped, and only the logger says so.
             raw.transfer_leadership(NodeId(to))
 
     def _do_forget_leader(self, block: Block) -> None:

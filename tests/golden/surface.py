@@ -19,7 +19,7 @@ from raftoral.cli import main
 from raftoral.cli.root import app_for
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from tests.bench.processes import Member, free_port
 
 # ------------------------------------------------------------------ Python
@@ -379,7 +379,7 @@ def meanings(folder):
     hashes = {}
     for path in sorted(folder.rglob("*.rwf")):
         name = path.relative_to(folder).as_posix()
-        made = compile_source(Source.from_bytes(name, path.read_bytes()), beside(path))
+        made = compile_source(Source.from_bytes(name, path.read_bytes()), import_loader(path))
         errors = [each.message for each in made.diagnostics if each.severity == "error"]
         units = (f"{unit.name}@{unit.version} {unit.meaning_hash}" for unit in made.units)
         hashes[name] = [*chain(errors, units)]

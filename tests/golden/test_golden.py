@@ -17,7 +17,7 @@ from raftoral.replay.history import decode, encode
 from raftoral.replay.interpreter import advance
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import replay
-from raftoral.testing.histories import begin_of, chosen, load
+from raftoral.testing.histories import begin_of, load, select_code
 from tests.golden import flows
 from tests.golden.scenarios import FOLDER, SCENARIOS
 
@@ -49,7 +49,7 @@ def test_a_stored_history_replays_on_the_code_of_today(path: Path) -> None:
     """Every event is read, every step is repeated, nothing is yielded beyond the record."""
     replay(path, flows.registry)
     view = load(path)
-    outcome = advance(RunId(view.run_id), begin_of(chosen(view, flows.registry)), view.events)
+    outcome = advance(RunId(view.run_id), begin_of(select_code(view, flows.registry)), view.events)
     assert (outcome.yielded, outcome.waits) == ((), ())
     assert [encode(decode(data), floats=True) for data in view.events] == view.events
 

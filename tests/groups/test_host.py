@@ -207,7 +207,7 @@ def test_two_groups_share_one_sync() -> None:
         leader.host.transfer_leadership(G1, leader.id)
         await until(lambda: leader.host.groups[G2].leader != 0)
         leader.host.transfer_leadership(G2, leader.id)
-        await until(lambda: leader.host.groups[G2].reigns)
+        await until(lambda: leader.host.groups[G2].is_active_leader)
         await asyncio.sleep(0.02)
         for node in (leader, one, two):
             node.flushes.clear()
@@ -242,7 +242,9 @@ def test_a_cut_off_leader_does_not_know() -> None:
         cluster.network.cut(leader.id, two.id)
         with pytest.raises(ProposalUnknown):
             await leader.host.propose(G1, b"lost", 0.02)
-        await until(lambda: one.host.groups[G1].reigns or two.host.groups[G1].reigns)
+        await until(
+            lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
+        )
         await one.host.propose(G1, b"kept", 5)
         cluster.network.heal()
         await until(lambda: leader.commands() == [b"kept"])
@@ -260,7 +262,9 @@ def test_an_entry_replaced_by_another_leader_is_dropped() -> None:
         cluster.network.cut(leader.id, two.id)
         outcome = leader.host._submit(G1, EntryKind.NORMAL, b"lost", leader.clock.monotonic() + 9)
         await until(lambda: len(group.waiters) == 1)
-        await until(lambda: one.host.groups[G1].reigns or two.host.groups[G1].reigns)
+        await until(
+            lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
+        )
         await one.host.propose(G1, b"kept", 5)
         cluster.network.heal()
         with pytest.raises(ProposalDropped):
@@ -283,7 +287,9 @@ def test_entries_above_the_new_leaders_log_are_dropped_at_once() -> None:
         lost = [leader.host._submit(G1, EntryKind.NORMAL, b"lost", until_then) for _ in range(20)]
         await until(lambda: len(group.waiters) == 20)
         term = group.raw.term
-        await until(lambda: one.host.groups[G1].reigns or two.host.groups[G1].reigns)
+        await until(
+            lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
+        )
         cluster.network.heal()
         outcomes = await asyncio.wait_for(asyncio.gather(*lost, return_exceptions=True), 5)
         assert {type(outcome) for outcome in outcomes} == {ProposalDropped}
@@ -655,7 +661,7 @@ def test_a_panic_in_a_drain_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> N
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
         group = node.add(G1, voters=(1,))
-        await until(lambda: group.reigns)
+        await until(lambda: group.is_active_leader)
 
         def breaks(_entries: object) -> None:
             raise Panicked("out of bounds")
@@ -706,7 +712,9 @@ def test_a_slow_disk_does_not_lead() -> None:
         leader, one, two = await cluster.three()
         slow_down(leader)
         await one.host.propose(G1, b"c", 5)
-        await until(lambda: one.host.groups[G1].reigns or two.host.groups[G1].reigns)
+        await until(
+            lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
+        )
         assert leader.host.slow_syncs > 0
         assert leader.leadership[-1] == (G1, False)
 
@@ -813,7 +821,7 @@ def test_stamps_never_go_back() -> None:
         stamps = []
         for target in (one, two, leader, one):
             target.host.transfer_leadership(G1, target.id)
-            await until(lambda: target.host.groups[G1].reigns)  # noqa: B023  # awaited at once
+            await until(lambda: target.host.groups[G1].is_active_leader)  # noqa: B023  # awaited at once
             for node in (leader, one, two):
                 stamps.append((await node.host.propose(G1, b"c", 5))[2])
             assert abs(target.host.stamp_now(G1) - stamps[-1]) < 1_000
@@ -829,7 +837,9 @@ def test_a_node_with_a_wrong_clock_does_not_lead() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
         leader.clock.ahead_ms = 60_000
-        await until(lambda: one.host.groups[G1].reigns or two.host.groups[G1].reigns)
+        await until(
+            lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
+        )
         assert leader.host.clock_is_off
         assert not leader.host.groups[G1].raw.may_lead
         assert not one.host.clock_is_off
@@ -852,7 +862,7 @@ def test_leadership_is_never_handed_to_a_wrong_clock() -> None:
             assert leader.host.groups[G1].raw.status().transferee == 0
         assert (await two.host.propose(G1, b"c", 0.01))[0] == "ok"
         assert leader.host.step_aside(G1)
-        await until(lambda: two.host.groups[G1].reigns)
+        await until(lambda: two.host.groups[G1].is_active_leader)
 
     run(test)
 
@@ -946,7 +956,7 @@ def test_hostile_frames_are_the_peers_fault(frame: Frame) -> None:
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
         node.add(G1, voters=(1,))
-        await until(lambda: node.host.groups[G1].reigns)
+        await until(lambda: node.host.groups[G1].is_active_leader)
         with pytest.raises(PeerError):
             node.host.deliver(NodeId(2), frame)
         assert (await node.host.propose(G1, b"c", 5))[0] == "ok"
@@ -1017,7 +1027,7 @@ def test_three_hosts_over_sockets() -> None:
                 Local("c", NodeId(n), f"n{n}"),
                 "127.0.0.1:0",
                 wall=clock.wall,
-                chance=Random(n).randrange,
+                random_below=Random(n).randrange,
             )
             for n in (1, 2, 3)
         ]
@@ -1126,7 +1136,7 @@ def test_idle_nodes_send_one_frame_of_raft_a_beat() -> None:
         leader.host.transfer_leadership(G1, leader.id)
         await until(lambda: leader.host.groups[G2].leader != 0)
         one.host.transfer_leadership(G2, one.id)
-        await until(lambda: one.host.groups[G2].reigns)
+        await until(lambda: one.host.groups[G2].is_active_leader)
         await asyncio.sleep(0.1)
         sent: Counter[tuple[Kind, NodeId, NodeId]] = Counter()
 
@@ -1136,8 +1146,8 @@ def test_idle_nodes_send_one_frame_of_raft_a_beat() -> None:
 
         cluster.network.loses = counting
         await asyncio.sleep(1)
-        assert leader.host.groups[G1].reigns
-        assert one.host.groups[G2].reigns
+        assert leader.host.groups[G1].is_active_leader
+        assert one.host.groups[G2].is_active_leader
         beats = sent[Kind.BEAT, one.id, leader.id]
         assert beats > 50
         assert sent[Kind.RAFT, one.id, leader.id] <= beats + 2

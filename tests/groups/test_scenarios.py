@@ -141,7 +141,11 @@ def test_two_of_five_do_not_go_back_to_being_two_of_three() -> None:
         for node in (one, two):
             with pytest.raises((NotLeader, NoMajority)):
                 await node.host.propose(G1, b"of two", 0.2)
-        await until(lambda: any(cluster.nodes[n].host.groups[G1].reigns for n in (leader.id, 4, 5)))
+        await until(
+            lambda: any(
+                cluster.nodes[n].host.groups[G1].is_active_leader for n in (leader.id, 4, 5)
+            )
+        )
         await cluster.nodes[4].host.propose(G1, b"of three", 5)
         assert not one.host.view(G1).leader
         assert len({*one.host.view(G1).conf.voters} - {1, 2, 3}) == 2
@@ -350,7 +354,7 @@ def test_a_callback_that_raises_stops_the_node_and_applies_nothing_twice() -> No
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
         node.add(G1, voters=(1,))
-        await until(lambda: node.host.groups[G1].reigns)
+        await until(lambda: node.host.groups[G1].is_active_leader)
         await node.host.propose(G1, b"one", 5)
 
         def raises(_gid: GroupId, _index: Index, _events: Sequence[Event]) -> None:
@@ -363,7 +367,7 @@ def test_a_callback_that_raises_stops_the_node_and_applies_nothing_twice() -> No
         await node.kill()
         node.start()
         node.add(G1, voters=(1,))
-        await until(lambda: node.host.groups[G1].reigns)
+        await until(lambda: node.host.groups[G1].is_active_leader)
         assert (await node.host.propose(G1, b"three", 5))[3] == 3
         assert node.commands() == [b"one", b"two", b"three"]
 
@@ -385,7 +389,7 @@ def test_a_minority_waits_and_unseats_nobody() -> None:
         cluster.network.heal()
         await until(lambda: one.commands() == leader.commands())
         assert len(one.commands()) == 20
-        assert leader.host.groups[G1].reigns
+        assert leader.host.groups[G1].is_active_leader
         assert {node.host.view(G1).term for node in (leader, one, two)} == {term}
 
     run(test)

@@ -273,7 +273,7 @@ def test_a_snapshot_over_sockets_has_a_connection_of_its_own() -> None:
                 Local("c", node, f"n{n}"),
                 "127.0.0.1:0",
                 wall=clock.wall,
-                chance=Random(n).randrange,
+                random_below=Random(n).randrange,
             )
             await transport.start()
             host = Host(node, MemoryNodeStore(), transport, clock, Random(n).randrange, PATIENT)

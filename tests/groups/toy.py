@@ -169,7 +169,9 @@ class ToyCluster:
 
         def agreed() -> bool:
             leaders = {node.host.groups[gid].leader for node in members}
-            return len(leaders) == 1 and self.nodes[max(*leaders, 1)].host.groups[gid].reigns
+            return (
+                len(leaders) == 1 and self.nodes[max(*leaders, 1)].host.groups[gid].is_active_leader
+            )
 
         await until(agreed)
         leader = self.nodes[members[0].host.groups[gid].leader]

@@ -7,11 +7,11 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from raftoral._assets import asset
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import checked, read
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from tests.lang.damage import words
 from tests.lang.pairs import Pair
 
@@ -44,13 +44,15 @@ class Score:
         new = chance.choice(["", other, f"{other} {word}", f"{word} {word}", typo])
         source = Source(path.name, text[: at.start()] + new + text[at.end() :])
         errors = [
-            one for one in read(source, beside(path)).diagnostics.all() if one.severity == "error"
+            one
+            for one in read(source, import_loader(path)).diagnostics.all()
+            if one.severity == "error"
         ]
         if not errors:
             return ""
         line, report = source.place(at.start())[0], render_all(errors, source)
         for fix in errors[0].fixes if len(errors) == 1 else ():
-            assert checked(Source("", applied(source.text, [fix])[0]), None).file, report
+            assert checked(Source("", apply_fixes(source.text, [fix])[0]), None).file, report
         is_near = any(
             abs(source.place(one.span.start)[0] - line) <= 1
             for one in (errors[0], *errors[0].labels)

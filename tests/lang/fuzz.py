@@ -21,7 +21,7 @@ from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from tests.lang import edits, test_ir, test_pairs, test_trees
 from tests.lang.damage import damaged
 from tests.lang.trees import Maker, write
@@ -48,7 +48,7 @@ def texts(chance: Random) -> None:
         text, load = write(Maker(lambda n: chance.randrange(n)).file()), None
     else:
         path = chance.choice(PAGES)
-        text, load = path.read_text(), beside(path)
+        text, load = path.read_text(), import_loader(path)
     text = damaged(text, chance)
     compiled = compile_source(Source("x.rwf", text), load)
     render_all(compiled.diagnostics, compiled.source)

@@ -10,7 +10,7 @@ import re
 import sys
 from pathlib import Path
 
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import read
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
@@ -37,7 +37,7 @@ def judged(path: Path) -> tuple[str, str]:
     said = re.sub(r"(?m)^ *(\d+ \||-->).*|^error\[\w+\]:|= \w+:", "", report)
     meant = text.replace(source.line(number), form).split() if kind == "write" else None
     for fix in (fix for one in errors for fix in one.fixes):
-        fixed = applied(text, [fix])[0]
+        fixed = apply_fixes(text, [fix])[0]
         if read(Source("", fixed), _any_file).diagnostics.has_errors or (
             fixed.split() != meant if meant else fix.safe
         ):

@@ -6,7 +6,7 @@ import pytest
 
 from raftoral.lang.compile import compile_source
 from raftoral.lang.diagnostics import Diagnostics
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.format import format_source
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
@@ -116,7 +116,7 @@ def test_one_round_of_fixes_makes_it_run(body, test, count):
     assert len(found) == count == sum(bool(one.fixes) for one in found), render_all(
         found, program.source
     )
-    text, _ = applied(program.source.text, [one.fixes[0] for one in found])
+    text, _ = apply_fixes(program.source.text, [one.fixes[0] for one in found])
     passes(compile_source(Source("w.rwf", text)))
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.lang.diagnostics import Edit, Fix
-from raftoral.lang.fixing import applied, mended
+from raftoral.lang.fixing import apply_fixes, apply_safe_fixes
 from raftoral.lang.read import read
 from raftoral.lang.source import Source, Span
 
@@ -41,7 +41,7 @@ OFFERED = offered()
 def test_a_fix_answers_its_report(number: int) -> None:
     """After the change the report is gone, and what is read before it is as it was."""
     source, report, fix = OFFERED[number]
-    text, count = applied(source.text, [fix])
+    text, count = apply_fixes(source.text, [fix])
     assert count == 1
     before = [(one.code, one.message) for one in reports(source)]
     after = [(one.code, one.message) for one in reports(Source(source.path, text))]
@@ -61,7 +61,7 @@ def test_most_misspelt_words_have_a_fix() -> None:
 def test_safe_fixes_are_made_until_none_is_left() -> None:
     """Mending one mistake shows the next; all of them are told."""
     text = 'worklow w version 1 (x: int) {\n  if x == 1 { log 1; } elif x == 2 { raise "no" }\n}\n'
-    source, done = mended(Source("x.rwf", text), reports)
+    source, done = apply_safe_fixes(Source("x.rwf", text), reports)
     assert source.text == (
         'workflow w version 1 (x: int) {\n  if x == 1 { log 1 } else if x == 2 { fail "no" }\n}\n'
     )
@@ -73,4 +73,4 @@ def test_changes_that_meet_are_not_made_together() -> None:
     one = Fix("a", (Edit(Span(0, 3), "x"),))
     two = Fix("b", (Edit(Span(2, 5), "y"),))
     three = Fix("c", (Edit(Span(5, 5), "z"),))
-    assert applied("abcdef", [one, two, three]) == ("xdezf", 2)
+    assert apply_fixes("abcdef", [one, two, three]) == ("xdezf", 2)

@@ -8,10 +8,10 @@ import pytest
 
 from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
-from raftoral.lang.imports import FILES_MAX, gathered, split
+from raftoral.lang.imports import FILES_MAX, bundle_imports, split
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -41,7 +41,7 @@ workflow w version 1 (items: list<t.Item>) -> money<EUR> {
 
 
 def loading(files: Mapping[str, str]) -> Callable[[str], Source | None]:
-    """Return what reads files of a map, as `beside` reads those of a folder."""
+    """Return what reads files of a map, as `import_loader` reads those of a folder."""
     return lambda path: Source(path, files[path]) if path in files else None
 
 
@@ -66,7 +66,7 @@ def meaning(text: str, files: Mapping[str, str]) -> str:
 def test_what_is_sent_is_one_text_that_means_the_same() -> None:
     """A program gathered behind its first file needs no other file, and has the same hashes."""
     (unit,) = compiled(MAIN, {"types.rwf": TYPES}).units
-    sent = gathered(Source("main.rwf", MAIN), loading({"types.rwf": TYPES}))
+    sent = bundle_imports(Source("main.rwf", MAIN), loading({"types.rwf": TYPES}))
     (again,) = compile_source(sent).units
     assert again == unit
     (stored,) = compile_source(Source("main.rwf", unit.source)).units
@@ -75,7 +75,7 @@ def test_what_is_sent_is_one_text_that_means_the_same() -> None:
 
 def test_the_files_of_a_gathered_text_can_be_had_again() -> None:
     """The first one as it was, each of the others by its path."""
-    sent = gathered(Source("main.rwf", MAIN), loading({"types.rwf": TYPES}))
+    sent = bundle_imports(Source("main.rwf", MAIN), loading({"types.rwf": TYPES}))
     first, others = split(sent)
     assert first.text == Source("main.rwf", MAIN).clean().text
     assert {path: one.text for path, one in others.items()} == {
@@ -139,7 +139,7 @@ def test_the_number_of_files_is_bounded() -> None:
     files = {f"f{n}.rwf": f'import "f{n + 1}.rwf" as next\n' for n in range(200)}
     made = compiled('import "f0.rwf" as f\nworkflow w version 1 () { }\n', files)
     assert made.has_errors
-    _, others = split(gathered(Source("main.rwf", 'import "f0.rwf" as f\n'), loading(files)))
+    _, others = split(bundle_imports(Source("main.rwf", 'import "f0.rwf" as f\n'), loading(files)))
     assert len(others) == FILES_MAX
 
 
@@ -147,9 +147,9 @@ def test_a_file_of_a_folder_is_read_by_who_deploys_it(tmp_path: Path) -> None:
     """From the disk, beside the first one; what is not there is a report, no exception."""
     (tmp_path / "types.rwf").write_text(TYPES)
     main = tmp_path / "main.rwf"
-    assert not compile_source(Source("main.rwf", MAIN), beside(main)).has_errors
+    assert not compile_source(Source("main.rwf", MAIN), import_loader(main)).has_errors
     (tmp_path / "types.rwf").unlink()
-    assert codes(compile_source(Source("main.rwf", MAIN), beside(main)))[0] == "RWF0130"
+    assert codes(compile_source(Source("main.rwf", MAIN), import_loader(main)))[0] == "RWF0130"
 
 
 def test_two_versions_of_a_sample_share_their_types() -> None:
@@ -159,7 +159,7 @@ def test_two_versions_of_a_sample_share_their_types() -> None:
         for name in ("shop_v1", "shop_v2")
         for unit in compile_source(
             Source(f"{name}.rwf", (asset("workflows") / f"{name}.rwf").read_text()),
-            beside(asset("workflows") / f"{name}.rwf"),
+            import_loader(asset("workflows") / f"{name}.rwf"),
         ).units
     ]
     assert [(unit.name, unit.version) for unit in units] == [

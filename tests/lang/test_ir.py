@@ -17,8 +17,8 @@ from raftoral.errors import CorruptionError, InvalidInput, RaftoralError, UsageE
 from raftoral.lang import verify
 from raftoral.lang.compile import compile_source, decode_input, interface, start
 from raftoral.lang.source import Source
-from raftoral.registry.files import beside
-from raftoral.testing.blocks import _Trying
+from raftoral.registry.files import import_loader
+from raftoral.testing.blocks import _TrialRunner
 from raftoral.testing.world import BUG_NOTE
 from tests.lang.driving import unit
 from tests.lang.test_evaluate import EFFECTS, FAILING
@@ -138,15 +138,15 @@ def attempt(data: bytes) -> None:
         pass
 
 
-class Harmless(_Trying):
+class Harmless(_TrialRunner):
     """Runs a test block of a program that was damaged, whatever comes of it."""
 
     def compare(self, _elapsed: int) -> None:
         """Expect nothing."""
 
-    def note(self, run_id: RunId, event: Event) -> None:
+    def on_settled(self, run_id: RunId, event: Event) -> None:
         """Give up on a run that may be without an end."""
-        super().note(run_id, event)
+        super().on_settled(run_id, event)
         self.noted = getattr(self, "noted", 0) + 1
         if self.noted > 500:
             raise UsageError("long enough")
@@ -173,7 +173,7 @@ def run_instead(name: str, data: bytes, chance: Random) -> None:
 def sample(name: str) -> Compiled:
     """Return a compiled sample program."""
     path = asset("workflows") / name
-    return compile_source(Source(path.name, path.read_text()), beside(path))
+    return compile_source(Source(path.name, path.read_text()), import_loader(path))
 
 
 def parts_of(node: Any, table: Container[str]) -> list[Any]:

@@ -13,11 +13,11 @@ import pytest
 from raftoral import Registry
 from raftoral._assets import asset
 from raftoral.lang.compile import Compiled, Source, compile_source
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Workflow
 from raftoral.replay.history import RunEnded, RunStarted
 from raftoral.tagged import flat
-from raftoral.testing.blocks import _definitions, _Trying
+from raftoral.testing.blocks import _definitions, _TrialRunner
 from raftoral.testing.world import World
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ SAMPLES = ["shop_v1", "shop_v2", "trip", "approval", "album", "batch", "subscrip
 def compiled(name: str) -> Compiled:
     """Return a compiled sample."""
     path = asset("workflows") / f"{name}.rwf"
-    return compile_source(Source(path.name, path.read_text()), beside(path))
+    return compile_source(Source(path.name, path.read_text()), import_loader(path))
 
 
 @cache
@@ -50,7 +50,7 @@ def twin(name: str) -> ModuleType:
     return module
 
 
-class Python(_Trying):
+class Python(_TrialRunner):
     """Runs a test block of a program on its Python twin."""
 
     def world_of(self, mocks: dict[str, Any]) -> World:
@@ -83,7 +83,7 @@ CASES = [(name, trial) for name in SAMPLES for trial in compiled(name).trials]
 @pytest.mark.parametrize(("name", "trial"), CASES, ids=[f"{n}-{t.title[:40]}" for n, t in CASES])
 def test_a_program_and_its_twin_have_one_history(name: str, trial: Trial) -> None:
     """Event by event, calls, policies and failures included, on every way that the tests take."""
-    mine = _Trying(trial, compiled(name)).verdict()
+    mine = _TrialRunner(trial, compiled(name)).verdict()
     theirs = Python(trial, compiled(name)).verdict()
     assert mine.wrong == theirs.wrong == ()
     assert told(mine.events) == told(theirs.events)

@@ -11,7 +11,7 @@ import pytest
 
 from raftoral._assets import asset
 from raftoral.cli import main
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from tests.lang import edits, mistakes
@@ -45,7 +45,7 @@ def test_the_first_program_of_the_reference(
     def checked(_: object) -> str:
         codes.append(main(["check", file.name]))
         reports = read(Source(file.name, file.read_text())).diagnostics.all()
-        file.write_text(applied(file.read_text(), [one.fixes[0] for one in reports])[0])
+        file.write_text(apply_fixes(file.read_text(), [one.fixes[0] for one in reports])[0])
         return "".join(capsys.readouterr())
 
     true = re.sub(r"(?s)(?<=\$ raftoral check remind.rwf\n).+?(?=```)", checked, page.read_text())

@@ -13,7 +13,7 @@ from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.definitions import ERRORS
 from raftoral.lang.grammar import RESERVED, keywords
 from raftoral.lang.render import render_all
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral.testing import run_trial
 
 if TYPE_CHECKING:
@@ -36,14 +36,14 @@ def test_every_example_of_the_reference_compiles(text: str) -> None:
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_every_example_workflow_compiles(path: Path) -> None:
     """What a newcomer copies is accepted, without even a warning."""
-    compiled = compile_source(Source(path.name, path.read_text()), beside(path))
+    compiled = compile_source(Source(path.name, path.read_text()), import_loader(path))
     assert render_all(compiled.diagnostics, compiled.source) == ""
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_every_example_passes_its_own_tests(path: Path) -> None:
     """The test blocks of the examples hold, in runs on the engine's own rules."""
-    compiled = compile_source(Source(path.name, path.read_text()), beside(path))
+    compiled = compile_source(Source(path.name, path.read_text()), import_loader(path))
     for trial in compiled.trials:
         assert run_trial(trial, compiled).wrong == (), trial.title
 

@@ -9,8 +9,8 @@ import pytest
 
 from raftoral._assets import asset
 from raftoral.lang.editor.completion import Document
-from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, painted
-from raftoral.registry.files import beside
+from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, classify_tokens
+from raftoral.registry.files import import_loader
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -21,9 +21,9 @@ FILES = sorted(asset("workflows").rglob("*.rwf"))
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_pieces_are_in_order_and_names_are_among_them(path: Path) -> None:
     """No two overlap, none leaves its line, and each use of a name is one, wherever it stands."""
-    document = Document(str(path), path.read_text(), beside(path))
+    document = Document(str(path), path.read_text(), import_loader(path))
     text = document.source.text
-    found = painted(text, document.index)
+    found = classify_tokens(text, document.index)
     for one, following in pairwise(found):
         assert one.end <= following.start
     for one in found:

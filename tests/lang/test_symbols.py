@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.lang.diagnostics import Edit, Fix
 from raftoral.lang.editor.completion import Document
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from tests.lang.test_format import CORPUS
@@ -41,7 +41,7 @@ def test_renaming_everywhere_changes_nothing(name: str) -> None:
         fresh = f"_{fresh}" if one.name[0] == "_" else fresh
         fresh = f"ZZ_FRESH_{number}" if one.name[0].isupper() else fresh
         uses = document.index.renamed(one, fresh).items()
-        text, _ = applied(document.source.text, [Fix("", tuple(Edit(*u) for u in uses))])
+        text, _ = apply_fixes(document.source.text, [Fix("", tuple(Edit(*u) for u in uses))])
         after = read(Source("x.rwf", text).clean()).diagnostics.all()
         assert [d.code for d in after] == before, (one.kind, one.name, [d.message for d in after])
 

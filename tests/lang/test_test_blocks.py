@@ -72,7 +72,7 @@ def test_it_holds(lines):
     [
         ("mock shelf.count returns 1  at 1m expect seen == 2", "left is 1, right is 2"),
         ('mock shelf.count("tea") returns 1', "no mock is for shelf.count(rice, 1)"),
-        ("mock shelf.count returns 1  at 1s signal audit.sign(1)", "no child audit runs"),
+        ("mock shelf.count returns 1  at 1s signal audit.sign(1)", "no child audit is running"),
     ],
 )
 def test_it_fails_and_says_why(lines, why):

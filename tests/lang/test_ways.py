@@ -10,7 +10,7 @@ import pytest
 from raftoral._assets import asset
 from raftoral.errors import WorkflowFailed
 from raftoral.lang import ast
-from raftoral.lang.branches import describe_branch, describe_branch_briefly, statements, ways
+from raftoral.lang.branches import branches_at, describe_branch, describe_branch_briefly, statements
 from raftoral.lang.compile import compile_source
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.evaluate.notes import Notes
@@ -18,7 +18,7 @@ from raftoral.lang.evaluate.program import Program, load
 from raftoral.lang.evaluate.run import begin
 from raftoral.lang.parse import parse
 from raftoral.lang.source import Source
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral.testing import Coverage, run_trial
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def bodies(text: str) -> list[list[ast.Stmt]]:
 def test_what_runs_take_is_listed(path: Path) -> None:
     """Statements are numbered as the program numbers them, and no run takes a way that is not there."""
     source = Source(path.name, path.read_text())
-    compiled = compile_source(source, beside(path))
+    compiled = compile_source(source, import_loader(path))
     coverage = Coverage(compiled)
     for trial in compiled.trials:
         assert run_trial(trial, compiled, coverage=coverage).passed
@@ -50,7 +50,9 @@ def test_what_runs_take_is_listed(path: Path) -> None:
         assert len(body) == len(lines)
         assert [compiled.source.place(one.span.start)[0] for one in body] == list(lines)
         taken = coverage.notes[unit.ir].taken
-        assert taken <= {(n, w) for n, one in enumerate(body) for w, _ in enumerate(ways(one))}
+        assert taken <= {
+            (n, w) for n, one in enumerate(body) for w, _ in enumerate(branches_at(one))
+        }
         assert covered.taken + len(covered.skipped) == covered.branches
 
 
@@ -102,7 +104,7 @@ def test_branches_are_described_in_plain_words() -> None:
           require true else "no"
         }"""
     )
-    labels = [(label, line) for line, node in enumerate(body, 2) for label, _ in ways(node)]
+    labels = [(label, line) for line, node in enumerate(body, 2) for label, _ in branches_at(node)]
     assert [
         (describe_branch_briefly(label), describe_branch(label, line)) for label, line in labels
     ] == [

@@ -9,7 +9,7 @@ import pytest
 from raftoral.ids import Index, Millis
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines.context import CommandContext
-from raftoral.machines.rebootstrap import GAP, ask_again
+from raftoral.machines.rebootstrap import GAP, reconcile
 from tests.machines.pair import Pair
 
 
@@ -61,6 +61,6 @@ def test_groups_of_different_moments_go_on_together(seed: int) -> None:
     pair.acknowledged.clear()
     for side in pair.sides:
         side.index += GAP
-        ask_again(CommandContext(side.state, Index(side.index), Millis(pair.now)))
+        reconcile(CommandContext(side.state, Index(side.index), Millis(pair.now)))
     pair.calm()
     pair.finish()

@@ -197,14 +197,14 @@ def test_a_start_that_is_refused_for_good_fails_the_call() -> None:
     group.ask()
     begin = group.waiting()[1]
     assert isinstance(begin, Begin)
-    told = children.refusal(begin, ["UnknownDefinition", "no workflow is called w", {}])
+    told = children.start_rejected(begin, ["UnknownDefinition", "no workflow is called w", {}])
     assert told is not None
     assert group.apply(told) == ["ok", "told"]
     end: Any = group.history()[-1]
     assert (end.ok, end.value[0]) == (False, "UnknownDefinition")
     assert group.waiting() == {}
     detached = Begin(KID, Parent("r", 0, "kid", False, Index(1)).encode(), "w", 0, b"\xc0")
-    assert children.refusal(detached, FAILED) is None
+    assert children.start_rejected(detached, FAILED) is None
 
 
 # ------------------------------------------------------------------ leaving children

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftoral.ids import Index, NodeId
 from raftoral.machines import encryption_keys
 from raftoral.machines.commands import ReportKeys
-from raftoral.machines.rebootstrap import refound
+from raftoral.machines.rebootstrap import reset_topology
 from tests.machines.test_management import Zero
 
 
@@ -46,6 +46,6 @@ def test_a_restore_keeps_the_active_keys_and_no_report() -> None:
     zero = Keyed()
     for node in (1, 2, 3):
         zero.report(node, "ab")
-    node = refound(zero.state, Index(zero.index), "new", "")
+    node = reset_topology(zero.state, Index(zero.index), "new", "")
     assert encryption_keys.reports(zero.state, [NodeId(1), node]) == {}
     assert zero.report(node, "b") == "ab"

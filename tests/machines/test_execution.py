@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.codec import pack, unpack_record
-from raftoral.ids import NOBODY, SLOTS, Epoch, Index, Millis, NodeId, Position, RunId, Version
+from raftoral.ids import NO_NODE, SLOTS, Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import (
     callbacks,
@@ -190,7 +190,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
         )
         assert (schedule.current, schedule.waiting) == (known.current, known.waiting)
         assert (schedule.fired, schedule.left_out) == (known.fired, known.left_out)
-        assert (schedule.behind, bool(schedule.missed)) == (
+        assert (schedule.backlog, bool(schedule.missed)) == (
             known.late,
             bool(known.late) or known.making_up,
         )
@@ -247,7 +247,7 @@ def test_a_run_waits_parked_while_nobody_is_up() -> None:
     """Started before any member published itself, a run is parked, and goes to the first one."""
     group = Group(members=0)
     group.start()
-    assert (group.run().status, group.run().owner) == (runs.PARKED, NOBODY)
+    assert (group.run().status, group.run().owner) == (runs.PARKED, NO_NODE)
     group.apply(commands.Publish(NodeId(2), "boot"))
     assert (group.run().status, group.run().owner) == (runs.RUNNING, 2)
     assert [type(each) for each in group.events] == [execution.OwnerChanged]
@@ -552,7 +552,7 @@ def test_a_hand_over_goes_round_and_parks_when_nobody_is_left() -> None:
     while group.run().owner:
         seen.append(group.run().owner)
         assert (
-            group.apply(commands.HandOver(R, group.run().epoch, f"not {seen[-1]}", NOBODY))[0]
+            group.apply(commands.HandOver(R, group.run().epoch, f"not {seen[-1]}", NO_NODE))[0]
             == "ok"
         )
     assert sorted(seen) == [1, 2, 3]
@@ -581,10 +581,10 @@ def test_a_hand_over_to_a_member_goes_there() -> None:
 def test_nobody_is_no_member() -> None:
     """Node 0 can neither publish itself nor be lost, nor inherit."""
     group = Group()
-    assert group.apply(commands.Publish(NOBODY, "x"))[:2] == ["refused", "usage"]
-    assert group.apply(commands.TakeOver(NOBODY, [NodeId(1)], 9))[:2] == ["refused", "usage"]
+    assert group.apply(commands.Publish(NO_NODE, "x"))[:2] == ["refused", "usage"]
+    assert group.apply(commands.TakeOver(NO_NODE, [NodeId(1)], 9))[:2] == ["refused", "usage"]
     group.start()
-    group.apply(commands.TakeOver(group.run().owner, [NOBODY], 9))
+    group.apply(commands.TakeOver(group.run().owner, [NO_NODE], 9))
     assert group.run().status == runs.PARKED
 
 

@@ -20,7 +20,7 @@ from raftoral.machines.commands import (
     Terminate,
 )
 from raftoral.machines.context import CommandContext
-from raftoral.machines.rebootstrap import ask_again
+from raftoral.machines.rebootstrap import reconcile
 from raftoral.replay.history import ContinuedAsNew, RunEnded
 from tests.machines.group import Group, R
 from tests.machines.test_queues import Runs
@@ -100,9 +100,9 @@ def test_a_run_that_has_started_keeps_its_permit_while_it_is_paused() -> None:
     """Also through a new generation, and when a recovery grants the permit again."""
     group = Holds()
     group.do(Terminate(B, ""), Terminate(C, ""), pause(A, "it waits in queue q"))
-    assert not queued_runs.waits(group.run("a"))
+    assert not queued_runs.is_waiting(group.run("a"))
     assert group.settle(ContinuedAsNew({}), run_id="a")[0] == "ok"
-    ask_again(CommandContext(group.state, Index(group.index + 1_000), Millis(group.now)))
+    reconcile(CommandContext(group.state, Index(group.index + 1_000), Millis(group.now)))
     group.carry()
     assert (group.run("a").status, group.queue()) == ("paused", (1, 0))
     group.do(Resume(A))
@@ -113,7 +113,7 @@ def test_neither_a_cancel_nor_a_recovery_lifts_a_pause() -> None:
     """Once resumed, a cancelled run does not wait for its turn."""
     group = Holds()
     group.do(pause(B), Cancel(B, ""))
-    ask_again(CommandContext(group.state, Index(group.index + 1_000), Millis(group.now)))
+    reconcile(CommandContext(group.state, Index(group.index + 1_000), Millis(group.now)))
     group.carry()
     assert (group.run("b").reason, group.queue()) == ("audit", (1, 1))
     group.do(Resume(B))
@@ -125,7 +125,7 @@ def test_a_retried_run_waits_for_a_new_permit() -> None:
     group = Holds()
     old = group.run("b").queue[0]
     group.do(pause(B), Terminate(B, ""), RetryRun(B, 0), Grant(B, old))
-    assert queued_runs.waits(group.run("b"))
+    assert queued_runs.is_waiting(group.run("b"))
     group.do(Terminate(A, ""), Terminate(C, ""))
     assert group.run("b").status == "running"
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from raftoral.codec import pack, pack_record
-from raftoral.ids import NOBODY, Epoch, NodeId, Position, RunId
+from raftoral.ids import NO_NODE, Epoch, NodeId, Position, RunId
 from raftoral.machines import commands, keyspace, runs
 from raftoral.machines.deduplication import REQUESTS_KEPT
 from raftoral.replay import history
@@ -110,7 +110,7 @@ def test_a_pause_holds_whoever_owns_the_run() -> None:
     group.start()
     pause(group)
     for _ in range(3):
-        group.apply(commands.HandOver(R, group.run().epoch, "cannot", NOBODY))
+        group.apply(commands.HandOver(R, group.run().epoch, "cannot", NO_NODE))
     assert (group.run().status, group.run().reason) == (runs.PARKED, "cannot")
     group.apply(commands.Publish(NodeId(2), "another boot"))
     assert (group.run().status, group.run().owner) == (runs.PAUSED, 2)

@@ -31,7 +31,7 @@ def found(group: Group, **cells: Any) -> list[str]:
     """Return the runs whose cells have these values."""
     wanted = Filter(cells={path: pack(value) for path, value in cells.items()})
     listed = listing.newest_first(group.state, wanted)
-    return [run.id for run in listed if wanted.fits(group.state, run)]
+    return [run.id for run in listed if wanted.matches(group.state, run)]
 
 
 def test_every_filter_shows_what_a_look_at_all_runs_shows() -> None:
@@ -55,15 +55,15 @@ def test_every_filter_shows_what_a_look_at_all_runs_shows() -> None:
                 started_before=chance.choice((None, run.started_at + chance.randrange(500))),
                 cells=chance.choice(({}, search.cells(state, run))),
             )
-            expected = [each for each in every if wanted.fits(state, each)]
+            expected = [each for each in every if wanted.matches(state, each)]
             listed = [
-                each for each in listing.newest_first(state, wanted) if wanted.fits(state, each)
+                each for each in listing.newest_first(state, wanted) if wanted.matches(state, each)
             ]
             assert listed == expected
             if expected:
                 last = chance.choice(expected)
                 behind = listing.newest_first(state, wanted, (last.started_at, last.id))
-                page = [each for each in behind if wanted.fits(state, each)]
+                page = [each for each in behind if wanted.matches(state, each)]
                 assert page == expected[expected.index(last) + 1 :]
 
 

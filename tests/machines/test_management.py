@@ -208,10 +208,10 @@ def test_a_node_in_memory_that_left_is_forgotten_once_no_group_has_it() -> None:
     zero.add("n1")
     zero.add("n2", in_memory=True)
     zero.place(1, 9, 1, 2)
-    assert GroupId(1) in management.resting(zero.state)
+    assert GroupId(1) in management.stable_groups(zero.state)
     assert zero.remove(2, 1) == ["ok", "leaving"]
     assert not management.learners(zero.state)
-    assert GroupId(1) not in management.resting(zero.state)
+    assert GroupId(1) not in management.stable_groups(zero.state)
     assert zero.forget(2)[0] == "refused", "the group has it still"
     zero.place(1, 10, 1)
     assert zero.forget(2) == ["ok"]

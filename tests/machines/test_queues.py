@@ -24,7 +24,7 @@ from raftoral.machines.commands import (
     Terminate,
 )
 from raftoral.machines.context import CommandContext
-from raftoral.machines.rebootstrap import ask_again
+from raftoral.machines.rebootstrap import reconcile
 from raftoral.replay.effects import Compute, Queue
 from raftoral.replay.effects.queues import NO_LIMIT
 from raftoral.replay.history import RunEnded
@@ -230,7 +230,7 @@ def test_runs_begin_in_their_turn_and_keep_their_permit_to_their_end() -> None:
     assert group.run("a").status == "running"
     assert group.kinds("a")[-2:] == ["Paused", "Resumed"]
     group.begin("e")
-    ask_again(CommandContext(group.state, Index(group.index), Millis(group.now)))
+    reconcile(CommandContext(group.state, Index(group.index), Millis(group.now)))
     group.carry()
     assert [group.run(each).status for each in ("a", "e")] == ["running", "paused"]
     group.apply(Terminate(RunId("a"), "enough"))

@@ -3,11 +3,11 @@
 import pytest
 
 from raftoral.formats import NEWEST
-from raftoral.ids import NOBODY
+from raftoral.ids import NO_NODE
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, management, planner
 from raftoral.machines.commands import MoveMember, Promoted, SetReplicas
-from raftoral.machines.rebootstrap import refound
+from raftoral.machines.rebootstrap import reset_topology
 from tests.machines.test_planner import Planned
 
 
@@ -73,7 +73,7 @@ def test_a_silent_node_gets_no_place_and_is_dropped_first():
     assert zero.places()[4] == before
     zero.settle()
     zero.apply(SetReplicas(3))
-    assert zero.next(up) == MoveMember(1, 4, NOBODY)
+    assert zero.next(up) == MoveMember(1, 4, NO_NODE)
 
 
 def test_zones_stay_spread():
@@ -93,12 +93,12 @@ def test_a_late_move_never_passes_the_number():
     """A planner with an old view cannot take a group below three, or above five."""
     zero = Resized(6)
     (member, *_), state = management.groups(zero.state)[1], zero.state
-    assert zero.apply(MoveMember(1, member, NOBODY))[:2] == ["refused", "stale"]
+    assert zero.apply(MoveMember(1, member, NO_NODE))[:2] == ["refused", "stale"]
     zero.apply(SetReplicas(5))
     zero.settle()
     (outside,) = {*zero.ids()} - {*management.groups(state)[1]}
-    assert zero.apply(MoveMember(1, NOBODY, outside))[:2] == ["refused", "stale"]
-    assert zero.apply(MoveMember(1, NOBODY, NOBODY))[:2] == ["refused", "stale"]
+    assert zero.apply(MoveMember(1, NO_NODE, outside))[:2] == ["refused", "stale"]
+    assert zero.apply(MoveMember(1, NO_NODE, NO_NODE))[:2] == ["refused", "stale"]
 
 
 def test_a_node_that_leaves_is_replaced_in_groups_of_five():
@@ -125,5 +125,5 @@ def test_the_number_is_set_at_founding_and_survives_a_restore():
     zero.apply(commands.FormCluster("c", 4, NEWEST, 5))
     zero.nodes(6)
     assert [*management.groups(zero.state).values()] == [[1, 2, 3, 4, 5]] * 4
-    refound(zero.state, zero.index, "new", "")
+    reset_topology(zero.state, zero.index, "new", "")
     assert management.replicas(zero.state) == 5

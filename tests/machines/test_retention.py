@@ -274,7 +274,7 @@ def test_a_time_of_a_schedule_runs_once_also_after_its_run_was_removed() -> None
             group.now += MINUTE
             group.apply(commands.Forget(100))
     begin = Begin(RunId("s@1"), parent, "w", 0, pack({}))
-    assert children.refusal(begin, FAILED) == commands.ScheduledEnded("s", RunId("s@1"))
+    assert children.start_rejected(begin, FAILED) == commands.ScheduledEnded("s", RunId("s@1"))
 
 
 def test_the_ids_of_children_are_free_with_their_history() -> None:

@@ -205,7 +205,7 @@ def test_a_new_time_waits_behind_missed_ones(overlap: str) -> None:
     for day in (3, 4):
         group.now = NINE + day * DAY
         fire(group)
-    assert (known(group).behind, known(group).left_out) == ([NINE + DAY, NINE + 2 * DAY], 1)
+    assert (known(group).backlog, known(group).left_out) == ([NINE + DAY, NINE + 2 * DAY], 1)
     for day in range(3):
         end(group, day)
     assert begun(group) == ["(0)", "(1)", "(2)", "3"]
@@ -230,7 +230,7 @@ def test_missed_times_are_bounded_and_a_pause_leaves_them_out(
     """The oldest that waits makes room; those that wait when a schedule is paused never run."""
     monkeypatch.setattr(schedules, "MISSED_MAX", 2)
     group = missed(schedules.SKIP)
-    assert (known(group).behind, known(group).left_out) == ([NINE + 2 * DAY], 1)
+    assert (known(group).backlog, known(group).left_out) == ([NINE + 2 * DAY], 1)
     group.apply(commands.PauseSchedule("nightly", "enough"))
     end(group, 0)
     assert begun(group) == ["(0)"]

@@ -7,7 +7,7 @@ import pytest
 from raftoral.ids import Index
 from raftoral.kv import Overlay
 from raftoral.machines import commands
-from raftoral.machines.rebootstrap import refound
+from raftoral.machines.rebootstrap import reset_topology
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition, Interface
 from tests.machines.test_management import Zero
@@ -49,7 +49,7 @@ def test_all_or_none_are_deployed() -> None:
         "the answer was lost, and it is asked again"
     )
     assert zero.taken() == 3
-    stands = catalog.standing(zero.state, "w", 3)
+    stands = catalog.state_of(zero.state, "w", 3)
     assert (stands.by, stands.note, stands.state) == ("ann", "why", "active")
 
 
@@ -126,7 +126,7 @@ def python_versions(nodes: int) -> Versions:
 
 def state_of(zero: Versions, version: int) -> str:
     """Return the state of a version of `p`."""
-    return catalog.standing(zero.state, "p", version).state
+    return catalog.state_of(zero.state, "p", version).state
 
 
 def test_a_python_version_is_a_draft_until_other_nodes_have_its_code() -> None:
@@ -156,11 +156,11 @@ def test_what_is_deployed_without_its_code_is_a_draft() -> None:
     zero = python_versions(nodes=1)
     first = python(1, "q")
     assert zero.apply(commands.DeployAll([first], [""], "ann"))[0] == "ok"
-    assert catalog.standing(zero.state, "q", 1).state == "draft"
+    assert catalog.state_of(zero.state, "q", 1).state == "draft"
     assert catalog.for_new_runs(zero.state, "q") is None
     assert zero.apply(commands.SetStanding("q", 1, "draft", "ann"))[0] == "refused"
     zero.apply(commands.DeployVersion(first))
-    assert catalog.standing(zero.state, "q", 1) == catalog.Standing("active", 1, "ann")
+    assert catalog.state_of(zero.state, "q", 1) == catalog.Standing("active", 1, "ann")
 
 
 def test_the_versions_that_new_runs_take_are_found() -> None:
@@ -182,5 +182,5 @@ def test_a_restored_cluster_knows_which_versions_were_taken_back() -> None:
     zero.apply(commands.FormCluster("old", 1))
     zero.stand(1, "active")
     restored = Overlay(zero.state)
-    refound(restored, Index(99), "new", "n1")
+    reset_topology(restored, Index(99), "new", "n1")
     assert catalog.for_new_runs(restored, "w") == catalog.find(restored, "w", 1)

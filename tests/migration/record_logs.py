@@ -67,7 +67,7 @@ def record(seed):
         command, draft = make(chance, state, index), Overlay(state)
         machine.apply(index, at, command, draft)
         entries.append([at, command, [*draft.writes.items()]])
-        draft.pour(state)
+        draft.copy_to(state)
     return {"management": is_zero, "events_max": bound, "entries": entries}
 
 

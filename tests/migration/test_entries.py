@@ -32,7 +32,7 @@ def migrated(log, monkeypatch, every=20):
     for index, (at, command, writes) in enumerate(log["entries"], 1):
         draft = Overlay(old)
         draft.writes.update(writes)
-        draft.pour(old)
+        draft.copy_to(old)
         machine.apply(index, at, commands.Legacy(command).encode(), new)
         if index % every == 0 or index == len(log["entries"]):
             assert new.items() == dict(convert(old)), (index, msgpack.unpackb(command))
@@ -68,7 +68,7 @@ def test_migrated_runs_get_the_retention_of_the_node(monkeypatch):
         start = commands.StartRun(each, "w", 1, "m", b"\x80", 1)
         for command in (start, commands.Terminate(each, "")):
             Execution().apply(800, now, commands.Legacy(command.encode()).encode(), new)
-    while retention.lacks_settings(new):
+    while retention.lacks_retention(new):
         Execution().apply(900, now, commands.Retain(90 * DAY, 100 * DAY, 2).encode(), new)
     check_indexes(new)
 

@@ -122,7 +122,7 @@ def test_three_nodes_of_which_one_lags_end_with_equal_states(tmp_path):
 
     async def compared(engine, group):
         member = engine.host.groups[group]
-        return member.reigns and await engine.services.comparing.compare(group) == 3
+        return member.is_active_leader and await engine.services.replica_checker.compare(group) == 3
 
     async def story():
         async with AsyncExitStack() as stack, asyncio.timeout(90):
@@ -131,9 +131,11 @@ def test_three_nodes_of_which_one_lags_end_with_equal_states(tmp_path):
             await stack.enter_async_context(nodes[2])
             await has_everything(nodes[0], shown)
             for group in range(3):
-                while not any([await n._ask(lambda e, g=group: compared(e, g)) for n in nodes]):  # noqa: ASYNC110
+                while not any(
+                    [await n._with_engine(lambda e, g=group: compared(e, g)) for n in nodes]
+                ):  # noqa: ASYNC110
                     await asyncio.sleep(0.1)
-            assert [node._engine.services.comparing.differences for node in nodes] == [{}] * 3
+            assert [node._engine.services.replica_checker.differences for node in nodes] == [{}] * 3
 
     asyncio.run(story())
 
@@ -154,7 +156,7 @@ def test_migrated_runs_take_the_retention_that_the_node_is_started_with(tmp_path
 
     async def story():
         async with Node(app.registry, config=config) as node, asyncio.timeout(30):
-            while await node._ask(retentions) != {20 * 86_400_000}:  # noqa: ASYNC110
+            while await node._with_engine(retentions) != {20 * 86_400_000}:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
     asyncio.run(story())

@@ -61,7 +61,7 @@ class Story:
         """Return the group's clock."""
         return self.group.now  # type: ignore[return-value]
 
-    def chance(self, below: int) -> int:
+    def random_below(self, below: int) -> int:
         """Return no chance at all."""
         return below // 2
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 FOLLOWER, CANDIDATE, LEADER = "StateFollower", "StateCandidate", "StateLeader"
-NOBODY = "0"
+NO_NODE = "0"
 BOOTSTRAP = {"InitState", "BecomeFollower", "ApplyConfChange"}
 RECEIVED = {
     "ReceiveAppendEntriesRequest",
@@ -84,7 +84,7 @@ class Node:
     """One node's state."""
 
     term: int = 0
-    vote: str = NOBODY
+    vote: str = NO_NODE
     role: str = FOLLOWER
     log: list[Entry] = field(default_factory=list)
     commit: int = 0
@@ -94,7 +94,7 @@ class Node:
     match: Counter[str] = field(default_factory=Counter)
     pending_change: int = 0
     pending: list[Msg] = field(default_factory=list)
-    durable: Durable = field(default_factory=lambda: Durable(0, NOBODY, 0, 0, NO_MEMBERS))
+    durable: Durable = field(default_factory=lambda: Durable(0, NO_NODE, 0, 0, NO_MEMBERS))
 
     @property
     def last_term(self) -> int:
@@ -339,7 +339,7 @@ class Spec:
             del self.messages[found]
         node = self.nodes[found.to]
         if found.term > node.term:
-            node.term, node.vote, node.role = found.term, NOBODY, FOLLOWER
+            node.term, node.vote, node.role = found.term, NO_NODE, FOLLOWER
         match found.kind:
             case "MsgVote":
                 self._vote(node, found)
@@ -356,7 +356,7 @@ class Spec:
     @staticmethod
     def _vote(node: Node, msg: Msg) -> None:
         is_better = (msg.prev_term, msg.prev) >= (node.last_term, len(node.log))
-        granted = msg.term == node.term and is_better and node.vote in (NOBODY, msg.sender)
+        granted = msg.term == node.term and is_better and node.vote in (NO_NODE, msg.sender)
         if granted:
             node.vote = msg.sender
         node.pending.append(Msg("MsgVoteResp", node.term, msg.to, msg.sender, granted=granted))

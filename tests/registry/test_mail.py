@@ -26,7 +26,7 @@ from raftoral.registry.loader import Loader
 from raftoral.replay.effects import Workflow
 from raftoral.replay.history import RunStarted, SignalReceived, UpdateAnswered, decode
 from raftoral.replay.rules import rules_of
-from raftoral.testing.histories import chosen, load
+from raftoral.testing.histories import load, select_code
 from tests.golden import flows
 from tests.golden.scenarios import FOLDER
 from tests.registry import approvals
@@ -145,7 +145,7 @@ def test_what_was_taken_fits() -> None:
     taken = 0
     for path in FOLDER.glob("*.rhx"):
         view = load(path)
-        found = chosen(view, flows.registry)
+        found = select_code(view, flows.registry)
         definition = python_definition(found) if isinstance(found, Workflow) else found
         for event in map(decode, view.events):
             if isinstance(event, SignalReceived | UpdateAnswered):

@@ -12,7 +12,7 @@ import pytest
 from raftoral.errors import RaftoralError
 from raftoral.lang.compile import Source, compile_source
 from raftoral.registry.definition import rwf_definition
-from raftoral.registry.files import beside
+from raftoral.registry.files import import_loader
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import World, run_trial
 from raftoral_repl import recording
@@ -103,9 +103,9 @@ def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:
 )
 def test_the_runs_of_the_examples_can_be_kept_as_tests(file: Path) -> None:
     """Races, sagas, imports, children and enums are all written so that they compile and pass."""
-    made = compile_source(Source(file.name, file.read_text()), beside(file))
+    made = compile_source(Source(file.name, file.read_text()), import_loader(file))
     for trial in made.trials:
         Path("w.rhx").write_bytes(write_rhx(run_trial(trial, made).exported))
         text = recording.test_of(opened("w.rhx").run.current, "again", file)
-        again = compile_source(Source(file.name, file.read_text() + text), beside(file))
+        again = compile_source(Source(file.name, file.read_text() + text), import_loader(file))
         assert run_trial(again.trials[-1], again).passed

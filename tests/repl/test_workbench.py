@@ -14,7 +14,7 @@ from raftoral.errors import RaftoralError, UsageError
 from raftoral.lang.inspecting import Typed
 from raftoral.replay import history as h
 from raftoral.replay.waits import SignalWait, UpdateWait
-from raftoral_repl.app import Pipe, converse
+from raftoral_repl.app import Pipe, interact
 from raftoral_repl.commands import execute
 from raftoral_repl.hints import pending_steps
 from raftoral_repl.opening import Cluster, Sources, verdicts
@@ -71,7 +71,7 @@ def test_the_sample(file, capsys, rewrite):
             yield line
 
     session = opened(file)
-    converse(session, Pipe(session, lines()))
+    interact(session, Pipe(session, lines()))
     shown, expected = capsys.readouterr().out, SAMPLE / f"{file}.txt"
     if rewrite:
         expected.write_text(shown)
@@ -104,7 +104,7 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
                 results[h.unpack(event.call)[0]] = event.value
             elif isinstance(event, h.ChildEnded | h.CallbackEnded) and event.ok:
                 results[names.get(event.path, key)] = event.value
-            elif isinstance(event, h.SignalReceived | h.UpdateAnswered):
+            elif isinstance(event, h.MailReceived):
                 mail[key] = event.value
     sent = set()
     for _ in range(60):

@@ -408,7 +408,7 @@ class Gambler:
         """Return the time."""
         return Millis(self.at)
 
-    def chance(self, below: int) -> int:
+    def random_below(self, below: int) -> int:
         """Roll the dice."""
         return self.chooser.randrange(below)
 
@@ -422,16 +422,16 @@ class Gambler:
 
     def request(self, name: str) -> tuple[str, Any] | None:
         """Return a request, good or bad, now and then."""
-        return (f"{name}-{self.at}", self.chance(3)) if self.chooser.random() < 0.5 else None
+        return (f"{name}-{self.at}", self.random_below(3)) if self.chooser.random() < 0.5 else None
 
     def last_beat(self, _path: str) -> Millis:
         """Return when the holder of a token was heard of."""
         return Millis(self.at - 500)
 
-    def answered(self, _path: str, _call: bytes) -> None:
+    def reused_answer(self, _path: str, _call: bytes) -> None:
         """Return nothing: this run was not retried."""
 
-    def under_way(self, path: str) -> bool:
+    def is_in_flight(self, path: str) -> bool:
         """Tell whether an attempt goes on, or is taken for ended now."""
         return path in self.running and self.chooser.random() < 0.5
 

@@ -96,7 +96,7 @@ def _broken(events: list[Event]) -> Iterator[str]:
         taken = isinstance(event, SignalReceived | UpdateAnswered)
         if taken and event.path.removesuffix("#0") + "-taken" not in cells:
             yield f"answered and dropped: {event}"
-    (came, rest), (came_again, rest_again) = essence(events), essence(_Again(events).run())
+    (came, rest), (came_again, rest_again) = normalized(events), normalized(_Again(events).run())
     if (came, rest) != (came_again, rest_again):
         there, here = {*came, *rest}, {*came_again, *rest_again}
         lines = [f"\n    only there: {line}" for line in sorted(there - here)]
@@ -212,7 +212,7 @@ def unless_ended(send: Callable[[], object]) -> None:
         send()
 
 
-def essence(events: list[Event]) -> tuple[list[str], list[str]]:
+def normalized(events: list[Event]) -> tuple[list[str], list[str]]:
     """Return what of a history does not depend on times: what came in this order, and the rest.
 
     The rest follows from what came, but a node may settle it a little later.

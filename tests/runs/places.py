@@ -102,7 +102,7 @@ async def _on_node(stories: Sequence[Story], codec: KeyRing | None = None) -> Fo
     async def later(run_id: str, ms: int, what: str, name: str) -> None:
         await asyncio.sleep(ms / 1000)
         with suppress(RunEnded, TimeoutError):
-            await node._ask(partial(send, run_id, what, name))
+            await node._with_engine(partial(send, run_id, what, name))
 
     async def look(engine: Engine) -> Found | None:
         """Return the troubles once nothing goes on, or once it has gone on for too long."""
@@ -121,7 +121,7 @@ async def _on_node(stories: Sequence[Story], codec: KeyRing | None = None) -> Fo
         for one in stories:
             for mail in one.mail:
                 all_.create_task(later(one.id, *mail))
-        while (found := await node._ask(look)) is None:  # noqa: ASYNC110 - there is no event for it
+        while (found := await node._with_engine(look)) is None:  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(0.01)
     return found
 

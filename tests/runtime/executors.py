@@ -113,7 +113,7 @@ class Port:
         """Refuse: these runs are not encrypted."""
         raise AssertionError
 
-    def ask_permit(self, place: Place, _since: Millis, _told: Any) -> Permit:
+    def request_permit(self, place: Place, _since: Millis, _told: Any) -> Permit:
         """Refuse: these steps wait in no queue."""
         raise AssertionError(place)
 

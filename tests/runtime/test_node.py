@@ -112,7 +112,7 @@ def test_a_node_without_a_folder_runs_workflows_and_tells_failures(address: str)
                 await node.run(refused, "x", id="four")
             with pytest.raises(WorkflowFailed, match="Refused: no luck"):
                 await node.run(refused, "no luck")
-            with pytest.raises(UnknownRun, match="no run is called"):
+            with pytest.raises(UnknownRun, match="run 'nobody' not found"):
                 await node.show("nobody")
 
     asyncio.run(main())
@@ -202,7 +202,7 @@ def test_a_founder_stopped_before_its_first_words_founds_its_cluster_at_the_next
     """With an identity and nothing committed, the founder forms the cluster, with its groups."""
     folder = str(tmp_path / "a")
     store = RocksNodeStore(folder)
-    joining.found(store, NodeConfig(data=folder, groups=2))
+    joining.bootstrap_cluster(store, NodeConfig(data=folder, groups=2))
     store.close()
 
     async def main() -> None:
@@ -221,7 +221,7 @@ def test_somebody_who_asks_to_join_and_does_not_come_stops_nobody(address: str) 
         async with Node(_registry(), listen=address) as first:
             clock = SystemClock()
             stranger = TcpTransport(
-                Local("", NodeId(0), ""), "127.0.0.1:0", wall=clock.wall, chance=lambda _: 0
+                Local("", NodeId(0), ""), "127.0.0.1:0", wall=clock.wall, random_below=lambda _: 0
             )
             request: list[Value] = ["nonce", "", "127.0.0.1:1", "", NEWEST, True]
             answer = await stranger.call(address, "cluster.join", request, 5.0)
@@ -365,7 +365,7 @@ def test_all_groups_of_a_node_share_its_generators(
             async def rest() -> bool:
                 """Return whether all runs are known to wait, and no more than 64 have a generator."""
                 known = [(await node.show(each)).waiting_for for each in ids]
-                return all(known) and sum(len(each.live) for each in executors) <= 64
+                return all(known) and sum(len(each.cached) for each in executors) <= 64
 
             async with asyncio.timeout(10):
                 while not await rest():  # noqa: ASYNC110  # nothing tells when a generator is dropped
@@ -383,7 +383,9 @@ def test_nobody_answers_a_dead_seed(
     async def main() -> None:
         starting = asyncio.create_task(node.start())
         await asyncio.sleep(2.5)
-        with pytest.raises(Unavailable, match=r"is starting: no node .* answers \(127\.0\.0\.1:1 "):
+        with pytest.raises(
+            Unavailable, match=r"is starting: no node .* responds \(127\.0\.0\.1:1 "
+        ):
             await node.status()
         await node.stop()
         with pytest.raises(NodeStopped, match="stopped during startup"):

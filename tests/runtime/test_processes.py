@@ -210,7 +210,8 @@ def test_a_node_that_the_rest_cannot_spare_is_not_removed(tmp_path: Path) -> Non
         assert (refused.returncode, refused.stdout) == (2, "")
         assert "without node 2" in refused.stderr
         assert (
-            "3 do not answer: too few to decide anything. Start them, or remove" in refused.stderr
+            "3 do not respond, so it would have no majority. Start them, or remove"
+            in refused.stderr
         )
         left = _cli("nodes", "remove", "3", "--node", cluster.members[0].url)
         assert left.returncode == 0, left

@@ -24,7 +24,7 @@ from raftoral.runtime.settings import (
     Setting,
     arguments,
     find,
-    shown,
+    format_value,
 )
 
 GUIDE = Path(__file__).parents[2] / "deploy" / "README.md"
@@ -143,7 +143,7 @@ def test_an_application_has_the_same_settings(
 def test_the_guide_has_the_table_of_settings(rewrite: bool) -> None:
     """`deploy/README.md` is written from the table of the code; `--rewrite` does it."""
     rows = [
-        f"| `{each.name}` | {'' if not each.default else f'`{shown(each.default)}`'} | {each.help} |"
+        f"| `{each.name}` | {'' if not each.default else f'`{format_value(each.default)}`'} | {each.help} |"
         for each in SETTINGS
     ]
     table = "\n".join(["| setting | default | |", "| --- | --- | --- |", *rows, ""])

@@ -156,7 +156,7 @@ class SimNode:
     def _members_of(self, group: GroupId) -> Sequence[NodeId]:
         if group == MANAGEMENT:
             return [each.id for each in management.nodes(self.topology)]
-        return management.voters_told(self.topology, group)
+        return management.reported_voters(self.topology, group)
 
     def _applied(self, group: GroupId, _index: Index, _events: Sequence[Any]) -> None:
         if group == MANAGEMENT and management.is_gone(self.topology, self.id):

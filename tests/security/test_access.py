@@ -252,7 +252,7 @@ def test_no_token_is_logged_and_no_stranger_is_parsed(
 def test_trusting_the_whole_network_has_to_be_meant() -> None:
     """TLS does not make it safe."""
     with (
-        pytest.raises(UsageError, match="can do everything"),
+        pytest.raises(UsageError, match="has full access"),
         BlockingNode(http="0.0.0.0:0", trust="all"),
     ):
         pass

@@ -196,9 +196,9 @@ def test_what_a_node_warns_of(authority: Authority) -> None:
     # Certificates know whole seconds.
     assert tls.until == NOW.replace(microsecond=0) + NODE_LIFETIME
     assert tls.authority_until == LONG_AGO.replace(microsecond=0) + CA_LIFETIME
-    assert not tls.key_is_open
+    assert not tls.key_is_exposed
     files = authority.files("n2")
     (authority.folder / "n2" / "node.key").chmod(0o440)  # A Secret in a pod with `fsGroup`.
-    assert not Tls(files, NOW).key_is_open
+    assert not Tls(files, NOW).key_is_exposed
     (authority.folder / "n2" / "node.key").chmod(0o640)
-    assert Tls(files, NOW).key_is_open
+    assert Tls(files, NOW).key_is_exposed

@@ -146,7 +146,7 @@ def test_a_certificate_joins_under_its_own_name_only(tmp_path: Path) -> None:
             Local("", NodeId(0), "omega"),
             "127.0.0.1:0",
             wall=lambda: Millis(0),
-            chance=Random(1).randrange,
+            random_below=Random(1).randrange,
             tls=site.authority.tls("omega"),
         )
         nonce = (site.folder / "beta" / "join").read_text()
@@ -188,7 +188,7 @@ def test_one_name_for_certificate_folder_and_option(tmp_path: Path) -> None:
         async with site.node("alpha", first=True, name="alpha"):
             pass
         taken = site.node("omega", first=True, data=tmp_path / "alpha")
-        with pytest.raises(UsageError, match="that of node 'alpha', but the certificate"):
+        with pytest.raises(UsageError, match="belongs to node 'alpha', but the certificate"):
             await taken.start()
 
     on(tmp_path, test)

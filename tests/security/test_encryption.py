@@ -25,7 +25,7 @@ from raftoral.runtime import engine
 from raftoral.runtime.execution import executor, vault
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.security.keys import KeyRing, create_ring, rotate_ring
-from raftoral.testing.histories import departure, load
+from raftoral.testing.histories import find_divergence, load
 from tests.bench.processes import free_port
 from tests.security import secrets_app as app
 
@@ -129,7 +129,7 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
         assert [each.spec.input for each in await node.schedules()] == [given]
         assert (await node.wait(await node.trigger_schedule("s"), 20)).result == f"{given[0]}-anew"
         history = await run.history()
-        assert departure(history, app.everything) is None
+        assert find_divergence(history, app.everything) is None
         assert [data async for steps in run.follow() for data in steps.events] == history.events
         kind = executor.Executor
         with patch.object(kind, "replaced", autospec=True, side_effect=kind.replaced) as snapshot:

@@ -42,7 +42,7 @@ class Peer:
             Local("c" if node else "", NodeId(node), name or f"n{node}"),
             listen or "127.0.0.1:0",
             wall=lambda: Millis(1),
-            chance=Random(node).randrange,
+            random_below=Random(node).randrange,
             tls=tls,
         )
         self.transport.name_of = self.names.get
@@ -172,7 +172,7 @@ def test_a_joiner_calls_under_the_name_of_its_certificate(authority: Authority) 
 
     async def test(wire: Wire) -> None:
         one = await wire.node(1)
-        one.transport.serve("who", who, open_to_strangers=True)
+        one.transport.serve("who", who, allow_unidentified=True)
         joiner = await wire.add(Peer(0, wire.authority.tls("n9"), "n9"))
         assert await joiner.transport.call(one.transport.address, "who", None, 2) == "n9"
         two = await wire.node(2)

@@ -29,6 +29,7 @@ from raftoral.machines.owners import NOBODY_YET
 from raftoral.raft.membership import ConfChangeError
 from raftoral.runtime import views
 from raftoral.runtime.marks import Mark, Public
+from raftoral.runtime.peer_records import to_map
 from raftoral.runtime.redaction import marks_of, redact, redact_error
 
 SECRET = "card-4111"
@@ -108,7 +109,7 @@ def test_what_has_no_mark_is_hidden() -> None:
 def test_sentences_are_written_from_the_fields_that_are_left() -> None:
     """Text that an earlier release stored has no fields, so none of it is shown."""
     warning = views.WarningView("run_stuck", "warning", f"run a: b stops: {SECRET}", run="a: b")
-    assert redact(warning).text == "run a: b stops on this node"
+    assert redact(warning).text == "run a: b is stuck on this node"
     check = views.CheckView("live", 1, "does not fit: x", 2, 9, False, SECRET)
     stored = f"{check.stored()}\n{check.stored()[:-5]}"
     assert views.checks_of(stored) == [check]
@@ -122,7 +123,7 @@ def test_sentences_are_written_from_the_fields_that_are_left() -> None:
 def test_a_run_that_only_lacks_a_node_is_not_blocked(reason: str, blocked: bool) -> None:
     """Whether the view is from an earlier release, from another node, or redacted."""
     earlier = views.RunView("a", "w", 1, "parked", 1, 0, 0, 1, 1, reason=reason)
-    received = views.run_of(views.plain_run(earlier))
+    received = views.run_of(to_map(earlier, 2))
     assert [each.blocked for each in (earlier, received, redact(received))] == [blocked] * 3
 
 
@@ -131,12 +132,12 @@ def test_nodes_of_an_earlier_release_get_no_new_field() -> None:
     attempt = views.AttemptView("p", "a", 2, error=f"{ODD}: {SECRET}", error_name=ODD)
     step = views.StandingView("p", "compute", "a", error=ODD)
     view = views.RunView("a", "w", 1, "running", 1, 1, 1, 1, 1, attempts=[attempt], standing=[step])
-    plain: Any = views.plain_run(view)
+    plain: Any = to_map(view, 2)
     assert "unassigned" not in plain
     assert "error_name" not in plain["attempts"][0]
     assert views.run_of(plain) == view
     alone = replace(view, standing=[])
-    assert views.run_of(views.plain_run(alone, newest=True)) == alone
+    assert views.run_of(to_map(alone, 3)) == alone
 
 
 # ------------------------------------------------------------------ errors
@@ -220,7 +221,7 @@ def test_a_reader_sees_names_and_states_whole() -> None:
         with pytest.raises(errors.RunConflict, match=SECRET):
             node.migrate("p", 2)
         with pytest.raises(
-            errors.RunConflict, match="p does not fit pay version 2: the reason needs"
+            errors.RunConflict, match="p is not compatible with pay version 2: the reason needs"
         ) as refused:
             reader.migrate("p", 2)
         assert SECRET not in f"{refused.value} {vars(refused.value)}"

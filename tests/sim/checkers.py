@@ -16,7 +16,7 @@ import math
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from raftoral.ids import NOBODY, Index, NodeId, Term
+from raftoral.ids import NO_NODE, Index, NodeId, Term
 from raftoral.raft.messages import Entry, EntryKind, MessageType
 from tests.sim.evidence import (
     COMMITTED_FOR_EVER,
@@ -144,7 +144,7 @@ class Checkers(Evidence):
             if message.type is not MessageType.PRE_VOTE or message.term <= core.term:
                 step(message)
                 return
-            living = core.leader != NOBODY and core.election_elapsed < core.config.election_ticks
+            living = core.leader != NO_NODE and core.election_elapsed < core.config.election_ticks
             before = len(core.messages_after_sync)
             step(message)
             if living and any(not each.reject for each in core.messages_after_sync[before:]):
@@ -167,8 +167,8 @@ class Checkers(Evidence):
                 f"group {gid}, node {node} spoke in term {chosen.spoke_in[node]} and is back in "
                 f"term {hard.term}",
             )
-        voted = chosen.votes.get((node, hard.term), NOBODY)
-        if voted != NOBODY and hard.vote != voted:
+        voted = chosen.votes.get((node, hard.term), NO_NODE)
+        if voted != NO_NODE and hard.vote != voted:
             self.fail(
                 NEVER_BACK,
                 f"group {gid}, node {node} voted for {voted} in term {hard.term} and knows of "

@@ -276,7 +276,7 @@ class Cluster:
             members = {
                 node.id: group for node in self.nodes.values() if (group := node.member(gid))
             }
-            leaders = [group for group in members.values() if group.reigns]
+            leaders = [group for group in members.values() if group.is_active_leader]
             if len(leaders) != 1:
                 return f"group {gid} has {len(leaders)} leaders"
             leader = leaders[0].raw
@@ -339,7 +339,9 @@ class Cluster:
         limit = self.events.now + 2 * JUMP_HOLD_S + 1
         while self._holds():
             hosts = [node.host for node in self.nodes.values() if node.host is not None]
-            led = [group for host in hosts for group in host.groups.values() if group.reigns]
+            led = [
+                group for host in hosts for group in host.groups.values() if group.is_active_leader
+            ]
             late = max((self.events.real_ms() - group.clock.now() for group in led), default=0.0)
             if late <= CLOCK_ERROR_MS:
                 break

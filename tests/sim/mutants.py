@@ -19,7 +19,7 @@ from raftoral.groups import reads as reads_module
 from raftoral.groups import router
 from raftoral.groups.clock import PeerClocks
 from raftoral.groups.sleep import Sleep
-from raftoral.ids import NOBODY, Index, NodeId, Term
+from raftoral.ids import NO_NODE, Index, NodeId, Term
 from raftoral.raft import core as core_module
 from raftoral.raft import elections, following, log, quorum, replication
 from raftoral.raft.core import Core
@@ -88,7 +88,7 @@ def _votes_wait_with_the_state(right: Callable[[NodeStore], None]) -> object:
 def _forget_the_vote(_right: object) -> object:
     def set_hard_state(self: GroupStore, hard: HardState) -> None:
         self._hard = hard
-        self._set(records.HARD, [hard.term, NOBODY, hard.commit])
+        self._set(records.HARD, [hard.term, NO_NODE, hard.commit])
 
     return set_hard_state
 
@@ -145,7 +145,7 @@ def _trust_the_disk(_right: object) -> object:
 def _snapshot_takes_the_vote(right: Callable[[GroupStore, SnapshotMeta], None]) -> object:
     def begin(self: GroupStore, meta: SnapshotMeta) -> None:
         right(self, meta)
-        self.set_hard_state(HardState(meta.term, NOBODY, meta.index))
+        self.set_hard_state(HardState(meta.term, NO_NODE, meta.index))
 
     return begin
 
@@ -182,7 +182,7 @@ def _without_comparing_logs(_right: object) -> object:
 
 def _vote_twice(right: Callable[[Core, Message], None]) -> object:
     def on_vote_request(core: Core, message: Message) -> None:
-        core.vote, core.leader = NOBODY, NOBODY
+        core.vote, core.leader = NO_NODE, NO_NODE
         right(core, message)
 
     return on_vote_request

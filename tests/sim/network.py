@@ -369,9 +369,9 @@ class SimTransport:
             raise Unavailable(f"node {target} is not connected; try again")
         return await self.rpc.call(link, method, body, timeout)
 
-    def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
+    def serve(self, method: str, handler: Handler, *, allow_unidentified: bool = False) -> None:
         """Answer calls of ``method``."""
-        self.rpc.serve(method, handler, open_to_strangers=open_to_strangers)
+        self.rpc.serve(method, handler, allow_unidentified=allow_unidentified)
 
     def names_changed(self) -> None:
         """Nobody shows a certificate here."""

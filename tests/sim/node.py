@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
     from tests.sim.machine import Applied
 
-BEGINNING: Final = Index(1)
+START_TIME: Final = Index(1)
 """Groups begin behind this index."""
 
 DRIFT: Final = 0.1
@@ -113,7 +113,7 @@ class Process:
         def observe(applied: Applied) -> None:
             cluster.checkers.on_applied(node.id, gid, applied)
 
-        meta = None if initial is None else SnapshotMeta(BEGINNING, Term(1), initial)
+        meta = None if initial is None else SnapshotMeta(START_TIME, Term(1), initial)
         group = self.host.add_group(gid, Registers(observe), bootstrap=meta)
         if initial is None and cluster.shape.is_traced:
             # A leader sends its whole log, and that of a newcomer begins with a snapshot.

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
 from raftoral.api.app import application
 from raftoral.groups.host import Host
-from raftoral.ids import NOBODY, NodeId, RunId
+from raftoral.ids import NO_NODE, NodeId, RunId
 from raftoral.machines import commands
 from raftoral.owner import core
 from raftoral.owner.core import RunOwner
@@ -67,7 +67,7 @@ class Journey(StackCluster):
     def __init__(self) -> None:
         super().__init__(0, Options(nodes=3, faults=CALM))
         self.lines: list[str] = []
-        self.leader = NOBODY
+        self.leader = NO_NODE
         self.applied: set[tuple[int, int]] = set()
         self.promises.applied = self._on_applied  # type: ignore[method-assign, assignment]
         for node in self.nodes.values():

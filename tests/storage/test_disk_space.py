@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral.errors import StorageFailed
-from raftoral.storage.disk_space import GIB, MIB, DiskSpace, Level, group_level, in_words, room_of
+from raftoral.storage.disk_space import (
+    GIB,
+    MIB,
+    DiskSpace,
+    Level,
+    disk_space_of,
+    format_size,
+    group_level,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -62,9 +70,9 @@ def test_a_group_has_the_room_of_its_best_majority(
 
 def test_the_room_of_a_folder_is_that_of_its_disk(tmp_path: Path) -> None:
     """A node without a disk has room always; a folder that is gone is a failure, not a full disk."""
-    room = room_of(str(tmp_path))
+    room = disk_space_of(str(tmp_path))
     assert 0 < room.free <= room.size
     assert DiskSpace().level is A
-    assert (in_words(812_345_678), in_words(1_540_000_000)) == ("812 MB", "1.5 GB")
+    assert (format_size(812_345_678), format_size(1_540_000_000)) == ("812 MB", "1.5 GB")
     with pytest.raises(StorageFailed, match="cannot read the free disk space"):
-        room_of(str(tmp_path / "gone"))
+        disk_space_of(str(tmp_path / "gone"))

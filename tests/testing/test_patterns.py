@@ -13,7 +13,7 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_file
 from raftoral.tagged import flat
-from raftoral.testing.blocks import _definitions, _Trying
+from raftoral.testing.blocks import _definitions, _TrialRunner
 from raftoral.testing.world import World
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def as_case(value: Any) -> Any:
     return [value["case"], fields] if fields else value["case"]
 
 
-class InPython(_Trying):
+class InPython(_TrialRunner):
     """A test of a `.rwf` file, run with Python code."""
 
     def __init__(self, trial: Trial, name: str) -> None:

@@ -11,7 +11,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from raftoral.errors import Unavailable
-from raftoral.ids import NOBODY, Millis, NodeId
+from raftoral.ids import NO_NODE, Millis, NodeId
 from raftoral.transport.frame import Decoder, Frame, Kind, encode
 from raftoral.transport.rpc import Rpc
 
@@ -66,7 +66,7 @@ class MemoryNetwork:
             for high in members:
                 pair = frozenset((low.local.node, high.local.node))
                 if (
-                    NOBODY < low.local.node < high.local.node
+                    NO_NODE < low.local.node < high.local.node
                     and high.peers.get(low.local.node) == low.address
                     and low.local.cluster == high.local.cluster
                     and pair not in self._cut
@@ -157,9 +157,9 @@ class MemoryTransport:
             self.on_peer_down(node)
             link.far.on_peer_down(self._local.node)
 
-    def serve(self, method: str, handler: Handler, *, open_to_strangers: bool = False) -> None:
+    def serve(self, method: str, handler: Handler, *, allow_unidentified: bool = False) -> None:
         """Answer calls of ``method``."""
-        self.rpc.serve(method, handler, open_to_strangers=open_to_strangers)
+        self.rpc.serve(method, handler, allow_unidentified=allow_unidentified)
 
     async def call(self, target: NodeId | str, method: str, body: Value, timeout: float) -> Value:
         """Ask a node by id or by address; see `base.Transport`."""
@@ -168,7 +168,7 @@ class MemoryTransport:
             return await self.rpc.call_local(self._local.node, method, body, timeout)
         if isinstance(target, str):
             far = self.network.at(target)
-            link = _pair(self, far, NOBODY)[0] if far is not None else None
+            link = _pair(self, far, NO_NODE)[0] if far is not None else None
         else:
             link = self.links.get(target)
         if link is None:
@@ -203,7 +203,7 @@ class MemoryLink:
 
     def arrive(self, data: bytes) -> None:
         """Take in what the other end wrote, unless the connection broke meanwhile."""
-        if self.peer != NOBODY and self.near.links.get(self.peer) is not self:
+        if self.peer != NO_NODE and self.near.links.get(self.peer) is not self:
             return
         self._decoder.receive(data)
         while (frame := self._decoder.next_frame()) is not None:
@@ -220,7 +220,7 @@ def _pair(
     near: MemoryTransport, far: MemoryTransport, near_is: NodeId
 ) -> tuple[MemoryLink, MemoryLink]:
     """Return both ends of a new connection; ``near_is`` 0 makes the near end a stranger."""
-    there = MemoryLink(near, far, far.local.node if near_is else NOBODY)
+    there = MemoryLink(near, far, far.local.node if near_is else NO_NODE)
     back = MemoryLink(far, near, near_is)
     there.back, back.back = back, there
     return there, back

@@ -23,7 +23,7 @@ from raftoral.ids import GroupId, Millis, NodeId
 from raftoral.transport import connection, tcp
 from raftoral.transport.base import Local
 from raftoral.transport.frame import PROTOCOL_VERSION, Decoder, Frame, Kind, encode, frame_of
-from raftoral.transport.handshake import objection
+from raftoral.transport.handshake import rejection
 from raftoral.transport.tcp import TcpTransport
 from tests.transport.memory import MemoryNetwork, MemoryTransport
 
@@ -83,7 +83,7 @@ class Cluster:
 
 def tcp_transport(local: Local, listen: str = "127.0.0.1:0") -> TcpTransport:
     """Return a transport on a free port."""
-    return TcpTransport(local, listen, wall=lambda: WALL, chance=Random(1).randrange)
+    return TcpTransport(local, listen, wall=lambda: WALL, random_below=Random(1).randrange)
 
 
 def introduce(*all_seen: Seen) -> None:
@@ -216,11 +216,11 @@ def test_strangers_reach_open_methods_only(sort: str) -> None:
     async def test(cluster: Cluster) -> None:
         one = await cluster.add(1)
         joiner = await cluster.add(0, cluster="")
-        one.transport.serve("join", hello, open_to_strangers=True)
+        one.transport.serve("join", hello, allow_unidentified=True)
         one.transport.serve("secret", hello)
         address = one.transport.address
         assert await joiner.transport.call(address, "join", None, 2) == ["hello", 0]
-        with pytest.raises(UsageError, match="for you"):
+        with pytest.raises(UsageError, match="that this caller may use"):
             await joiner.transport.call(address, "secret", None, 2)
         assert one.ups == []
 
@@ -344,7 +344,7 @@ def test_wrong_cluster_is_refused_once_in_the_log(caplog: pytest.LogCaptureFixtu
         assert isinstance(dialler, TcpTransport)
         await until(lambda: ONE in dialler.refusals)
         await asyncio.sleep(0.3)
-        assert "of cluster 'other', this node of 'c'" in dialler.refusals[ONE]
+        assert "cluster 'other', but this node belongs to 'c'" in dialler.refusals[ONE]
         assert one.ups == two.ups == []
         assert len(caplog.records) == 2
 
@@ -354,7 +354,7 @@ def test_wrong_cluster_is_refused_once_in_the_log(caplog: pytest.LogCaptureFixtu
 def test_a_node_that_has_no_id_yet_says_that_it_starts() -> None:
     """It is of no cluster so far, so it does not take the caller's for another one."""
     newcomer, member = Local("", NodeId(0), ""), Local("c", NodeId(2), "n2")
-    why = objection(newcomer, member, PROTOCOL_VERSION, strangers=0, is_bulk=False)
+    why = rejection(newcomer, member, PROTOCOL_VERSION, unidentified_count=0, is_bulk=False)
     assert why == "the called node is still starting"
 
 
@@ -363,7 +363,7 @@ def test_a_node_that_has_no_id_yet_says_that_it_starts() -> None:
     [
         (Local("c", NodeId(2), "n2"), "which is this node"),
         (Local("c", NodeId(3), "thief"), "connected as 'n3'"),
-        (Local("other", NodeId(0), "joiner"), "of cluster"),
+        (Local("other", NodeId(0), "joiner"), "belongs to cluster"),
     ],
 )
 def test_impostors_are_refused(local: Local, reason: str) -> None:
@@ -408,7 +408,7 @@ def test_wrong_protocol_is_refused() -> None:
     async def test(cluster: Cluster) -> None:
         one = await cluster.add(1)
         (answer,) = await greeted(one, frame_of(Kind.HELLO, 9, "c", 3, "n3", 0))
-        assert answer.body == ["it speaks protocol 9, this node 1"]
+        assert answer.body == ["it uses protocol 9, but this node uses 1"]
 
     on("tcp", test)
 

@@ -24,14 +24,14 @@ from tests.transport.test_transport import WALL
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-NOBODY = 65_534
+NO_NODE = 65_534
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can dial as another user")
 needs_linux = pytest.mark.skipif(not users.is_supported(), reason="this system names no user")
 
 
 @asynccontextmanager
 async def dialled(
-    address: str, user: int = NOBODY
+    address: str, user: int = NO_NODE
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
     """Connect to ``address`` as another user of this machine."""
     os.seteuid(user)
@@ -57,10 +57,12 @@ def test_the_kernel_says_who_is_at_the_other_end(host: str) -> None:
         with accepted:
             ends = accepted.getpeername(), accepted.getsockname()
             assert users.user_of(*ends) == os.geteuid()
-            assert users.stranger(accepted) is None
+            assert users.user_rejection(accepted) is None
             client.close()
             assert users.user_of(*ends) is None
-            assert users.stranger(accepted) == "the other end has closed the connection already"
+            assert (
+                users.user_rejection(accepted) == "the other end has closed the connection already"
+            )
 
 
 @as_root
@@ -92,7 +94,7 @@ def test_another_user_is_no_peer(insecure: bool) -> None:
             Local("c", NodeId(1), "n1"),
             "127.0.0.1:0",
             wall=lambda: WALL,
-            chance=lambda _: 0,
+            random_below=lambda _: 0,
             insecure=insecure,
         )
         await transport.start()
@@ -109,6 +111,6 @@ def test_another_user_is_no_peer(insecure: bool) -> None:
             assert frame.kind is Kind.HELLO
         else:
             assert frame.kind is Kind.REFUSED
-            assert f"user {NOBODY} of this machine" in fields_of(frame, str)[0]
+            assert f"user {NO_NODE} of this machine" in fields_of(frame, str)[0]
 
     asyncio.run(run())

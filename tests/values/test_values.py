@@ -18,7 +18,7 @@ import pytest
 
 from raftoral import InvalidInput, register_type
 from raftoral.codec import bare, pack, pack_value, unpack, untagged
-from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, from_json, to_json, to_plain
+from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, from_json, to_json, to_plain
 from raftoral.errors import CorruptionError
 from raftoral.tagged import HIDDEN, UNDECLARED, tagged
 from tests.values.models import (
@@ -279,7 +279,7 @@ def test_without_tags_a_value_is_what_earlier_releases_stored():
     assert json.loads(to_json(unpack(data)))["at"] == "2027-01-01T00:30:00.123456+09:00"
     shown = json.loads(to_json(unpack(stored(visited(), Account))))
     assert shown == {"number": "123456", "nick": None, "other": [1.5]}
-    assert EARLIER_VALUES.data(EXACT_VALUES.data(visited()))["number"] == "**56"
+    assert PLAIN_VALUES.data(EXACT_VALUES.data(visited()))["number"] == "**56"
 
 
 @pytest.mark.parametrize(

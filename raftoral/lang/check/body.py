@@ -11,8 +11,8 @@ from raftoral.lang.check.expressions import ONCE_PRESENT, Expressions
 from raftoral.lang.check.giving import GiveTarget
 from raftoral.lang.diagnostics import (
     Diagnostics,
-    Enough,
     Label,
+    TooManyErrors,
     did_you_mean,
     insert_fix,
     replace_fix,
@@ -247,7 +247,7 @@ class Body(Expressions):
                     ),
                     help=("add a default with `?? value`, or check it with `is none` again",),
                 )
-        for variable in self.scope.everything:
+        for variable in self.scope.variables:
             name = variable.name
             if variable.last < 0:
                 variable.last = max(0, self.statement_count - 1)
@@ -282,7 +282,7 @@ class Body(Expressions):
         saved = self.diagnostics
         kind: Type = UNKNOWN
         variable.type, self.diagnostics = first, Diagnostics()
-        with suppress(Enough):
+        with suppress(TooManyErrors):
             kind = self.expr(value)[0]
         variable.type, self.diagnostics = UNKNOWN, saved
         shared = common_type(first, kind)

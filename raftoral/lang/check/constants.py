@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import Diagnostics, Enough
+from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
 from raftoral.lang.ir import decode_value
 from raftoral.lang.types import UNKNOWN, show
 
@@ -85,7 +85,7 @@ def constant(
             kind, ir = inner.expr(node)
         else:
             kind, ir = target, inner.value(node, target, what)
-    except Enough:
+    except TooManyErrors:
         c.diagnostics.extend(local)
         raise
     if inner.calls:
@@ -95,7 +95,7 @@ def constant(
     value: Value = None
     if not local.has_errors and not inner.saw_invalid:
         try:
-            value = _value_of(ir, len(inner.scope.everything))
+            value = _value_of(ir, len(inner.scope.variables))
             if parts(value) > PARTS_MAX:
                 message = f"{what} has more than {PARTS_MAX:,} elements"
                 inner.error("RWF0218", message, node.span, f"this {show(kind)} is too large")

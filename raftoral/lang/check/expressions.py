@@ -117,7 +117,7 @@ class Expressions:
         A `??` or `?.` that narrowing makes redundant then still compiles to the same IR.
         """
         path, known = self.path(node) or "0", self.narrowed
-        if path in known and self.scope.everything[int(path.partition(".")[0]) - 1].role in (
+        if path in known and self.scope.variables[int(path.partition(".")[0]) - 1].role in (
             "var",
             "checkpoint",
         ):

@@ -68,7 +68,7 @@ def check_function(
     return Compiled(
         function,
         len(function.params),
-        len(scope.everything),
+        len(scope.variables),
         node,
         body.calls,
         body.decoded,

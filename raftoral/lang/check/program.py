@@ -18,7 +18,7 @@ from raftoral.lang.check.size import check_size
 from raftoral.lang.check.units import unit_of
 from raftoral.lang.check.workflows import Workflow
 from raftoral.lang.definitions import Definitions, Mention, ProgramTypes
-from raftoral.lang.diagnostics import Diagnostics, Enough
+from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
 from raftoral.lang.imports import FILES_MAX, path_of
 from raftoral.lang.parse import TEXT_BYTES_MAX, parse
 from raftoral.lang.scope import Scope
@@ -65,7 +65,7 @@ class Program:
         if definitions.tests:
             self._check_tests(definitions, diagnostics, bodies)
         self.mentions = definitions.mentions
-        values = (variable for scope in definitions.scopes for variable in scope.everything)
+        values = (variable for scope in definitions.scopes for variable in scope.variables)
         self.types = {
             variable.name.span: show(variable.type)
             for variable in values
@@ -146,7 +146,7 @@ class Program:
             return None
         local = Diagnostics()
         definitions = None
-        with suppress(Enough):
+        with suppress(TooManyErrors):
             tree = parse(source, local)
             if tree is not None:
                 definitions = self._file(tree, path, local, (*chain, path))

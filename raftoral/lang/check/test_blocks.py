@@ -112,7 +112,7 @@ class Trial:
     given: tuple[tuple[str, Node], ...]
     mocks: tuple[Mocked, ...]
     takes: tuple[tuple[str, Node, Wanted], ...]
-    happenings: tuple[TestEvent, ...]
+    events: tuple[TestEvent, ...]
     expectations: tuple[Expectation, ...]
     cells: tuple[str, ...]
     slots: int
@@ -168,7 +168,7 @@ class _Test(Expressions):
         self.given: tuple[tuple[str, Node], ...] = ()
         self.mocks: list[Mocked] = []
         self.takes: list[tuple[str, Node, Wanted]] = []
-        self.happenings: list[TestEvent] = []
+        self.events: list[TestEvent] = []
         self.expectations: list[Expectation] = []
         self.outcome = _Outcome(self)
 
@@ -190,10 +190,10 @@ class _Test(Expressions):
             self.given,
             tuple(self.mocks),
             tuple(self.takes),
-            tuple(self.happenings),
+            tuple(self.events),
             tuple(self.expectations),
             tuple(self.workflow.cells),
-            max(len(self.scope.everything), len(self.outcome.scope.everything)),
+            max(len(self.scope.variables), len(self.outcome.scope.variables)),
             (*self.calls, *self.outcome.calls),
         )
 
@@ -235,7 +235,7 @@ class _Test(Expressions):
                 if isinstance(event, ast.Expect):
                     self.expectations.append(self.outcome.expectation(step.span, event, offset))
                 else:
-                    self.happenings.append(self.event(offset, event))
+                    self.events.append(self.event(offset, event))
             case ast.Expect(span):
                 self.expectations.append(self.outcome.expectation(span, step, None))
             case ast.ExpectFailure(span, name, args):
@@ -354,7 +354,7 @@ class _Test(Expressions):
         self.error("RWF0203", f"the workflow has no {word} `{name.text}`", name.span, label)
 
     def callback(self, name: ast.Ident, receiver: Workflow) -> Type:
-        for variable in receiver.scope.everything:
+        for variable in receiver.scope.variables:
             if variable.name.text == name.text and isinstance(variable.type, CallbackType):
                 return variable.type.item
         self.error("RWF0203", f"the workflow has no callback `{name.text}`", name.span)

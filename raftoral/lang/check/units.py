@@ -107,7 +107,7 @@ class _UnitBuilder:
             queries=queries,
             search=sorted(set(w.search)),
             functions=functions,
-            slots=len(w.scope.everything),
+            slots=len(w.scope.variables),
             body=numbered(w.body, numbers),
             fuel=FUEL,
             path=source.path.replace("\\", "/").rsplit("/", 1)[-1],
@@ -115,7 +115,7 @@ class _UnitBuilder:
             spans=tuple(n for span in w.spans for n in source.place(span.start)),
             variables=[
                 [v.name.text, v.slot, v.role == "checkpoint", v.first, v.last]
-                for v in w.scope.everything
+                for v in w.scope.variables
                 if v.first >= 0
             ],
             places=places or (),  # type: ignore[arg-type]

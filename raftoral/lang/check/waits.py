@@ -92,7 +92,7 @@ def source(b: Body, node: ast.Await | ast.OnArm, *, may_time_out: bool = False) 
     if slot is None and condition:
         slot = b.scope.hidden(kind)
     if slot is not None and may_time_out:
-        b.scope.everything[slot - 1].type = optional(kind)
+        b.scope.variables[slot - 1].type = optional(kind)
     return ["signal", name.text, slot, *condition]
 
 

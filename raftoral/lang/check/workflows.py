@@ -10,7 +10,7 @@ from raftoral.lang.check import constants
 from raftoral.lang.check.body import Body
 from raftoral.lang.check.expressions import Expressions
 from raftoral.lang.definitions import Field, Shape
-from raftoral.lang.diagnostics import Diagnostics, Enough, Label, did_you_mean
+from raftoral.lang.diagnostics import Diagnostics, Label, TooManyErrors, did_you_mean
 from raftoral.lang.ir import INPUT, encode_value
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import INT, NOTHING, STRING, TIMESTAMP, UNKNOWN, OptionalType, Type, show
@@ -133,7 +133,7 @@ class Workflow(Body):
             seen.setdefault(name.text, name)
             kind = self.type_of(query.type)
             used: list[str] = []
-            with suppress(Enough):  # the second pass reports the errors
+            with suppress(TooManyErrors):  # the second pass reports the errors
                 used, _ = self.check_query(
                     query,
                     kind,
@@ -158,12 +158,12 @@ class Workflow(Body):
         if diagnostics is self.diagnostics:
             self.calls += inner.calls
             self.decoded += inner.decoded
-        for variable in inner.scope.everything:
+        for variable in inner.scope.variables:
             if variable.used and variable.name.text in self.cells:
                 self.cells[variable.name.text].used = True
         read = [
             v.name.text if v.name.text in names else INPUT + v.name.text
-            for v in inner.scope.everything
+            for v in inner.scope.variables
             if v.used and (v.name.text in names or v.role == "input")
         ]
         return read, ir

@@ -16,7 +16,7 @@ from raftoral.lang import ast, grammar
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.definitions import Field, Shape
 from raftoral.lang.diagnostics import Diagnostics
-from raftoral.lang.parse import TEXT_BYTES_MAX, bounded, explained
+from raftoral.lang.parse import TEXT_BYTES_MAX, bounded, diagnose_syntax
 from raftoral.lang.read import checked, read
 from raftoral.lang.source import Source, Span
 from raftoral.lang.symbols import Index, Symbol
@@ -135,7 +135,7 @@ class Document:
         return "\n".join(reversed(lines))
 
     # -------------------------------------------------------------- completion
-    def offers(self, offset: int, known: Document | None = None) -> list[Completion]:
+    def completions(self, offset: int, known: Document | None = None) -> list[Completion]:
         """Return the completions at ``offset``. If this text does not parse, names come from ``known``."""
         if not self.readable:
             return []
@@ -192,7 +192,7 @@ class Document:
         ):
             source = Source(self.source.path, text)
             if bounded(source, Diagnostics()):
-                found = checked(Source(source.path, explained(source).text), self._load)
+                found = checked(Source(source.path, diagnose_syntax(source).text), self._load)
                 for mention in found.mentions:
                     if mention.name.text == probe:
                         return [_member(*entry) for entry in mention.among.items()]

@@ -59,7 +59,7 @@ _SYMBOLS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 }
 
 
-def painted(text: str, index: Index | None) -> list[SemanticToken]:
+def classify_tokens(text: str, index: Index | None) -> list[SemanticToken]:
     """Return the tokens of a text in order. They do not overlap or span lines."""
     named = {} if index is None else dict(_named(index))
     found: list[SemanticToken] = []

@@ -10,12 +10,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftoral.errors import UsageError, WorkflowFailed
-from raftoral.lang.boundary import Misfit, Payload
+from raftoral.lang.boundary import Payload, TypeMismatch
 from raftoral.lang.evaluate.expressions import nothing
 from raftoral.lang.evaluate.frames import (
     FLOW,
     STEP,
-    Sound,
+    ErrorBoundary,
     bounded,
     fork_frame,
 )
@@ -56,7 +56,7 @@ KEY_MAX: Final = 200
 T = TypeVar("T")
 
 
-class Waiting(NamedTuple):
+class OpenCallback(NamedTuple):
     """An open callback, and the declared type of its result."""
 
     pending: Pending[Any]
@@ -143,7 +143,7 @@ def _decode_into(
     def accept(f: Frame, result: Any) -> None:
         try:
             value = c.decoder.value(result, kind, "result")
-        except Misfit as misfit:
+        except TypeMismatch as misfit:
             raise WorkflowFailed("BadResult", f"{what}: {misfit}") from None
         if slot is not None:
             f[slot] = value
@@ -207,7 +207,7 @@ def compute(
         snapshot = fork_frame(f)
 
         def compensation(_result: Any) -> Compute[Any]:
-            with Sound(snapshot[0]):
+            with ErrorBoundary(snapshot[0]):
                 return Compute.of(None, undo_invocation(snapshot), undo_options(snapshot))
 
         def with_result(result: Any) -> Compute[Any]:
@@ -371,7 +371,7 @@ def store_callback(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that stores an open callback."""
 
     def accept(f: Frame, result: Pending[Any]) -> None:
-        f[slot] = Waiting(result, kind)
+        f[slot] = OpenCallback(result, kind)
 
     return accept
 
@@ -394,7 +394,7 @@ def wait(c: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any], None] 
 
 def _accept_callback(c: Compiler, place: int, slot: int | None) -> Callable[[Frame, Any], None]:
     def accept(f: Frame, result: Any) -> None:
-        waiting: Waiting = f[place]
+        waiting: OpenCallback = f[place]
         _decode_into(c, slot, waiting.kind, "callback")(f, result)
 
     return accept
@@ -411,7 +411,7 @@ def update(c: Compiler, name: str, slot: int, result: Pure | None) -> Pure:
             scratch[slot] = value
             if result is None:
                 return None
-            with Sound(scratch[0]):
+            with ErrorBoundary(scratch[0]):
                 return result(scratch)
 
         return Update(name, kind, handler)
@@ -450,7 +450,7 @@ def _matching(
             scratch = fork_frame(f)
             effect: ReceiveSignal[Any] = ReceiveSignal(name, kind)
             scratch[slot] = yield effect.timeout(timedelta(0)) if immediately else effect
-            with Sound(scratch[0]):
+            with ErrorBoundary(scratch[0]):
                 if scratch[slot] is None or test(scratch):
                     return scratch[slot]
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.convert import to_plain
 from raftoral.errors import WorkflowFailed
-from raftoral.lang.boundary import Misfit
+from raftoral.lang.boundary import TypeMismatch
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -36,19 +36,21 @@ class Caught(WorkflowFailed):
         for field in fields:
             try:
                 self._checked |= decoder.fields(details, [field], name)
-            except Misfit as misfit:
+            except TypeMismatch as misfit:
                 self._checked[field[0]] = misfit
 
     def field(self, name: str) -> Any:
         """Return a declared field. Fails with ``BadValue`` if it is missing or has the wrong type."""
         value = self._checked.get(name)
-        if isinstance(value, Misfit):
+        if isinstance(value, TypeMismatch):
             raise WorkflowFailed("BadValue", f"the error's field {value} (the error was {self})")
         return value
 
     def valid_fields(self) -> dict[str, Any]:
         """Return the declared fields that are valid."""
-        return {name: one for name, one in self._checked.items() if not isinstance(one, Misfit)}
+        return {
+            name: one for name, one in self._checked.items() if not isinstance(one, TypeMismatch)
+        }
 
 
 class Errors:

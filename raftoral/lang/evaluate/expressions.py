@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import CorruptionError, WorkflowFailed
-from raftoral.lang.boundary import Decoder, Misfit
+from raftoral.lang.boundary import Decoder, TypeMismatch
 from raftoral.lang.evaluate.errors import Caught
 from raftoral.lang.evaluate.frames import (
     NODES_MAX,
@@ -50,7 +50,7 @@ def nothing(_: Frame) -> None:
 
 
 @dataclass(slots=True)
-class Around:
+class ExpressionContext:
     """The parts of a program that expressions need: its functions, and the decoder for its types."""
 
     decoder: Decoder
@@ -59,21 +59,21 @@ class Around:
 
 def constant_value(node: Node, slots: int) -> Value:
     """Evaluate a constant expression. ``slots`` is the number of variables that it binds itself."""
-    around = Around(Decoder({}, {}, strict=False))
+    context = ExpressionContext(Decoder({}, {}, strict=False))
     try:
         frame = [Meter(100_000, Shared({})), *[None] * slots]
-        value: Value = expression(node, around)(frame)
+        value: Value = expression(node, context)(frame)
         bounded(value)
     except Exhausted:
         raise WorkflowFailed("FuelExhausted", "too many steps for a constant") from None
     return value
 
 
-def expression(node: Node, around: Around) -> Pure:
+def expression(node: Node, context: ExpressionContext) -> Pure:
     """Return the closure of one expression."""
 
     def inner(child: Node) -> Pure:
-        return expression(child, around)
+        return expression(child, context)
 
     match node:
         case ["const", plain]:
@@ -137,11 +137,11 @@ def expression(node: Node, around: Around) -> Pure:
         case ["do", operation, args]:
             return primitive(operation, [inner(arg) for arg in args])
         case ["call", number, args]:
-            return call(around.functions[number], [inner(arg) for arg in args])
+            return call(context.functions[number], [inner(arg) for arg in args])
         case ["error", name, message, pairs]:
             return make_error(name, inner(message), [(key, inner(value)) for key, value in pairs])
         case ["decode", kind, value]:
-            return decoded(around.decoder, kind, inner(value))
+            return decoded(context.decoder, kind, inner(value))
         case _:
             raise CorruptionError(f"unknown expression {node[0]!r:.30}")
 
@@ -256,7 +256,7 @@ def decoded(decoder: Decoder, kind: Node, value: Pure) -> Pure:
         f[0].spend(bounded(given))
         try:
             return decoder.value(given, kind, "value")
-        except Misfit as misfit:
+        except TypeMismatch as misfit:
             raise WorkflowFailed("BadValue", str(misfit)) from None
 
     return run

@@ -76,7 +76,7 @@ def fork_frame(frame: Frame) -> Frame:
     return [forked, *frame[1:]]
 
 
-class Sound:
+class ErrorBoundary:
     """Context manager that converts the evaluator's internal exceptions to library errors.
 
     `Exhausted` becomes ``FuelExhausted``. A Python error such as `TypeError` becomes `CorruptionError`: a stored

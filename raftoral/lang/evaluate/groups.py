@@ -13,7 +13,7 @@ from raftoral.lang.evaluate import effects
 from raftoral.lang.evaluate.errors import Caught
 from raftoral.lang.evaluate.expressions import items_of
 from raftoral.lang.evaluate.flows import iteration_key
-from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, Sound, fork_frame
+from raftoral.lang.evaluate.frames import FLOW, GIVE, STEP, ErrorBoundary, fork_frame
 from raftoral.lang.ir import errors_read
 from raftoral.replay.effects import ForEach, Parallel, Race, Saga, Sleep, SleepUntil, undo_now
 from raftoral.replay.effects.branches import DONE, FAILED, TOO_MANY
@@ -70,7 +70,7 @@ def branch(body: Flow, f: Frame) -> Generator[Effect[Any], Any, Any]:
 
 def _branch(body: Flow, f: Frame) -> Generator[Effect[Any], Any, Any]:
     meter: Meter = f[0]
-    with Sound(meter):
+    with ErrorBoundary(meter):
         signal = yield from body(f)
     return meter.result if signal == GIVE else None
 

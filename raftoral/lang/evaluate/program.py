@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.lang.boundary import Decoder
 from raftoral.lang.evaluate import effects, flows, groups, pure
 from raftoral.lang.evaluate.errors import Errors
-from raftoral.lang.evaluate.expressions import Around, Function, expression, nothing
+from raftoral.lang.evaluate.expressions import ExpressionContext, Function, expression, nothing
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, FLOW, PURE, Flow, Frame, Pure
 from raftoral.lang.evaluate.notes import Instrumentation
 from raftoral.lang.ir import query_slots
@@ -58,7 +58,7 @@ class Compiler:
         self.decoder = Decoder(dict(unit.records), dict(unit.enums), strict=False)
         self.results = {(name, version): result for name, version, _, result in unit.children}
         self.errors = Errors(unit.errors, self.decoder)
-        self.around = Around(self.decoder)
+        self.context = ExpressionContext(self.decoder)
         self.number = 0
         self.lines = flows.Lines()
 
@@ -83,12 +83,12 @@ class Compiler:
             kind, run = self.block(body, count=False)
             assert kind == PURE, "decode admits no effect in a function"
             function.body = run if self.notes is None else self.notes.called(run)
-            self.around.functions.append(function)
+            self.context.functions.append(function)
         self.notes = workflow_notes
 
     def expr(self, node: Node) -> Pure:
         """Return the closure of an expression."""
-        return expression(node, self.around)
+        return expression(node, self.context)
 
     def maybe(self, node: Node | None) -> Pure | None:
         """Return the closure of an optional expression, or None."""

@@ -13,16 +13,16 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert import EARLIER_VALUES
+from raftoral.convert import PLAIN_VALUES
 from raftoral.errors import Cancelled, CorruptionError, InvalidInput, WorkflowFailed
 from raftoral.lang.boundary import decode_input
-from raftoral.lang.evaluate.effects import Waiting
+from raftoral.lang.evaluate.effects import OpenCallback
 from raftoral.lang.evaluate.frames import (
     FUEL_EXHAUSTED,
     RETURN,
+    ErrorBoundary,
     Meter,
     Shared,
-    Sound,
     bounded,
 )
 from raftoral.lang.evaluate.program import load
@@ -100,7 +100,7 @@ class Evaluation:
 
     def new_input(self, given: object) -> Value:
         """Return the stored input for the next generation. Raises `InvalidInput` if it is invalid."""
-        return dict(decode_input(self._unit, EARLIER_VALUES.data(given)))
+        return dict(decode_input(self._unit, PLAIN_VALUES.data(given)))
 
     def variables(self, generator: Any = None) -> dict[str, object]:
         """Return the variables in scope at the current statement. A checkpoint shows its recorded value."""
@@ -118,7 +118,7 @@ def visible(value: Any) -> object:
     """Return a value for display in a debugger. An error becomes its name, message and fields."""
     if isinstance(value, WorkflowFailed):
         return {"name": value.name, "message": value.message, **value.details}
-    if isinstance(value, Waiting):
+    if isinstance(value, OpenCallback):
         return {"token": value.pending.token}
     return value
 
@@ -166,7 +166,7 @@ def _run_query(program: Program, query: str, cells: Mapping[str, Value]) -> Valu
         if name not in cells:
             raise InvalidInput(f"it reads {name}, which has no value yet")
     meter = Meter(program.unit.fuel, Shared({}))
-    with Sound(meter):
+    with ErrorBoundary(meter):
         frame = [meter, *(cells[name] for name in names)]
         value: Value = expr(frame + [None] * (slots + 1 - len(frame)))
         bounded(value)
@@ -178,7 +178,7 @@ def steps_of(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Value]:
     meter: Meter = frame[0]
     scopes = current_scopes.get(None)
     meter.shared.own["id"] = "" if scopes is None else scopes.run_id
-    with Sound(meter):
+    with ErrorBoundary(meter):
         signal = yield from body(frame)
         if signal != RETURN:
             return None

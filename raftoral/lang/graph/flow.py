@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol, TypeAlias, assert_ne
 
 from raftoral.errors import UsageError
 from raftoral.lang import ast
-from raftoral.lang.source import QUIET
+from raftoral.lang.source import STRING_OR_COMMENT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -220,12 +220,12 @@ class _Reader:
         text = self._text[start:end].strip()
         if "\n" not in text:
             return text
-        plain = QUIET.sub(lambda found: found[0] * (found[0][0] != "#"), text)
+        plain = STRING_OR_COMMENT.sub(lambda found: found[0] * (found[0][0] != "#"), text)
         return _COMMA.sub(r"\1", " ".join(plain.split()))
 
     def _balanced(self, start: int, end: int) -> tuple[int, int]:
         """Widen a span to balance its parentheses: the span of `(a + b) * c` starts at `a`."""
-        quiet = QUIET.sub(lambda found: " " * len(found[0]), self._text[start:end])
+        quiet = STRING_OR_COMMENT.sub(lambda found: " " * len(found[0]), self._text[start:end])
         depth = lowest = 0
         for character in quiet:
             depth += (character == "(") - (character == ")")

@@ -11,7 +11,7 @@ import re
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.lang.source import QUIET
+from raftoral.lang.source import STRING_OR_COMMENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -49,7 +49,7 @@ def mask_strings(text: str) -> str:
             f'"{re.sub(".", "_", token[1:-1])}"' if len(token) > 1 and token[-1] == '"' else token
         )
 
-    return QUIET.sub(mask, text)
+    return STRING_OR_COMMENT.sub(mask, text)
 
 
 def line_at(masked: str, offset: int) -> tuple[int, int]:

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.diagnostics import Edit, Fix, Label, Suggestion, minimal_edit, similarity
-from raftoral.lang.fixing import applied
+from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.node import changed, node
 from raftoral.lang.recovery.habits import MEANING, Habit, find_habits, mask_strings
 from raftoral.lang.source import Source, Span
@@ -106,7 +106,7 @@ class _FixTester:
 
     def _after(self, fix: Fix) -> dict[object, Diagnostic] | None:
         """Return the errors that remain after a fix, keyed by original line number and message."""
-        other = Source("", applied(self.source.text, [fix])[0])
+        other = Source("", apply_fixes(self.source.text, [fix])[0])
         if (diagnostics := self.reports_of(other.text)) is None:
             return None
         first = self.source.place(fix.edits[0].span.start)[0]
@@ -127,7 +127,7 @@ class _FixTester:
         new = [item for key, item in after.items() if key not in self.known]
         if not new:
             return fix
-        other = Source("", applied(self.source.text, [fix])[0])
+        other = Source("", apply_fixes(self.source.text, [fix])[0])
         line = self.source.place(diagnostic.span.start)[0]
         if not steps or {other.place(item.span.start)[0] for item in new} != {line}:
             return None
@@ -137,7 +137,7 @@ class _FixTester:
             if item in improved.fixes
         )
         for more in islice(tries, 3):
-            text = Source("", applied(other.text, [more])[0]).line(line)
+            text = Source("", apply_fixes(other.text, [more])[0]).line(line)
             edit = minimal_edit(self.source.starts[line - 1], self.source.line(line), text)
             if whole := self._completed(
                 diagnostic, Fix(f"write `{text.strip()}`", (edit,)), steps - 1

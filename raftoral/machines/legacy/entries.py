@@ -62,7 +62,7 @@ def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int)
                 _dispatch(nested, command, handlers, depth)
         if not isinstance(command, commands.Many | commands.Delivered):
             _normalize(nested, overlay, context.txn, is_arrival=isinstance(command, _ARRIVALS))
-        overlay.pour(context.txn)
+        overlay.copy_to(context.txn)
 
 
 def _dispatch(context: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:

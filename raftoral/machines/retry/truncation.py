@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 class Cut(NamedTuple):
     """The positions in a history that a retry keeps, and those that it drops.
 
-    ``undone`` are the steps that were compensated. With ``takes_back``, the retry only repeats failed
+    ``undone`` are the steps that were compensated. With ``retries_compensations``, the retry only repeats failed
     compensations and keeps every event. Only a thorough retry sets ``causes`` (of the run's end) and ``handled``
     (the steps whose failures the code handled, which are not attempted again).
     """
@@ -50,7 +50,7 @@ class Cut(NamedTuple):
     kept: list[int]
     dropped: list[int]
     undone: Collection[str] = ()
-    takes_back: bool = False
+    retries_compensations: bool = False
     causes: Collection[int] = ()
     handled: Collection[str] = ()
 
@@ -110,7 +110,7 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     end = len(events) - 1
     if _failure_name(last) == "CompensationFailed":
         if not all(compensated(events).values()):
-            return Cut([*range(end)], [], takes_back=True)
+            return Cut([*range(end)], [], retries_compensations=True)
         if has_unknown(last.value):
             raise UsageError(
                 "this run has a step of which nobody knows whether it was done; its failure says which. "

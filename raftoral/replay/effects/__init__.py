@@ -23,7 +23,7 @@ from raftoral.replay.effects.branches import (
 )
 from raftoral.replay.effects.cells import Cell, Checkpoint, SetCell
 from raftoral.replay.effects.children import CallWorkflow, ContinueAsNew, StartWorkflow
-from raftoral.replay.effects.compute import RESULT, Compute, Options, undoing
+from raftoral.replay.effects.compute import RESULT, Compute, Options, compensation_for
 from raftoral.replay.effects.definitions import Query, Workflow, workflow
 from raftoral.replay.effects.queues import Queue
 from raftoral.replay.effects.sagas import Saga, Undo, undo_now
@@ -88,11 +88,11 @@ __all__ = [
     "activity",
     "as_span",
     "check_key",
+    "compensation_for",
     "current_scopes",
     "invocation_of",
     "renamed",
     "scope",
     "undo_now",
-    "undoing",
     "workflow",
 ]

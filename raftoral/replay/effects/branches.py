@@ -46,7 +46,7 @@ class Plan:
     key: str | None
     mode: str
     segments: tuple[str, ...]
-    makers: tuple[FlowFactory, ...]
+    factories: tuple[FlowFactory, ...]
     named: bool = False
     listed: bool = False
     limit: int | None = None
@@ -125,7 +125,7 @@ class Group(Effect[T]):
         return _group(replace(self.plan, limit=at_once))
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.plan.key!r}, {len(self.plan.makers)} branches)"
+        return f"{type(self).__name__}({self.plan.key!r}, {len(self.plan.factories)} branches)"
 
 
 class _TolerantGroup(Group[T], Generic[T, R]):
@@ -232,7 +232,7 @@ class Race(Group[Won[T]], Generic[T]):
     def __init__(self: Race[Any], key: str | None, /, **branches: Branch[Any]) -> None: ...
     def __init__(self, key: str | None, /, *branches: Branch[Any], **named: Branch[Any]) -> None:
         self.plan = _plan(key, RACE, branches, named)
-        if not self.plan.makers:
+        if not self.plan.factories:
             raise UsageError("a race has at least one branch")
 
 
@@ -259,9 +259,9 @@ class ForEach(_TolerantGroup[list[R], R], Generic[R]):
     ) -> None:
         listed = list(items)
         names = [str(index if by is None else by(item)) for index, item in enumerate(listed)]
-        makers = tuple(_item_factory(body, item) for item in listed)
+        factories = tuple(_item_factory(body, item) for item in listed)
         plan = Plan(
-            _key(key), ALL, tuple(f"[{check_key(name)}]" for name in names), makers, listed=True
+            _key(key), ALL, tuple(f"[{check_key(name)}]" for name in names), factories, listed=True
         )
         self.plan = _check_unique(plan)
         if limit is not None:
@@ -285,8 +285,8 @@ def _plan(
         raise UsageError("give the branches by position or by name, not both")
     segments = [f"[{index}]" for index in range(len(branches))]
     segments += [check_key(name) for name in named]
-    makers = tuple(_branch_factory(branch) for branch in (*branches, *named.values()))
-    return _check_unique(Plan(_key(key), mode, tuple(segments), makers, named=bool(named)))
+    factories = tuple(_branch_factory(branch) for branch in (*branches, *named.values()))
+    return _check_unique(Plan(_key(key), mode, tuple(segments), factories, named=bool(named)))
 
 
 def _check_unique(plan: Plan) -> Plan:

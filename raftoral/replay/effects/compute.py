@@ -259,7 +259,9 @@ def needs_result(undo: Invocation | Callable[[Any], Compute[Any]]) -> bool:
     )
 
 
-def undoing(undo: Invocation | Callable[[Any], Compute[Any]], result: object) -> Compute[Any]:
+def compensation_for(
+    undo: Invocation | Callable[[Any], Compute[Any]], result: object
+) -> Compute[Any]:
     """Return the compensation for a completed step, with the step's result filled in."""
     if not isinstance(undo, Invocation):
         return undo(result)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from raftoral.errors import Cancelled, UsageError, WorkflowFailed
 from raftoral.replay.effects.activities import RetryPolicy
 from raftoral.replay.effects.base import Effect, Flow
-from raftoral.replay.effects.compute import ONCE, Compute, needs_result, undoing
+from raftoral.replay.effects.compute import ONCE, Compute, compensation_for, needs_result
 from raftoral.replay.effects.scopes import current_scopes
 from raftoral.replay.failures import failure_of
 from raftoral.values import INT_MAX
@@ -37,28 +37,28 @@ UNKNOWN: Final = "OutcomeUnknown"
 DONE: Final = "done"
 """The ``outcome`` in the details of a ``BadResult`` whose activity returned normally."""
 
-PATIENCE: Final = 3
+BLOCKING_ATTEMPTS_MAX: Final = 3
 """After this many failed attempts, a compensation stops blocking older ones and the winner of a race."""
 
 UNTIL_DONE: Final = RetryPolicy(attempts=INT_MAX)
 """The default retry policy of compensations: unlimited attempts, with delays that grow to a minute."""
 
 
-class TakeBack(Effect[None]):
-    """Compensate the step at ``path``. Returns when the compensation ends or has failed `PATIENCE` times.
+class Compensate(Effect[None]):
+    """Compensate the step at ``path``. Returns when the compensation ends or has failed `BLOCKING_ATTEMPTS_MAX` times.
 
-    Once ``over`` is set, ``error`` holds the reason if the compensation failed. ``alone`` is set if the
+    Once ``over`` is set, ``error`` holds the reason if the compensation failed. ``detached`` is set if the
     requesting branch continues before then; the run then waits for the compensation before it ends.
     """
 
-    __slots__ = ("alone", "compensation", "error", "in_turn", "over", "path")
+    __slots__ = ("compensation", "detached", "error", "over", "path", "sequential")
 
-    def __init__(self, path: str, compensation: Compute[Any] | Doubt) -> None:
+    def __init__(self, path: str, compensation: Compute[Any] | InDoubt) -> None:
         self.path = path
         self.compensation = compensation
         self.over = False
-        self.alone = False
-        self.in_turn = False
+        self.detached = False
+        self.sequential = False
         """Whether the run's rules lack ``compensates_concurrently``."""
         self.error: BaseException | None = None
 
@@ -66,7 +66,7 @@ class TakeBack(Effect[None]):
         """Run the compensation, at the step's path prefixed with `UNDO`."""
         *inside, key = f"{UNDO}{self.path}".split("/")
         current_scopes.get().moved(inside)
-        if isinstance(self.compensation, Doubt):
+        if isinstance(self.compensation, InDoubt):
             resolved = yield from self.compensation.resolve(self.path, f"{key}{OUTCOME}")
             if resolved is None:
                 return
@@ -78,7 +78,7 @@ class TakeBack(Effect[None]):
 
 
 @dataclass(frozen=True, slots=True)
-class Doubt:
+class InDoubt:
     """A step that ended with ``failure`` but may have taken effect."""
 
     step: Compute[Any]
@@ -108,7 +108,7 @@ class Doubt:
         except WorkflowFailed as failure:
             # Any other failure means that the step had no effect.
             return _without_result(undo, failure) if is_done(failure) else None
-        return undoing(undo, result)
+        return compensation_for(undo, result)
 
 
 def is_done(failure: WorkflowFailed) -> bool:
@@ -126,15 +126,15 @@ def _without_result(
             f"the step is done, but its compensation needs the result ({failure}). Undo it by hand, and "
             "have the activity return a reference to its data",
         )
-    return undoing(undo, None)
+    return compensation_for(undo, None)
 
 
-class TakenBack(Effect[None]):
+class AwaitCompensations(Effect[None]):
     """Wait for these compensations to end. A cancelled branch does not wait and leaves them running."""
 
     __slots__ = ("steps",)
 
-    def __init__(self, steps: list[TakeBack]) -> None:
+    def __init__(self, steps: list[Compensate]) -> None:
         self.steps = steps
 
     @property
@@ -146,7 +146,7 @@ class TakenBack(Effect[None]):
 class CompensationFailed(WorkflowFailed):
     """Some compensations failed. ``cause`` is the error that triggered them, or None after `undo_now`."""
 
-    def __init__(self, steps: Iterable[TakeBack], cause: BaseException | None) -> None:
+    def __init__(self, steps: Iterable[Compensate], cause: BaseException | None) -> None:
         self.steps = [step for step in steps if step.error is not None]
         self.cause = cause
         summary = "; ".join(f"`{step.path}` is not taken back: {step.error}" for step in self.steps)
@@ -160,9 +160,9 @@ class CompensationFailed(WorkflowFailed):
         )
 
 
-def not_undone(failure: BaseException, error: BaseException | None) -> BaseException:
+def merge_compensation_errors(failure: BaseException, error: BaseException | None) -> BaseException:
     """Merge a branch's failure to compensate with the ``error`` that it would otherwise hide."""
-    steps: list[TakeBack] = []
+    steps: list[Compensate] = []
     inner: BaseException | None = failure
     for each in (failure, error):
         inner = each
@@ -172,7 +172,7 @@ def not_undone(failure: BaseException, error: BaseException | None) -> BaseExcep
     return CompensationFailed(steps, inner) if steps else failure
 
 
-def remaining(error: BaseException | None, failed: Iterable[TakeBack]) -> BaseException | None:
+def final_error(error: BaseException | None, failed: Iterable[Compensate]) -> BaseException | None:
     """Return a run's final error, from the ``error`` that it raised and the detached compensations that ``failed``.
 
     A compensation that failed but succeeded later no longer counts. The run then ends with the error that
@@ -188,8 +188,8 @@ def remaining(error: BaseException | None, failed: Iterable[TakeBack]) -> BaseEx
             )
             break
         error = error.cause
-    alone = [step for step in failed if step.alone]
-    return CompensationFailed(alone, error) if alone else error
+    detached = [step for step in failed if step.detached]
+    return CompensationFailed(detached, error) if detached else error
 
 
 def _describe(cause: BaseException) -> str:
@@ -202,11 +202,11 @@ class Undo:
     """The compensations of one saga, in the order in which their steps ended. ``outer`` is the enclosing saga."""
 
     outer: Undo | None = None
-    entries: list[TakeBack] = field(default_factory=list)
+    entries: list[Compensate] = field(default_factory=list)
 
-    def add(self, path: str, compensation: Compute[Any] | Doubt) -> None:
-        """Record the compensation for the step at ``path``, or a `Doubt` if the step's outcome is unknown."""
-        self.entries.append(TakeBack(path, compensation))
+    def add(self, path: str, compensation: Compute[Any] | InDoubt) -> None:
+        """Record the compensation for the step at ``path``, or a `InDoubt` if the step's outcome is unknown."""
+        self.entries.append(Compensate(path, compensation))
 
     def run(self, cause: BaseException | None = None) -> Flow[None]:
         """Run and remove the compensations, newest first. ``cause`` is the error that triggered them.
@@ -220,10 +220,10 @@ class Undo:
         while self.entries:
             steps.append(self.entries.pop())
             yield steps[-1]
-        yield TakenBack(steps)
+        yield AwaitCompensations(steps)
         scopes.shield -= 1
         failed = [step for step in steps if step.error is not None]
-        if failed and failed[0].in_turn:
+        if failed and failed[0].sequential:
             reasons = "; ".join(f"{step.path}: {step.error}" for step in failed)
             raise WorkflowFailed("CompensationFailed", reasons)
         if failed:

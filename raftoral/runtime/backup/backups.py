@@ -229,7 +229,7 @@ class Backups:
                     raise
                 candidates = [error.leader]
                 continue
-            index, term = cast("tuple[int, int]", last)
+            index, term, *_ = cast("list[int]", last)
             return node, Place(group, Index(index), Term(term))
         raise Unavailable(f"no member of group {group} can be reached")
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from raftoral.errors import StorageFailed, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, Millis
 from raftoral.machines import restored_runs
-from raftoral.machines.rebootstrap import refound
+from raftoral.machines.rebootstrap import reset_topology
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.storage.base import Identity
 from raftoral.storage.rocks import RocksNodeStore
@@ -86,7 +86,7 @@ def _fill(
         _mark_restored(store, complete)
         cluster = os.urandom(8).hex()
         group_zero = store.group(MANAGEMENT)
-        node = refound(group_zero.machine, group_zero.applied, cluster, name)
+        node = reset_topology(group_zero.machine, group_zero.applied, cluster, name)
         group_zero.stage()
         for group in store.groups():
             store.group(group).set_conf(ConfState(voters=(node,)))

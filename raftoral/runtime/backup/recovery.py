@@ -21,7 +21,7 @@ from raftoral.machines import listing, management
 from raftoral.machines.context import CommandContext
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
-from raftoral.machines.rebootstrap import GAP, ask_again
+from raftoral.machines.rebootstrap import GAP, reconcile
 from raftoral.machines.runs import NEVER
 from raftoral.raft.messages import EntryKind
 from raftoral.runtime.backup.rebootstrap import make_folder
@@ -141,7 +141,7 @@ class Recovery:
         for group, state in self._states.items():
             place = self._places[group]
             if group != MANAGEMENT:
-                ask_again(CommandContext(state, place.index, Execution().clock(state)))
+                reconcile(CommandContext(state, place.index, Execution().clock(state)))
             yield place, chunked(state.scan(b""), 0)
 
 

@@ -83,7 +83,7 @@ class Encryption:
             )
         return sealer
 
-    async def agreed(self) -> Sealer:
+    async def registered_sealer(self) -> Sealer:
         """Return `sealer` once the cluster has recorded it. Raises `Unavailable` during an unfinished upgrade."""
         sealer = self.sealer()
         if not management.codec_mark(self._routing.topology):
@@ -92,7 +92,7 @@ class Encryption:
 
     async def seal(self, data: bytes, *, failure: bool = False) -> bytes:
         """Encrypt a packed value or failure for storage."""
-        sealer = await self.agreed()
+        sealer = await self.registered_sealer()
         return pack(await (sealer.seal_failure if failure else sealer.seal)(unpack(data)))
 
     async def open(self, value: object) -> Any:

@@ -23,12 +23,13 @@ from raftoral.errors import (
     UsageError,
 )
 from raftoral.formats import supports
-from raftoral.ids import MANAGEMENT, NOBODY, GroupId, NodeId, RunId
+from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId, RunId
 from raftoral.machines import management
 from raftoral.machines.commands import By
 from raftoral.machines.placement import home_of, slot_of
 from raftoral.replay.history import sealed_in
 from raftoral.runtime.base.encryption import PRIVATE_CALLS, Encryption
+from raftoral.runtime.peer_records import checking_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
@@ -45,7 +46,7 @@ RETRY_DELAY_S: Final = 0.02
 """The delay before retrying a proposal whose outcome is unknown."""
 
 BROADCAST_TIMEOUT_S: Final = 2.0
-"""How long `Routing.ask_all` waits for each node."""
+"""How long `Routing.call_all` waits for each node."""
 
 SLOT_MOVE_DELAY_S: Final = 0.05
 """The delay before retrying a proposal that a group rejected because the slot is moving."""
@@ -104,7 +105,7 @@ class Routing:
         """Return a group's current voters, according to this node's latest information."""
         if self.is_here(group):
             return [*self._host.groups[group].raw.conf.voters]
-        return management.voters_told(self.topology, group)
+        return management.reported_voters(self.topology, group)
 
     def is_current(self, group: GroupId) -> bool:
         """Return whether this node has a replica of the group and is in contact with its leader."""
@@ -116,17 +117,17 @@ class Routing:
         )
 
     def owner_of_new(self, run_id: RunId) -> NodeId:
-        """Choose the owner of a new run among its group's members. Return `NOBODY` if this node cannot.
+        """Choose the owner of a new run among its group's members. Return `NO_NODE` if this node cannot.
 
         The leader owns new runs, except that in-memory nodes, which never lead, receive their share.
         """
         group = self._host.groups.get(self.group_of(run_id))
         if group is None:
-            return NOBODY
+            return NO_NODE
         conf = group.raw.conf
         if conf.learners and (home := home_of(run_id, conf.members())) in conf.learners:
             return home
-        return group.leader or NOBODY
+        return group.leader or NO_NODE
 
     def state(self, group: GroupId) -> Reader:
         """Return the applied state of a group that has a replica on this node."""
@@ -169,14 +170,14 @@ class Routing:
                 raise refusal_of(result)
             await asyncio.sleep(SLOT_MOVE_DELAY_S)
 
-    async def say(self, run_id: RunId, command: bytes, by: str = "") -> Result:
+    async def propose_for_run(self, run_id: RunId, command: bytes, by: str = "") -> Result:
         """Propose a command to a run's group, recording the requester ``by`` if the cluster's format allows it."""
         if by and self.supports("by"):
             command = By(by, command).encode()
         return await self.propose(self.group_of(run_id), command)
 
     # -------------------------------------------------------------- peer calls
-    async def ask(
+    async def call_group(
         self, group: GroupId, method: str, body: list[Value], *, extra_s: float = 0.0
     ) -> Value:
         """Call ``method`` on each reachable member of ``group`` until one is available. Raises that member's error."""
@@ -190,7 +191,7 @@ class Routing:
                 last_error = error
         raise last_error
 
-    async def ask_nodes(
+    async def gather_groups(
         self, fetch: Callable[[NodeId, list[GroupId]], Awaitable[T]], groups: Iterable[GroupId]
     ) -> list[T]:
         """Call ``fetch`` once for each of a small set of nodes that covers ``groups``, and return the results.
@@ -218,7 +219,7 @@ class Routing:
                     responses.append(response)
         return responses
 
-    async def ask_all(
+    async def call_all(
         self, method: str, here: Callable[..., Awaitable[Value]], body: list[Value]
     ) -> dict[NodeId, list[Any]]:
         """Call every node, and return the lists they respond with. Omits unresponsive nodes and older releases."""
@@ -263,7 +264,7 @@ class Routing:
             if not self.is_here(group):
                 raise Unavailable(f"group {group} is not on node {self.node} any more; try again")
 
-    async def ask_with_code(
+    async def call_with_code(
         self, group: GroupId, here: Callable[[], Awaitable[T]], method: str, body: list[Value]
     ) -> T:
         """Call ``here`` locally, or else ``method`` on a member of ``group`` that has the workflow's code.
@@ -288,7 +289,7 @@ class Routing:
     ) -> Value:
         """Call a method on one node, with encryption if it is one of `PRIVATE_CALLS`."""
         if method in PRIVATE_CALLS and self.encryption.is_on:
-            sealer = await self.encryption.agreed()
+            sealer = await self.encryption.registered_sealer()
             sealed: Any = await sealer.seal(body)
             response = await self._transport.call(node, method, sealed, self.timeout_s + extra_s)
             outcome = await sealer.open(response)
@@ -310,6 +311,7 @@ class Routing:
 
     def serve(self, method: str, handler: Callable[..., Awaitable[Value]]) -> None:
         """Register the handler of a peer method. It is called with the request's list of arguments."""
+        handler = checking_arguments(method, handler)
 
         async def handle(_sender: NodeId, body: Value) -> Value:
             if method in PRIVATE_CALLS and (self.encryption.is_on or sealed_in(body)):
@@ -322,6 +324,7 @@ class Routing:
 
     def serve_peer(self, method: str, handler: Callable[..., Awaitable[Value]]) -> None:
         """Like `serve`, but pass the calling node as the handler's first argument."""
+        handler = checking_arguments(method, handler)
 
         async def handle(sender: NodeId, body: Value) -> Value:
             if not isinstance(body, list):

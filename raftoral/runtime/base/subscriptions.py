@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-STANDING: Final = "standing"
+STATE: Final = "standing"
 """The run's status, owner or reason changed, or the run was deleted."""
 
 STEPS: Final = "steps"
@@ -46,7 +46,7 @@ BATCH_MAX: Final = 1_000
 
 
 class Topic(NamedTuple):
-    """One aspect of one run: `STANDING` or `STEPS`."""
+    """One aspect of one run: `STATE` or `STEPS`."""
 
     group: GroupId
     run_id: RunId
@@ -168,7 +168,7 @@ class Subscriptions:
                 if (key := (group, run_id, aspect)) in waiting or key in subscribers:
                     self.changed([Topic(*key)])
 
-    def unsure(self, group: GroupId) -> None:
+    def wake_group(self, group: GroupId) -> None:
         """Wake all waiters for a group's runs, because individual changes may have been missed."""
         self.changed([each for each in (*self._waiting, *self._subscribers) if each.group == group])
 
@@ -186,7 +186,7 @@ class Subscriptions:
         """Notify the subscribers of groups whose leader is unreachable, so that they subscribe elsewhere."""
         for group in {topic.group for topic in self._subscribers}:
             if not self._routing.is_current(group):
-                self.unsure(group)
+                self.wake_group(group)
 
     def close(self) -> None:
         """Wake all waiters, which then raise `NodeStopped`."""
@@ -252,12 +252,12 @@ def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
             status_changed = run.status != runs.RUNNING or (
                 settled and is_kind(settled[-1], Resumed)
             )
-            return run.id, (STEPS, STANDING) if status_changed else (STEPS,)
+            return run.id, (STEPS, STATE) if status_changed else (STEPS,)
         case execution.RunCreated(run) | execution.Regenerated(run):
-            return run.id, (STEPS, STANDING)
+            return run.id, (STEPS, STATE)
         case execution.OwnerChanged(run) | execution.Parked(run):
-            return run.id, (STANDING,)
+            return run.id, (STATE,)
         case execution.Forgotten(run_id):
-            return run_id, (STEPS, STANDING)
+            return run_id, (STEPS, STATE)
         case _:
             return RunId(""), ()

@@ -10,7 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftoral.errors import RaftoralError, Unavailable
-from raftoral.groups.proposals import telling
+from raftoral.groups.proposals import future_callback
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -41,7 +41,7 @@ class BackgroundTasks:
 
         async def submit() -> None:
             outcome: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-            self._host.submit(group, command, 2.0, telling(outcome))
+            self._host.submit(group, command, 2.0, future_callback(outcome))
             await outcome
 
         self.once(group, name, submit)

@@ -107,7 +107,7 @@ class RollbackDetector:
         except RaftoralError:
             del self._queries[node]
             return
-        for group, index, term in cast("list[tuple[int, int, int]]", response):
+        for group, index, term, *_ in cast("list[list[int]]", response):
             self._compare(node, GroupId(group), Index(index), Term(term))
 
     async def _serve_remembered(self, node: NodeId) -> Value:

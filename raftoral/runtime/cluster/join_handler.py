@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, Unavailable, UsageError
 from raftoral.formats import OLDEST, RELEASES
-from raftoral.ids import MANAGEMENT, NOBODY
+from raftoral.ids import MANAGEMENT, NO_NODE
 from raftoral.machines import management
 from raftoral.machines.commands import AddNode
 from raftoral.transport.base import CERTIFIED
@@ -33,8 +33,8 @@ class JoinHandler:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._host: Host | None = None
-        transport.serve("cluster.join", self._serve_join, open_to_strangers=True)
-        transport.serve("cluster.id", self._serve_id, open_to_strangers=True)
+        transport.serve("cluster.join", self._serve_join, allow_unidentified=True)
+        transport.serve("cluster.id", self._serve_id, allow_unidentified=True)
 
     def open(self, host: Host) -> None:
         """Start accepting joins, now that this node is a member of the cluster."""
@@ -98,13 +98,13 @@ class JoinHandler:
             if each.address == address:
                 return each.id  # The newcomer now listens there, so the old node is gone.
             if each.id in self._transport.connected():
-                return NOBODY
+                return NO_NODE
             try:
                 await self._transport.call(each.address, "cluster.id", None, ALIVE_S)
             except RaftoralError:
                 return each.id
-            return NOBODY
-        return NOBODY
+            return NO_NODE
+        return NO_NODE
 
     async def _serve_id(self, _sender: NodeId, _body: Value) -> Value:
         cluster = self._transport.local.cluster

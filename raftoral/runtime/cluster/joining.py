@@ -51,7 +51,7 @@ class Membership:
     is_new: bool = False
 
 
-def found(store: NodeStore, config: NodeConfig) -> Membership:
+def bootstrap_cluster(store: NodeStore, config: NodeConfig) -> Membership:
     """Bootstrap a new cluster with this node as its first member. Storing the identity commits it."""
     for group in store.groups():
         store.drop(group)  # Left by a bootstrap that was interrupted before it stored the identity.
@@ -79,7 +79,7 @@ async def join(
     if config.expect is not None:
         seeds.me = Newcomer(config.reachable_at, _read_file(config.data, "promise"))
     while True:
-        infos = await seeds.ask()
+        infos = await seeds.query()
         clusters = {each.cluster for each in infos.values() if isinstance(each, SeedInfo)} - {""}
         if len(clusters) > 1:
             raise UsageError(
@@ -107,7 +107,7 @@ async def join(
             # Retrying cannot fix a certificate.
             raise UsageError(f"cannot join: {'; '.join(map(str, problems.values()))}")
         if seeds.me is not None and _is_founder(seeds, infos, config):
-            return found(store, config)
+            return bootstrap_cluster(store, config)
         report_waiting(_waiting_reason(seeds, problems, config))
         await asyncio.sleep(RETRY_DELAY_S)
 
@@ -117,14 +117,14 @@ async def _request_id(
 ) -> Membership:
     """Request a node id from the node at ``seed``, and store the resulting identity."""
     response = await transport.call(seed, "cluster.join", request, 2 * CALL_TIMEOUT_S)
-    cluster, node, name, peers = cast("tuple[str, int, str, list[list[Any]]]", response)
+    cluster, node, name, peers, *_ = cast("list[Any]", response)
     identity = Identity(cluster, NodeId(node), name)
     store.set_identity(identity)
     log.info("joined cluster %s as node %d (%s)", cluster, node, name)
     return Membership(
         identity,
-        {NodeId(each): address for each, address, _ in peers},
-        names={NodeId(each): peer_name for each, _, peer_name in peers},
+        {NodeId(each): address for each, address, *_ in peers},
+        names={NodeId(each): peer_name for each, _, peer_name, *_ in peers},
         is_new=True,
     )
 
@@ -172,7 +172,7 @@ def _waiting_reason(seeds: Seeds, problems: Mapping[str, RaftoralError], config:
 
 async def check_same_cluster(identity: Identity, seeds: Seeds, config: NodeConfig) -> None:
     """Raise `UsageError` if a seed belongs to a different cluster than the data folder does."""
-    for seed, response in (await seeds.ask()).items():
+    for seed, response in (await seeds.query()).items():
         if isinstance(response, SeedInfo) and response.cluster not in ("", identity.cluster):
             raise UsageError(
                 f"the data folder {config.data} belongs to cluster {identity.cluster}, but {seed} is in "

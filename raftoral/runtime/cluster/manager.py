@@ -250,7 +250,7 @@ class Manager:
             bitmap = management.slots_of(group, formed[1])
             self._tasks.propose(group, "slots", OwnSlots(bitmap).encode())
         self._take_over(group, published, eligible, leaving)
-        if self._ticks % FORGET_EVERY_TICKS == 0 and retention.waits(reader):
+        if self._ticks % FORGET_EVERY_TICKS == 0 and retention.has_expiring(reader):
             self._forget(group)
 
     async def _republish(self, group: GroupId) -> None:
@@ -345,7 +345,7 @@ class Manager:
 
     def _forget(self, group: GroupId) -> None:
         command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT
-        if retention.lacks_settings(self._host.groups[group].state):
+        if retention.lacks_retention(self._host.groups[group].state):
             kept = (self._config.retention, self._config.id_retention)
             history, ids = (Millis(millis_of(each)) for each in kept)
             command, limit = Retain(history, ids, RETAIN_LIMIT).encode(), RETAIN_LIMIT

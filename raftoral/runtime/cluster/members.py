@@ -33,7 +33,7 @@ import logging
 import math
 from typing import TYPE_CHECKING, Final
 
-from raftoral.ids import MANAGEMENT, NOBODY, GroupId, Index, NodeId
+from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, Index, NodeId
 from raftoral.machines import management, planner, runs
 from raftoral.machines.commands import FillGroups, ForgetNode, Placed, Promoted, RemoveNode
 from raftoral.raft.messages import ConfChange, ConfOp
@@ -129,7 +129,7 @@ class Members:
             sorted(conf.voters) == voters
             and conf.members() == {*management.staying(topology)}
             and not management.leaving(topology)
-            and len(management.resting(topology)) == len(desired)
+            and len(management.stable_groups(topology)) == len(desired)
             and not any(management.incoming(topology, group) for group in desired)
         )
 
@@ -157,7 +157,7 @@ class Members:
         if self._promote(group, status, voters):
             return
         awaited = [each for each in voters if each not in status.conf.voters]
-        if group != MANAGEMENT and len(voters) < management.size_kept(topology, group):
+        if group != MANAGEMENT and len(voters) < management.refill_size(topology, group):
             # One of these nodes will fill the vacancy, at the latest after deleting its old data.
             awaited += [each for each in management.may_vote(topology) if each not in voters]
         if any(self._silent_s(each) < PROMOTION_WAIT_S for each in awaited):
@@ -214,7 +214,7 @@ class Members:
         if not successors:
             # No other node can lead yet, so promote an incoming member first.
             self._promote(group, status, voters)
-        elif status.transferee == NOBODY:
+        elif status.transferee == NO_NODE:
             self._host.transfer_leadership(group, max(successors)[1])
 
     def _spread_leaders(self, group: GroupId, members: list[NodeId], preferred: NodeId) -> None:
@@ -228,7 +228,7 @@ class Members:
         ):
             return
         status = self._host.groups[group].raw.status()
-        if {*members} != {*status.conf.voters} or status.transferee != NOBODY:
+        if {*members} != {*status.conf.voters} or status.transferee != NO_NODE:
             return
         caught_up = status.progress[preferred].match + CAUGHT_UP_ENTRIES >= status.commit
         if caught_up and self._has_accurate_clock(preferred):

@@ -63,7 +63,7 @@ class Names:
                 log.debug("cannot fetch the node names from node %d: %s", peer, error)
                 continue
             self._learned |= {
-                NodeId(each): name for each, name in cast("list[list[Any]]", response)
+                NodeId(each): name for each, name, *_ in cast("list[list[Any]]", response)
             }
             if self.name_of(node) is not None:
                 break

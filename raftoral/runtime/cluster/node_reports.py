@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import DiskFull, RaftoralError, StorageFailed, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
-from raftoral.storage.disk_space import DiskSpace, Level, group_level, in_words
+from raftoral.storage.disk_space import DiskSpace, Level, format_size, group_level
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
@@ -41,7 +41,7 @@ class Condition(NamedTuple):
     ``stops`` means that the node is being stopped on purpose, so its silence is not a failure.
     """
 
-    room: DiskSpace = DiskSpace()
+    disk: DiskSpace = DiskSpace()
     certificate_until: int = 0
     authority_until: int = 0
     stops: bool = False
@@ -80,7 +80,7 @@ class NodeReports:
             if _has_changed(self._reported.get(node, Condition()), own):
                 self._reported[node] = own
                 self._spawn(self._exchange(node, own))
-        if own.room.level is Level.LAST and not self._is_stepping_aside:
+        if own.disk.level is Level.LAST and not self._is_stepping_aside:
             self._is_stepping_aside = True
             self._spawn(self._step_aside(own))
 
@@ -88,7 +88,7 @@ class NodeReports:
         """Measure this node's condition, and update the groups' levels immediately if its own has changed."""
         before, own = self._disk_space(self._host.node), self._measure()
         self.known[self._host.node] = own
-        if own.room.level != before.level:
+        if own.disk.level != before.level:
             self._update_levels()
         return own
 
@@ -122,7 +122,7 @@ class NodeReports:
             asyncio.get_running_loop().call_soon(setattr, self, "_has_measured", False)
         if group in self.short:
             full = [
-                f"node {node} ({in_words(self._disk_space(node).free)} left)"
+                f"node {node} ({format_size(self._disk_space(node).free)} left)"
                 for node in self._voters(group)
                 if self._disk_space(node).level >= Level.FULL
             ]
@@ -160,7 +160,7 @@ class NodeReports:
     def _update_levels(self) -> None:
         """Recompute which groups lack disk space."""
         self.short = {}
-        if all(each.room.level < Level.FULL for each in self.known.values()):
+        if all(each.disk.level < Level.FULL for each in self.known.values()):
             return
         reachable = {self._host.node, *self._routing.peers()}
         for group in (MANAGEMENT, *self._routing.groups()):
@@ -180,7 +180,7 @@ class NodeReports:
         )
 
     def _disk_space(self, node: NodeId) -> DiskSpace:
-        return self.known.get(node, Condition()).room
+        return self.known.get(node, Condition()).disk
 
     async def _step_aside(self, own: Condition) -> None:
         """Stop this node cleanly, if each of its groups has a majority with enough space without it.
@@ -199,7 +199,7 @@ class NodeReports:
             handed_over = [self._host.step_aside(group) for group in self._host.groups]
             if not any(handed_over) or self._hand_overs > HAND_OVERS_MAX:
                 self._stop_error = StorageFailed(
-                    f"the disk of this node has only {in_words(own.room.free)} left, so the node is stopping and "
+                    f"the disk of this node has only {format_size(own.disk.free)} left, so the node is stopping and "
                     "leaves its work to nodes with more space. Free some space, or make the disk larger, and "
                     "start the node again"
                 )
@@ -208,13 +208,13 @@ class NodeReports:
 
 
 def _to_wire(condition: Condition) -> list[Value]:
-    return [*condition.room, *condition[1:]]
+    return [*condition.disk, *condition[1:]]
 
 
 def _has_changed(reported: Condition, current: Condition) -> bool:
-    changed = abs(reported.room.free - current.room.free)
+    changed = abs(reported.disk.free - current.disk.free)
     return (
-        reported.room.level != current.room.level
-        or changed > REPORT_THRESHOLD * reported.room.free
+        reported.disk.level != current.disk.level
+        or changed > REPORT_THRESHOLD * reported.disk.free
         or reported[1:] != current[1:]
     )

@@ -35,7 +35,7 @@ REQUEST_TIMEOUT_S: Final = 2.0
 PAUSE_SECONDS: Final = 0.05
 
 
-async def settle_in(host: Host, me: Identity, config: NodeConfig, groups: int) -> None:
+async def register_node(host: Host, me: Identity, config: NodeConfig, groups: int) -> None:
     """Wait until group 0 has an up-to-date record of this node. ``groups`` is its number of execution groups.
 
     Raises `UsageError` if group 0 refuses a command.
@@ -63,7 +63,7 @@ def _add_founder(me: Identity, config: NodeConfig) -> AddNode:
     return AddNode(nonce, me.name, config.reachable_at, config.http, in_memory=config.in_memory)
 
 
-async def until_copied(host: Host, expect: int, report_waiting: Callable[[str], None]) -> None:
+async def wait_for_replicas(host: Host, expect: int, report_waiting: Callable[[str], None]) -> None:
     """Wait until the cluster has ``expect`` nodes and each local group has as many voters, or all its replicas.
 
     A founder starts alone, so anything that it acknowledged earlier would exist only on its disk. Further voters

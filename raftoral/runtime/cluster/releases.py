@@ -170,7 +170,7 @@ class Releases:
         """Fetch a node's release, and return whether it responded."""
         try:
             match await self._routing.call(node, "release.tell", []):
-                case [str(name), int(number)]:
+                case [str(name), int(number), *_]:
                     self.known[node] = Release(name, number)
                     return True
                 case _:

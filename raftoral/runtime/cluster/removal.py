@@ -30,7 +30,7 @@ class Removal:
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
 
-    async def ask(self, who: int | str, grace: timedelta | None = None) -> NodeId | None:
+    async def request(self, who: int | str, grace: timedelta | None = None) -> NodeId | None:
         """Mark a node as leaving in group 0. Return its id, or None if it has already left.
 
         Repeating the request changes only the ``grace`` period for the node's attempts. Raises:

@@ -52,9 +52,9 @@ class Seeds:
         self._newcomers: dict[str, tuple[float, Newcomer]] = {}
         self._moved: dict[NodeId, str] = {}
         self._stored: dict[NodeId, str] = {}
-        transport.serve(METHOD, self._serve, open_to_strangers=True)
+        transport.serve(METHOD, self._serve, allow_unidentified=True)
 
-    async def ask(self) -> dict[str, SeedInfo | RaftoralError]:
+    async def query(self) -> dict[str, SeedInfo | RaftoralError]:
         """Query all seeds, and return each one's response or error, by address."""
         found = [at for seed in self._config.join for at in await resolve_all(seed)]
         responses = await asyncio.gather(*map(self._query_one, found))
@@ -71,7 +71,7 @@ class Seeds:
         body: Value = None if me is None else [*me]
         try:
             match await self._transport.call(address, METHOD, body, CALL_TIMEOUT_S):
-                case [str(cluster), int(node), str(at), str(promised)]:
+                case [str(cluster), int(node), str(at), str(promised), *_]:
                     return SeedInfo(cluster, node, at, promised)
                 case _:
                     return PeerError(f"{address} sent a malformed response")

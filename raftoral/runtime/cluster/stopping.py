@@ -77,7 +77,7 @@ async def _poll_until(condition: Callable[[], bool], seconds: float) -> None:
 
 
 def _in_flight(executors: Mapping[GroupId, Executor]) -> list[Attempt]:
-    return [attempt for executor in executors.values() for attempt in executor.under_way()]
+    return [attempt for executor in executors.values() for attempt in executor.attempts_in_flight()]
 
 
 def _drain_executors(manager: Manager, executors: Mapping[GroupId, Executor]) -> bool:

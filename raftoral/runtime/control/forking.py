@@ -50,7 +50,7 @@ class ForkService:
         routing = self.starts.routing
         routing.check_room(routing.group_of(checked_id))
         command = RetryRun(checked_id, generation, new_keys, self._is_thorough()).encode()
-        result = await routing.say(checked_id, command, by)
+        result = await routing.propose_for_run(checked_id, command, by)
         return int(result[2])
 
     def _is_thorough(self) -> bool:
@@ -66,7 +66,7 @@ class ForkService:
             return ""  # Its code was amended.
         events = [*map(decode, view.events)]
         cut = truncation.for_retry(events, thorough=self._is_thorough())
-        if cut.takes_back or cut.undone:
+        if cut.retries_compensations or cut.undone:
             return ""
         if not cut.dropped:
             return _advice(run.id, events, is_upgraded=self._is_thorough())
@@ -93,7 +93,7 @@ class ForkService:
 
         The new run uses the same version, or another ``version`` that is compatible with those events.
         """
-        source, events, times = await self.histories.beginning(source_id, position)
+        source, events, times = await self.histories.prefix(source_id, position)
         definition = await self.starts.definitions.find(source.name, version or source.version)
         checked_id = runs.check_run_id(run_id)
         routing = self.starts.routing

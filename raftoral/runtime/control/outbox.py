@@ -84,14 +84,14 @@ class Outboxes:
         """Start or stop delivering a group's messages when its leadership changes."""
         if leads:
             self._led[group] = _Outbox(group, self._routing, self._starts, self._lookup)
-            self._led[group].grew()
+            self._led[group].poll()
         elif group in self._led:
             self._led.pop(group).close()
 
-    def grew(self, group: GroupId) -> None:
+    def poll(self, group: GroupId) -> None:
         """Check a group's outbox for new messages."""
         if group in self._led:
-            self._led[group].grew()
+            self._led[group].poll()
 
     def close(self) -> None:
         """Stop all deliveries."""
@@ -116,7 +116,7 @@ class _Outbox:
         self._has_grown = asyncio.Event()
         self._reporter = asyncio.get_running_loop().create_task(self._report_low_mark())
 
-    def grew(self) -> None:
+    def poll(self) -> None:
         """Assign each new message to its lane."""
         for number, message in outbox.messages(self.routing.state(self.group), self._seen + 1):
             self._has_grown.set()
@@ -159,7 +159,7 @@ class _Outbox:
                 await self._has_grown.wait()
             await asyncio.sleep(LOW_MARK_INTERVAL_S)
             self._has_grown.clear()
-            self.grew()
+            self.poll()
             low = self.low() if self._unreported else 0
             for to, last in sorted(self._unreported.items()):
                 if low <= last:
@@ -331,7 +331,7 @@ def _refused(number: int, message: Message, error: RaftoralError) -> _Finished:
         log.debug("message %d was rejected by %s: %s", number, message.to, error)
         return _Finished(number)
     log.warning("run %s cannot start: %s", message.run_id, error)
-    follow_ups = children.refusal(message, failure_of(error))
+    follow_ups = children.start_rejected(message, failure_of(error))
     return _Finished(number, [NotBegun(number), *([] if follow_ups is None else [follow_ups])])
 
 

@@ -59,7 +59,7 @@ class Queries:
         """
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
-        return await self._routing.ask_with_code(
+        return await self._routing.call_with_code(
             group,
             lambda: self._evaluate(group, checked_id, name, consistent=consistent),
             "run.query",
@@ -79,7 +79,7 @@ class Queries:
         find = self._lookup.find_latest if consistent else self._lookup.find
         run = await find(group, run_id)
         if run.behind == "":
-            await self._lookup.first_cells(group, run_id)
+            await self._lookup.wait_for_first_checkpoints(group, run_id)
         definition = await self._definitions.of_run(run)
         cells, rules = self._cells(group, run_id), self._lookup.rules_of(group, run)
         if definition.kind == "rwf":
@@ -89,7 +89,7 @@ class Queries:
             cells = {path: await self._routing.encryption.open(one) for path, one in cells.items()}
         try:
             with self._watchdog:
-                result = self._loader.answer(definition, name, cells, rules)
+                result = self._loader.evaluate_query(definition, name, cells, rules)
         except StepTooLong:
             raise QueryFailed(
                 f"query {name} of {definition} computes for more than {self._watchdog.limit_s:g} s; "

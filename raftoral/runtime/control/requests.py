@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.codec import bare, pack_value, unpack
 from raftoral.errors import (
@@ -25,7 +25,7 @@ from raftoral.errors import (
     UsageError,
 )
 from raftoral.ids import Epoch
-from raftoral.machines import mail, runs
+from raftoral.machines import mail, management, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
     JOIN,
@@ -48,6 +48,7 @@ from raftoral.replay.rules import CURRENT, Rules
 from raftoral.runtime.base.backpressure import release_early
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STEPS, Topic
+from raftoral.runtime.peer_records import read_response, to_row
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -309,7 +310,7 @@ class Requests:
         group = self._routing.group_of(run_id)
         plain = self._starts.portable(payload)
         try:
-            checked = await self._routing.ask_with_code(
+            checked = await self._routing.call_with_code(
                 group,
                 lambda: self._check(group, run_id, kind, name, plain),
                 "run.check",
@@ -339,10 +340,8 @@ class Requests:
     ) -> UpdateOutcome | None:
         """Return the response to an update, or None if there is none yet."""
         if not self._routing.is_here(group):
-            response = await self._routing.ask(group, "run.answer", [run_id, update_id])
-            return (
-                None if response is None else UpdateOutcome(*cast("tuple[bool, Value]", response))
-            )
+            response = await self._routing.call_group(group, "run.answer", [run_id, update_id])
+            return None if response is None else read_response(UpdateOutcome, response)
         stored = mail.answer_of(self._routing.state(group), run_id, update_id)
         if stored is not None:
             return UpdateOutcome(*stored)
@@ -358,7 +357,8 @@ class Requests:
         group = self._routing.group_of(checked_id)
         await self._lookup.find_latest(group, checked_id)
         outcome = await self._update_outcome(group, checked_id, update_id)
-        return None if outcome is None else [*outcome]
+        cluster_format = management.cluster_format(self._routing.topology)
+        return None if outcome is None else to_row(outcome, cluster_format)
 
     # -------------------------------------------------------------- callbacks
     async def complete_callback(self, token: str, value: object) -> None:
@@ -389,7 +389,7 @@ class Requests:
 
     async def _propose(self, run_id: RunId, command: Command, by: str = "") -> Result:
         """Propose a command to the run's group."""
-        return await self._routing.say(run_id, command.encode(), by)
+        return await self._routing.propose_for_run(run_id, command.encode(), by)
 
 
 def _run_of(token: str) -> RunId:

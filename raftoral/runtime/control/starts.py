@@ -60,7 +60,7 @@ class Starts:
         if policy in (RESUME, RESUME_ANEW):  # The child already exists, and may predate an upgrade.
             rules = await self.rules_for(run_id)
         rules = rules or self.rules()
-        checked = await self._checked(run_id, definition, given, rules)
+        checked = await self._checked(run_id, definition, given, rules, for_caller=not parent)
         return StartRun(
             run_id,
             definition.name,
@@ -79,15 +79,25 @@ class Starts:
         )
 
     async def _checked(
-        self, run_id: RunId, definition: Definition, given: object, rules: Rules
+        self,
+        run_id: RunId,
+        definition: Definition,
+        given: object,
+        rules: Rules,
+        *,
+        for_caller: bool,
     ) -> Value:
         """Validate an input and return its stored form. Without the workflow's code, call a member that has it."""
         name, version = definition.name, definition.version
-        checked = self.loader.checked_input(definition, given, rules)
-        if definition.kind == "rwf" or rules is not CURRENT or self.loader.own(name, version):
+        checked = self.loader.checked_input(definition, given, rules, for_caller=for_caller)
+        if (
+            definition.kind == "rwf"
+            or rules is not CURRENT
+            or self.loader.local_workflow(name, version)
+        ):
             return checked
         try:
-            return await self.routing.ask_with_code(
+            return await self.routing.call_with_code(
                 self.routing.group_of(run_id),
                 lambda: self.check_here(name, version, checked),
                 "run.input",
@@ -123,7 +133,7 @@ class Starts:
                 number = await (
                     routing.call(routing.node, "run.rules", [run_id])
                     if routing.is_here(group)
-                    else routing.ask(group, "run.rules", [run_id])
+                    else routing.call_group(group, "run.rules", [run_id])
                 )
                 return CURRENT if number == CURRENT.number else EARLIER
         return self.rules()
@@ -147,7 +157,7 @@ class Starts:
             if version == str(start.version) and meaning != start.meaning_hash:
                 return f"{start.name} version {start.version} is deployed with code that differs from the caller's"
             code = None
-        own = code or self.loader.own(start.name, start.version)
+        own = code or self.loader.local_workflow(start.name, start.version)
         if own is None or python_definition(own).meaning_hash == start.meaning_hash:
             return ""
         topology = self.routing.topology

@@ -128,7 +128,7 @@ class Canaries:
         baseline = catalog.baseline(topology, name, version)
         if not baseline:
             raise UnknownDefinition(f"{name} has no version before {version} to compare it with")
-        standing = catalog.standing(topology, name, version)
+        standing = catalog.state_of(topology, name, version)
         rollback = canary.Rollback(*standing.rollback) if standing.rollback else None
         since = standing.at if rollback is None else rollback.since
         limit = canary.Limit(*standing.limit) if standing.limit else None
@@ -166,7 +166,7 @@ class Canaries:
 
         totals = [_RunStats() for _ in versions]
         for rows in chain.from_iterable(
-            await self._routing.ask_nodes(fetch, self._routing.groups())
+            await self._routing.gather_groups(fetch, self._routing.groups())
         ):
             for stats, row in zip(totals, rows, strict=True):
                 stats.merge(row)
@@ -217,7 +217,7 @@ class Canaries:
     async def _check(self, name: str, version: int) -> None:
         topology = self._routing.topology
         standing, baseline = (
-            catalog.standing(topology, name, version),
+            catalog.state_of(topology, name, version),
             catalog.baseline(topology, name, version),
         )
         if not standing.limit or not baseline:

@@ -112,7 +112,7 @@ class DefinitionService:
             raise DefinitionRefused(str(error)) from None
         topology = self._routing.topology
         # Only the hash of a removed version is kept, and release 0.3 may have computed it.
-        removed = catalog.standing(topology, definition.name, definition.version)
+        removed = catalog.state_of(topology, definition.name, definition.version)
         if removed.state == catalog.REMOVED and removed.meaning_hash == earlier.meaning_hash:
             return earlier
         return definition.in_format(management.cluster_format(topology))
@@ -270,7 +270,7 @@ class DefinitionService:
         return definition
 
     def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
-        standing = catalog.standing(self._routing.topology, definition.name, definition.version)
+        standing = catalog.state_of(self._routing.topology, definition.name, definition.version)
         replays = checks_of(standing.check)
         share = catalog.shares(self._routing.topology, definition.name).get(definition.version, 0)
         called = children(definition.ir) if share and definition.kind == "rwf" else ()
@@ -301,7 +301,7 @@ def _unknown_message(reader: Reader, name: str, version: int | None) -> str:
     names = sorted({each.name for each in definitions})
     if name in names:
         newest = max(each.version for each in definitions if each.name == name)
-        if version is None and catalog.standing(reader, name, newest).state == catalog.DRAFT:
+        if version is None and catalog.state_of(reader, name, newest).state == catalog.DRAFT:
             return (
                 f"{name} version {newest} is a draft: new runs can start once two nodes of each group "
                 "have its code. `raftoral nodes` shows which nodes lack it"

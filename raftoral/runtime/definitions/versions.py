@@ -98,7 +98,7 @@ class Versions:
         self, group: GroupId, migrate_here: Callable[[], Awaitable[Value]], body: list[Value]
     ) -> None:
         try:
-            await self._routing.ask_with_code(group, migrate_here, "run.migrate", body)
+            await self._routing.call_with_code(group, migrate_here, "run.migrate", body)
         except UnknownDefinition as error:
             raise RunConflict(f"run {body[0]!s} stays on its version: {error}") from None
 
@@ -122,7 +122,7 @@ class Versions:
         """
         encoded: list[Value] = [replace(each, source="").encode() for each in definitions]
         by_definition: list[dict[int, str]] = [{} for _ in definitions]
-        responses = await self._routing.ask_all(
+        responses = await self._routing.call_all(
             "definition.missing", self._serve_missing, [encoded]
         )
         for node, response in responses.items():
@@ -132,7 +132,7 @@ class Versions:
 
     async def gaps(self) -> dict[NodeId, list[str]]:
         """Return the reasons why nodes cannot own new runs of Python workflows. Nodes without any are omitted."""
-        responses = await self._routing.ask_all("definition.gaps", self._serve_gaps, [])
+        responses = await self._routing.call_all("definition.gaps", self._serve_gaps, [])
         return {
             node: [str(reason) for reason in reasons]
             for node, reasons in responses.items()

@@ -123,7 +123,7 @@ class Attempt:
         self.context = context
         self.done = done
         self.token = token
-        self.proposed_heartbeat = context.pulse.told
+        self.proposed_heartbeat = context.pulse.details
         """The last heartbeat that was proposed to the group."""
         self.over = False
         self.packed = b""
@@ -159,7 +159,7 @@ class Attempt:
 
     def end_if_blocked(self, blocked_parts: Collection[str]) -> None:
         """End the attempt without an outcome if it is blocked only on these parts. Another node resumes it."""
-        if self.context.memory.rests(blocked_parts):
+        if self.context.memory.is_waiting_for(blocked_parts):
             self.ends_at_part = self.context.pulse.cancelled = True
             self.cancel_parts()
 
@@ -207,8 +207,8 @@ class Attempts:
         self._threads = Threads(threads)
         self._workers = Workers(processes)
         self._is_stopping = False
-        self.tally = Counters()
-        self.together = PhaseBatch()
+        self.counters = Counters()
+        self.phases = PhaseBatch()
 
     def clock(self) -> float:
         """Return the monotonic time, in seconds, by which timeouts are measured."""
@@ -405,17 +405,17 @@ class Attempts:
             if not attempt.over:
                 if outcome is not None and not outcome.ok:
                     outcome = self._record_failure(attempt, outcome)
-                self.tally.attempts[attempt.effect.call.activity].add(
+                self.counters.attempts[attempt.effect.call.activity].add(
                     now - (attempt.begun_at or now)
                 )
                 self._mark_over(attempt)
                 if outcome is not None and not outcome.ok:
                     failure = cast("Failure", outcome.value)
                     context = attempt.context
-                    with_progress = for_next_attempt(failure, context.pulse.told, context)
+                    with_progress = for_next_attempt(failure, context.pulse.details, context)
                     outcome = outcome._replace(value=with_progress)
                 by_owner.setdefault(attempt.done, []).append((attempt, outcome))
-        with self.together:
+        with self.phases:
             for done, batch in by_owner.items():
                 done(batch)
 
@@ -431,7 +431,7 @@ class Attempts:
             return None
         if failed.value != decisions.STOPPED:
             _log_failure(attempt, failed)
-            self.tally.failed(attempt.effect.call.activity, as_error(failed.value).name)
+            self.counters.failed(attempt.effect.call.activity, as_error(failed.value).name)
         return failed
 
     def _mark_over(self, attempt: Attempt) -> None:
@@ -460,7 +460,7 @@ class Attempts:
                 continue
             remaining = max(since, started_at) + limit.total_seconds() - now
             if remaining <= 0:
-                self._end_all([(attempt, Outcome(False, decisions.late(name, limit)))])
+                self._end_all([(attempt, Outcome(False, decisions.timeout_failure(name, limit)))])
                 self._stop_code(attempt)
                 return
             next_check = remaining if next_check is None else min(next_check, remaining)

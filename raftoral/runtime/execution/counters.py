@@ -27,7 +27,7 @@ FAILURE_KINDS_MAX: Final = 1_000
 """The maximum number of distinct (activity, error) pairs. An application may put ids into error names."""
 
 
-class Times:
+class Histogram:
     """A histogram of durations in seconds, with one bucket for each of `BOUNDS` and one for larger values."""
 
     def __init__(self) -> None:
@@ -43,12 +43,12 @@ class Times:
 class Counters:
     """Totals since the process started, for the runs that this node owned."""
 
-    attempts: defaultdict[str, Times] = field(default_factory=lambda: defaultdict(Times))
+    attempts: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
     failures: Counter[tuple[str, str]] = field(default_factory=Counter)
     steps: Counter[str] = field(default_factory=Counter)
     started: Counter[str] = field(default_factory=Counter)
     ended: Counter[tuple[str, str]] = field(default_factory=Counter)
-    commits: Times = field(default_factory=Times)
+    commits: Histogram = field(default_factory=Histogram)
     taken_over: int = 0
     elections: int = 0
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Unavailable
 from raftoral.formats import first_format, upgrade_required
-from raftoral.ids import NOBODY, Index, Millis, NodeId, RunId, Version
+from raftoral.ids import NO_NODE, Index, Millis, NodeId, RunId, Version
 from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Many, Migrate, Park, Settle
 from raftoral.machines.lifecycle import REASON_LENGTH_MAX
@@ -163,7 +163,7 @@ class Driver:
             return
         for path, part, refusal in ready.parts:
             if (attempt := cached.attempts.get(path)) is not None:
-                attempt.context.memory.refusal = cached.core.no_room()
+                attempt.context.memory.refusal = cached.core.capacity_error()
                 attempt.settled(part, refusal)
         for path in ready.drop:
             cached.abandon(path)
@@ -195,7 +195,7 @@ class Driver:
             )
 
     def _next_owner(self, cached: CachedRun) -> NodeId:
-        """Choose the next owner of a run that cannot continue here. `NOBODY` means any member that has not refused.
+        """Choose the next owner of a run that cannot continue here. `NO_NODE` means any member that has not refused.
 
         Members that refused an earlier step may be able to run this one. A handover to this same node clears the
         group's list of refusals, so that all members are tried again.
@@ -203,7 +203,7 @@ class Driver:
         core = cached.core
         is_step = not (core.stuck or core.missing)
         outdated = core.run.refused and cached.id not in self._refused_elsewhere
-        return core.run.owner if is_step and outdated else NOBODY
+        return core.run.owner if is_step and outdated else NO_NODE
 
     def adopt(self, run: Run, me: NodeId) -> None:
         """Propose to own an ownerless run, after a change that may allow it to continue."""
@@ -245,7 +245,7 @@ class Driver:
         place = self._loader.place_of(wait.effect)
         assert place is not None, "a step that is limited has a queue"
         try:
-            cached.permits[path] = self._port.ask_permit(
+            cached.permits[path] = self._port.request_permit(
                 place, since, partial(self._on_permit, cached, path)
             )
         except Unavailable:
@@ -336,7 +336,7 @@ class Driver:
         """Queue the new heartbeats of a run's attempts for settlement. Return whether there were any."""
         new = False
         for path, attempt in cached.attempts.items():
-            details = attempt.context.pulse.told
+            details = attempt.context.pulse.details
             if details != attempt.proposed_heartbeat:
                 attempt.proposed_heartbeat, new = details, True
                 try:
@@ -504,7 +504,7 @@ class Driver:
         lacks: bool = False,
         planned: bool = False,
     ) -> None:
-        """Propose a new owner for a run: ``to``, or any member that can continue it if ``to`` is `NOBODY`."""
+        """Propose a new owner for a run: ``to``, or any member that can continue it if ``to`` is `NO_NODE`."""
         core = cached.core
         core.leaving = True
         cut = cached.lost_attempt or bool(cached.attempts)

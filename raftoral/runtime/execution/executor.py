@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 from raftoral.errors import (
     Unavailable,
 )
-from raftoral.ids import NOBODY, Millis, NodeId
+from raftoral.ids import NO_NODE, Millis, NodeId
 from raftoral.machines import execution, runs
 from raftoral.owner.core import (
     EVENTS_MAX,
@@ -105,15 +105,15 @@ class EvictedRun(NamedTuple):
 
     owner: NodeId
     waiting_for: str
-    spots: tuple[PendingStep, ...]
+    pending_steps: tuple[PendingStep, ...]
 
 
 @lru_cache(4096)
 def _evicted_run(
-    owner: NodeId, waiting_for: str = "", spots: tuple[PendingStep, ...] = ()
+    owner: NodeId, waiting_for: str = "", pending_steps: tuple[PendingStep, ...] = ()
 ) -> EvictedRun:
     """Return an `EvictedRun`, shared between all runs with the same summary."""
-    return EvictedRun(owner, waiting_for, spots)
+    return EvictedRun(owner, waiting_for, pending_steps)
 
 
 def _may_unblock(event: bytes) -> bool:
@@ -130,11 +130,11 @@ class Executor:
         loader: Loader,
         attempts: Attempts,
         watchdog: Watchdog,
-        chance: Callable[[int], int],
+        random_below: Callable[[int], int],
         *,
         generators_max: int = GENERATORS_MAX,
     ) -> None:
-        self.live: OrderedDict[RunId, CachedRun] = OrderedDict()
+        self.cached: OrderedDict[RunId, CachedRun] = OrderedDict()
         """The cached runs, least recently used first. Each has a replay, or a reason why it has none."""
         self.evicted: dict[RunId, EvictedRun] = {}
         """The live runs that are not in the cache."""
@@ -142,12 +142,12 @@ class Executor:
         self._port = port
         self._loader = loader
         self._refusal = loader.refusal
-        self._counters = attempts.tally
-        self._phases = attempts.together
+        self._counters = attempts.counters
+        self._phases = attempts.phases
         self.generators_max = generators_max
         self._loop = asyncio.get_running_loop()
         self._alarms = Alarms(self._loop, port.now, self._fire_alarms, self.is_live)
-        self._env = _NodeEnvironment(port, loader, watchdog, chance)
+        self._env = _NodeEnvironment(port, loader, watchdog, random_below)
         self._agenda = Agenda()
         self._scheduled = False
         self._heartbeats_at = 0.0
@@ -167,7 +167,7 @@ class Executor:
         self._is_up = False
         """Whether the last tick found this node up in the group, and nothing has been applied since."""
         self._closed = False
-        self._evacuation = Evacuation(node, port, self.live, self._lost_attempts)
+        self._evacuation = Evacuation(node, port, self.cached, self._lost_attempts)
         self._driver = Driver(
             port,
             loader,
@@ -199,7 +199,7 @@ class Executor:
         self._replayer.clear_definitions()
         self._versions.clear_revisions()
         for run_id, owner in runs.live_owners(self._port.reader):
-            if run_id not in self.live:
+            if run_id not in self.cached:
                 self.evicted[run_id] = _evicted_run(owner)
         self._check_published()
         self._schedule_own()
@@ -212,17 +212,17 @@ class Executor:
         Attempts continue if their run's epoch is unchanged, except those of the workflow ``amended``.
         """
         kept: list[tuple[CachedRun, Run, list[bytes]]] = []
-        for cached in [*self.live.values()]:
+        for cached in [*self.cached.values()]:
             previous = cached.core.run
             if previous.owner != self._node or (cached.core.idle() and not cached.lost_attempt):
                 continue
             if previous.name == amended or (missed := self._missed_events(cached)) is None:
                 self._lost_attempts[cached.id] = previous.epoch
             else:
-                kept.append((self.live.pop(cached.id), *missed))
+                kept.append((self.cached.pop(cached.id), *missed))
         self._close_all(keep_alarms=bool(kept))
         for cached, run, events in kept:
-            self.live[cached.id] = cached
+            self.cached[cached.id] = cached
             if cached.vault is not None:
                 cached.vault.backlog.clear()
             previous = cached.core.run
@@ -256,9 +256,9 @@ class Executor:
         self._close_all()
 
     def _close_all(self, *, keep_alarms: bool = False) -> None:
-        for cached in self.live.values():
+        for cached in self.cached.values():
             self._replayer.close(cached)
-        self.live.clear()
+        self.cached.clear()
         self.evicted.clear()
         self._agenda.clear()
         if not keep_alarms:
@@ -270,43 +270,43 @@ class Executor:
 
     def is_live(self, run_id: RunId) -> bool:
         """Return whether a run has not ended, as far as this node knows."""
-        return run_id in self.live or run_id in self.evicted
+        return run_id in self.cached or run_id in self.evicted
 
     def count(self) -> int:
         """Return the number of live runs."""
-        return len(self.live) + len(self.evicted)
+        return len(self.cached) + len(self.evicted)
 
     def owners(self) -> Counter[NodeId]:
         """Return the number of live runs that each node owns."""
         found = Counter(map(attrgetter("owner"), self.evicted.values()))
-        return found + Counter(each.core.run.owner for each in self.live.values())
+        return found + Counter(each.core.run.owner for each in self.cached.values())
 
-    def census(self) -> StepCounts:
+    def step_counts(self) -> StepCounts:
         """Return the counts of this node's runs by step. The caller must recount the stale runs."""
         if self._step_counts is None:
             self._step_counts = StepCounts()
-            self._step_counts.stale.update(self.live, self.evicted)
+            self._step_counts.stale.update(self.cached, self.evicted)
         return self._step_counts
 
-    def spots(self, run_id: RunId, *, wake: bool) -> tuple[PendingStep, ...]:
+    def pending_steps(self, run_id: RunId, *, wake: bool) -> tuple[PendingStep, ...]:
         """Return a run's pending steps, if known here. ``wake`` loads the run first, unless it is young."""
         if wake and run_id not in self._young:
             self.attempted(run_id)
-        if (cached := self.live.get(run_id)) is not None:
+        if (cached := self.cached.get(run_id)) is not None:
             return pending_steps_of(cached.core.replay)
         evicted = self.evicted.get(run_id)
-        return () if evicted is None else evicted.spots
+        return () if evicted is None else evicted.pending_steps
 
     def _owner_of(self, run_id: RunId) -> NodeId:
-        """Return the owner of a run, or `NOBODY` if the run is not live."""
-        if (cached := self.live.get(run_id)) is not None:
+        """Return the owner of a run, or `NO_NODE` if the run is not live."""
+        if (cached := self.cached.get(run_id)) is not None:
             return cached.core.run.owner
         evicted = self.evicted.get(run_id)
-        return NOBODY if evicted is None else evicted.owner
+        return NO_NODE if evicted is None else evicted.owner
 
     def waiting_for(self, run_id: RunId) -> str:
         """Describe what a run is waiting for. Return an empty string if it is not waiting or that is unknown."""
-        if (cached := self.live.get(run_id)) is not None:
+        if (cached := self.cached.get(run_id)) is not None:
             return cached.core.waiting_for()
         evicted = self.evicted.get(run_id)
         return "" if evicted is None else evicted.waiting_for
@@ -317,20 +317,20 @@ class Executor:
         if evicted is not None and not evicted.waiting_for:
             # It was not waiting when it was evicted, or it was never loaded.
             self._load_run(run_id)
-            if len(self.live) > self.generators_max:
+            if len(self.cached) > self.generators_max:
                 self._work_soon()
-        cached = self.live.get(run_id)
+        cached = self.cached.get(run_id)
         return [] if cached is None else cached.core.attempted()
 
     async def decrypted(self, run_id: RunId) -> None:
         """Wait up to 0.2 s for an encrypted run to be replayed on this node, so that it can be shown."""
         self.attempted(run_id)
-        await wait_until_replayed(run_id, self.live, self.problem)
+        await wait_until_replayed(run_id, self.cached, self.problem)
 
     def queue_of(self, wait: ComputeWait) -> str:
         """Return the queue of a step that has never started, or an empty string if it is not queued."""
         place = self._loader.place_of(wait.effect)
-        return "" if place is None or wait.begun is not None else place.queue
+        return "" if place is None or wait.claimed_at is not None else place.queue
 
     def now(self) -> Millis:
         """Return the group's clock."""
@@ -338,7 +338,7 @@ class Executor:
 
     def problem(self, run_id: RunId) -> str:
         """Return why this node cannot replay a run, or an empty string if it can."""
-        cached = self.live.get(run_id)
+        cached = self.cached.get(run_id)
         if cached is not None and cached.vault is not None:
             return cached.vault.problem or cached.core.stuck or cached.core.bug()
         return "" if cached is None else cached.core.stuck
@@ -351,7 +351,7 @@ class Executor:
         del self.evicted[run_id]
         events_max = ENCRYPTED_EVENTS_MAX if run.encrypted else EVENTS_MAX
         core = RunOwner(self._node, run, self._env, events_max=events_max, refusal=self._refusal)
-        cached = self.live[run_id] = CachedRun(run_id, core)
+        cached = self.cached[run_id] = CachedRun(run_id, core)
         if run.encrypted:
             self._decryptor.load(cached)
         else:
@@ -370,19 +370,19 @@ class Executor:
 
     def _evict(self) -> None:
         """Evict waiting runs, least recently used first, while the cache is over its limit."""
-        surplus = len(self.live) - self.generators_max
+        surplus = len(self.cached) - self.generators_max
         for _ in range(min(2 * surplus, EVICTION_CHECKS_MAX)):
-            run_id, cached = next(iter(self.live.items()))
+            run_id, cached = next(iter(self.cached.items()))
             core, vault = cached.core, cached.vault
             if core.is_evictable() and surplus > 0 and not (vault and vault.busy):
                 self.evicted[run_id] = _evicted_run(
                     core.run.owner, core.waiting_for(), pending_steps_of(core.replay)
                 )
-                del self.live[run_id]
+                del self.cached[run_id]
                 self._replayer.close(cached)
                 surplus -= 1
             else:
-                self.live.move_to_end(run_id)
+                self.cached.move_to_end(run_id)
 
     # -------------------------------------------------------------- committed events
     def applied(self, events: Sequence[execution.Event]) -> None:
@@ -393,7 +393,7 @@ class Executor:
                 case execution.Settled():
                     self._settled(event.run, event.base, event.events)
                 case execution.RunCreated(run):
-                    if run.id not in self.live:
+                    if run.id not in self.cached:
                         self.evicted[run.id] = _evicted_run(run.owner)
                         self._agenda.add(run.id)
                         if run.owner != self._node:
@@ -401,7 +401,7 @@ class Executor:
                         else:
                             self._counters.started[run.name] += 1
                 case execution.OwnerChanged(run, lost):
-                    is_takeover = lost not in (NOBODY, self._node)
+                    is_takeover = lost not in (NO_NODE, self._node)
                     self._counters.taken_over += is_takeover and run.owner == self._node
                     self._owner_changed(run, lost)
                 case execution.Parked(run):
@@ -429,7 +429,7 @@ class Executor:
                     assert_never(event)
         if not self._published:
             self._check_published()
-        if self._agenda or len(self.live) > self.generators_max:
+        if self._agenda or len(self.cached) > self.generators_max:
             self._phases.do(self._work)
 
     def _check_published(self) -> None:
@@ -444,10 +444,10 @@ class Executor:
             self._schedule_own()
 
     def _schedule_own(self) -> None:
-        for cached in self.live.values():
+        for cached in self.cached.values():
             cached.core.mark_all()
         own = [run_id for run_id, each in self.evicted.items() if each.owner == self._node]
-        self._agenda.add_backlog((*self.live, *own))
+        self._agenda.add_backlog((*self.cached, *own))
 
     def _settled(self, run: Run, base: Position, events: list[bytes]) -> None:
         is_live, is_own = run.live, run.owner == self._node
@@ -457,13 +457,13 @@ class Executor:
                     self._counters.steps[run.name] += 1
                     self._refused_elsewhere.discard(run.id)
                 elif is_log(data):
-                    write_log(run, self.live.get(run.id), data)
+                    write_log(run, self.cached.get(run.id), data)
             if not is_live:
                 self._counters.ended[run.name, run.status] += 1
         elif is_live and not run.owner and any(map(_may_unblock, events)):
             # It may no longer need the step that it is parked on.
             self._driver.adopt(run, self._node)
-        cached = self.live.get(run.id)
+        cached = self.cached.get(run.id)
         if not is_live:
             self._refused_elsewhere.discard(run.id)
             self._slow.pop(run.id, None)
@@ -471,7 +471,7 @@ class Executor:
             self._lost_attempts.pop(run.id, None)
             if self._step_counts is not None:
                 self._step_counts.drop(run.id)
-            self.live.pop(run.id, None)
+            self.cached.pop(run.id, None)
             self.evicted.pop(run.id, None)
             if cached is not None:
                 self._replayer.close(cached)
@@ -495,7 +495,7 @@ class Executor:
 
     def _regenerated(self, run: Run) -> None:
         """Evict a run and schedule it for loading, because its cached state belongs to another history."""
-        old = self.live.pop(run.id, None)
+        old = self.cached.pop(run.id, None)
         if old is not None:
             self._replayer.close(old)
             previous = old.core.run
@@ -514,8 +514,10 @@ class Executor:
         if not run.owner:
             log.warning("run %s is parked: %s", run.id, run.reason, extra=log_fields(run))
         if (evicted := self.evicted.get(run.id)) is not None:
-            self.evicted[run.id] = _evicted_run(run.owner, evicted.waiting_for, evicted.spots)
-        cached = self.live.get(run.id)
+            self.evicted[run.id] = _evicted_run(
+                run.owner, evicted.waiting_for, evicted.pending_steps
+            )
+        cached = self.cached.get(run.id)
         if cached is None or run.epoch <= cached.core.run.epoch:
             return
         lags = cached.vault is not None and cached.vault.backlog
@@ -531,7 +533,7 @@ class Executor:
     def _parked(self, run: Run) -> None:
         """Handle a run that the group has parked for a bug in its code, or has released for another try."""
         self._agenda.add(run.id)
-        cached = self.live.get(run.id)
+        cached = self.cached.get(run.id)
         if cached is None:
             return
         if cached.core.bug() and not run.fault:
@@ -543,7 +545,7 @@ class Executor:
 
     def _signalled(self, run_id: RunId, name: str) -> None:
         self._agenda.add(run_id)
-        cached = self.live.get(run_id)
+        cached = self.cached.get(run_id)
         if cached is not None:
             cached.core.step(MailArrived(name))
 
@@ -558,15 +560,15 @@ class Executor:
             try:
                 self._process(run_id)
             except Exception as error:
-                if run_id not in self.live:
+                if run_id not in self.cached:
                     raise
-                self._driver.isolate(self.live[run_id], error)
+                self._driver.isolate(self.cached[run_id], error)
             if clock() > until and agenda:
                 self._work_soon()
                 break
         if self._settlements:
             self._phases.do(self._driver.flush)
-        if len(self.live) > self.generators_max:
+        if len(self.cached) > self.generators_max:
             self._evict()
 
     def _work_soon(self) -> None:
@@ -581,16 +583,16 @@ class Executor:
     def _process(self, run_id: RunId) -> None:
         if self._step_counts is not None and self.is_live(run_id):
             self._step_counts.stale.add(run_id)
-        cached = self.live.get(run_id)
+        cached = self.cached.get(run_id)
         if cached is None:
             evicted = self.evicted.get(run_id)
-            full = len(self.live) >= self.generators_max
+            full = len(self.cached) >= self.generators_max
             acts = self._published and evicted is not None and evicted.owner == self._node
             if evicted is None or ((full or run_id in self._young) and not acts):
                 return
             cached = self._load_run(run_id)
         else:
-            self.live.move_to_end(run_id)
+            self.cached.move_to_end(run_id)
         if cached.vault is not None and not self._decryptor.catch_up(cached, cached.vault):
             return
         if self._lost_attempts.get(run_id) == cached.core.run.epoch:
@@ -621,7 +623,7 @@ class Executor:
     def _fire_alarms(self) -> None:
         for run_id, path in self._alarms.due():
             self._agenda.add(run_id)
-            if (cached := self.live.get(run_id)) is None:
+            if (cached := self.cached.get(run_id)) is None:
                 continue
             if cached.core.slow:
                 self._regenerated(cached.core.run)
@@ -632,7 +634,7 @@ class Executor:
     def tick(self, *, leaves_cluster: bool = False) -> None:
         """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing."""
         evacuation = self._evacuation
-        if self._is_up and not (self.live or self.evicted or evacuation.stops):
+        if self._is_up and not (self.cached or self.evicted or evacuation.stops):
             return
         evacuation.update_deadline(leaves_cluster=leaves_cluster)
         self.catalog_changed()
@@ -662,7 +664,7 @@ class Executor:
         if self._loop.time() < self._heartbeats_at:
             return
         self._heartbeats_at = self._loop.time() + HEARTBEATS_EVERY_S
-        for run_id, cached in self.live.items():
+        for run_id, cached in self.cached.items():
             if cached.attempts and self._driver.report_heartbeats(cached):
                 self._agenda.add(run_id)
 
@@ -670,7 +672,7 @@ class Executor:
         """Retry the runs whose definitions were missing."""
         for run_id in list(self._missing_definition):
             self._missing_definition.discard(run_id)
-            cached = self.live.get(run_id)
+            cached = self.cached.get(run_id)
             if cached is not None and cached.core.replay is None:
                 self._replayer.build(cached)
                 self._agenda.add(run_id)
@@ -690,7 +692,7 @@ class Executor:
             raise Unavailable(
                 f"run {run_id} has just ended, or has not started on this node; try again"
             )
-        cached = self.live.get(run_id) or self._load_run(run_id)
+        cached = self.cached.get(run_id) or self._load_run(run_id)
         return self._versions.migrate(
             cached, definition, index, other_undo=other_undo, published=self._published
         )
@@ -699,24 +701,24 @@ class Executor:
         """Stop starting attempts. This node's runs are handed over once the group marks it as down."""
         self._evacuation.stop()
 
-    def under_way(self) -> list[Attempt]:
+    def attempts_in_flight(self) -> list[Attempt]:
         """Return the attempts that are running on this node."""
-        return [attempt for cached in self.live.values() for attempt in cached.attempts.values()]
+        return [attempt for cached in self.cached.values() for attempt in cached.attempts.values()]
 
     def is_free(self) -> bool:
         """Return whether this node can stop: it has no work in flight and no runs to hand over in this group."""
-        return not self.under_way() and self._evacuation.is_complete()
+        return not self.attempts_in_flight() and self._evacuation.is_complete()
 
 
 class _NodeEnvironment:
     """Implements `raftoral.owner.core.OwnerEnvironment` on a node."""
 
-    __slots__ = ("_loader", "_port", "_watchdog", "chance")
+    __slots__ = ("_loader", "_port", "_watchdog", "random_below")
 
     def __init__(
-        self, port: Port, loader: Loader, watchdog: Watchdog, chance: Callable[[int], int]
+        self, port: Port, loader: Loader, watchdog: Watchdog, random_below: Callable[[int], int]
     ) -> None:
-        self.chance = chance
+        self.random_below = random_below
         self._port = port
         self._loader = loader
         self._watchdog = watchdog

@@ -62,10 +62,10 @@ class Port(Protocol):
         """Return the cluster's codec. Raises `CodecFailed` if this node does not have it."""
         ...
 
-    def ask_permit(
+    def request_permit(
         self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Request a permit from a queue; see `raftoral.runtime.queues.permits.Permits.ask`."""
+        """Request a permit from a queue; see `raftoral.runtime.queues.permits.Permits.request`."""
         ...
 
     def definition(self, run: Run) -> Definition | None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raftoral.ids import Position, RunId
     from raftoral.replay.interpreter import Replay
 
-SPOTS_MAX: Final = 20
+PENDING_STEPS_MAX: Final = 20
 
 
 class PendingStep(NamedTuple):
@@ -37,8 +37,8 @@ def pending_steps_of(replay: Replay | None) -> tuple[PendingStep, ...]:
     if replay is None:
         return ()
     steps = [
-        PendingStep(path, *kind_of(wait), *replay.asked_at(path))
-        for path, wait in islice(replay.waits.items(), SPOTS_MAX)
+        PendingStep(path, *kind_of(wait), *replay.wait_location(path))
+        for path, wait in islice(replay.waits.items(), PENDING_STEPS_MAX)
     ]
     return tuple(sorted(steps, key=lambda each: each.kind == "update"))
 
@@ -56,8 +56,8 @@ def kind_of(wait: w.Wait) -> tuple[str, str]:
             return "call", wait.effect.name
         case w.TimerWait():
             return "sleep", last_key(wait.path)
-        case w.NoteWait():
-            return w.note_kind(wait.effect), last_key(wait.path)
+        case w.ValueWait():
+            return w.value_kind(wait.effect), last_key(wait.path)
         case _:
             return "callback", last_key(wait.path)
 
@@ -83,14 +83,14 @@ class StepCounts:
     def __init__(self) -> None:
         self.stale: set[RunId] = set()
         """Runs whose step may have changed."""
-        self.stands: dict[StepCountKey, dict[RunId, int]] = {}
+        self.by_step: dict[StepCountKey, dict[RunId, int]] = {}
         """For each step, its runs and the time at which each reached it."""
         self._unsorted: set[StepCountKey] = set()
         self._bucket_of: dict[RunId, dict[RunId, int]] = {}
 
     def put(self, run_id: RunId, key: StepCountKey, since: int) -> None:
         """Add a run that is not currently counted."""
-        self._bucket_of[run_id] = bucket = self.stands.setdefault(key, {})
+        self._bucket_of[run_id] = bucket = self.by_step.setdefault(key, {})
         if bucket and since < next(iter(bucket.values())):
             self._unsorted.add(key)
         bucket[run_id] = since
@@ -98,7 +98,7 @@ class StepCounts:
     def sort(self) -> None:
         """Sort the runs of each step, oldest first. Needed for runs taken over from a lost owner."""
         while self._unsorted:
-            bucket = self.stands[self._unsorted.pop()]
+            bucket = self.by_step[self._unsorted.pop()]
             ordered = sorted(bucket.items(), key=itemgetter(1))
             bucket.clear()
             bucket.update(ordered)

@@ -125,7 +125,7 @@ def loop_in_thread(name: str) -> tuple[asyncio.AbstractEventLoop, threading.Thre
     return loop, _daemon(name, loop.run_forever)
 
 
-def run_apart(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
+def run_on_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
     """Run a coroutine on another thread's loop, without the caller's context variables."""
     return Context().run(asyncio.run_coroutine_threadsafe, work, loop)
 

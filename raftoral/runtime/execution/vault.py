@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from raftoral.codec import Sealed
 from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
 from raftoral.machines.commands import Settle
-from raftoral.replay.history import NOTES, chained, in_history, is_beside
+from raftoral.replay.history import VALUE_KINDS, chained, in_history, is_beside
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -151,7 +151,7 @@ class Vault:
 
     def call(self, plain: bytes) -> bytes:
         """Return the form in which the group identifies this call."""
-        return plain if plain in map(str.encode, NOTES) else self.sealer.bare(plain)
+        return plain if plain in map(str.encode, VALUE_KINDS) else self.sealer.bare(plain)
 
     # -------------------------------------------------------------- encryption
     def seal_inline(self, settle: Settle) -> Settle | None:

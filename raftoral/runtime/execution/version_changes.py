@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.errors import InvalidInput, NonDeterminismError, RunConflict, Unavailable
 from raftoral.replay.history import RunStarted, decode
-from raftoral.replay.interpreter import Replay, undone_otherwise
+from raftoral.replay.interpreter import Replay, changed_compensation
 from raftoral.runtime.execution import replay_errors
 from raftoral.runtime.execution.decryption import plain_history
 from raftoral.runtime.execution.run_logs import log_fields
@@ -130,7 +130,7 @@ class VersionChanges:
             with self._watchdog:
                 replay.feed_all(events)
             if cached.core.replay is not None and not other_undo:
-                return undone_otherwise(cached.core.replay, replay)
+                return changed_compensation(cached.core.replay, replay)
         except NonDeterminismError as error:
             return replay_errors.summarize_divergence(error, begin, events, self._watchdog)
         except InvalidInput as error:

@@ -128,7 +128,7 @@ class Histories:
         times: list[int] = []
         while True:
             request: list[Value] = [run_id, len(events), generation]
-            response = await self._routing.ask(group, "run.history", request)
+            response = await self._routing.call_group(group, "run.history", request)
             head, page, page_times, total, *_ = cast("list[Any]", response)
             events += page
             times += page_times
@@ -159,7 +159,7 @@ class Histories:
         times = view.times[start : start + len(page)]
         return cast("Value", [head, page, times, len(view.events)])
 
-    async def beginning(self, run_id: str, count: int) -> HistoryPrefix:
+    async def prefix(self, run_id: str, count: int) -> HistoryPrefix:
         """Return the first ``count`` events of a run. Raises `UsageError` if it has fewer."""
         view = await self._lookup.show(run_id)
         checked_id, group = RunId(view.id), GroupId(view.group)
@@ -168,7 +168,7 @@ class Histories:
         while len(events) < count:
             steps = await self._steps(group, checked_id, view.generation, len(events))
             if steps.generation != view.generation:
-                return await self.beginning(run_id, count)  # A new generation has started.
+                return await self.prefix(run_id, count)  # A new generation has started.
             if not steps.events:
                 raise UsageError(f"run {run_id} has {len(events):,} events, not {count:,}")
             events += steps.events
@@ -211,7 +211,9 @@ class Histories:
 
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
         if not self._routing.is_here(group):
-            response = await self._routing.ask(group, "run.steps", [run_id, generation, position])
+            response = await self._routing.call_group(
+                group, "run.steps", [run_id, generation, position]
+            )
             return read_response(Steps, response)
         run = await self._lookup.find(group, run_id)
         start = position if run.generation == generation else 0

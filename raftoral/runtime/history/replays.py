@@ -95,7 +95,7 @@ class Replays:
         if process is None or process.has_exited:
             process = self._process = _Process()
         if name not in process.definitions:
-            workflow = self._loader.own(definition.name, definition.version)
+            workflow = self._loader.local_workflow(definition.name, definition.version)
             location = ["", "", "", 1]
             if workflow is not None and definition.kind == "python":
                 function = inspect.unwrap(workflow.function)

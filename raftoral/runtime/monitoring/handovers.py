@@ -21,7 +21,7 @@ async def serve_busy(engine: Observed) -> Value:
         attempt.context.run_id
         for group, executor in engine.executors.items()
         if engine.node not in runs.members_up(engine.host.groups[group].state)
-        for attempt in executor.under_way()
+        for attempt in executor.attempts_in_flight()
     }
     return [len(busy), *sorted(busy)[:LISTED_RUNS_MAX]]
 
@@ -30,10 +30,10 @@ async def handover_delays(engine: Observed) -> list[str]:
     """Return a sentence for each node whose activities delay a membership change."""
     routing = engine.services.routing
     topology = routing.topology
-    is_moving = len(management.resting(topology)) < len(management.groups(topology))
+    is_moving = len(management.stable_groups(topology)) < len(management.groups(topology))
     if not (is_moving or management.leaving(topology)):
         return []
-    responses = await routing.ask_all("node.busy", partial(serve_busy, engine), [])
+    responses = await routing.call_all("node.busy", partial(serve_busy, engine), [])
     return [
         f"node {node} is waiting for the activities of {'run' if count == 1 else f'{count:,} runs:'} "
         + ", ".join([*run_ids, "..."] if count > len(run_ids) else run_ids)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import encryption_keys
 from raftoral.runtime.views import WarningView
-from raftoral.storage.disk_space import DiskSpace, Level, in_words
+from raftoral.storage.disk_space import DiskSpace, Level, format_size
 from raftoral.values import instant_of, millis_of
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ def _disks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         level = DiskSpace(node.disk_free, node.disk_size).level
         if level is Level.AMPLE:
             continue
-        usage = f"the disk of {_name(node)} has {in_words(node.disk_free)} left of {in_words(node.disk_size)}"
+        usage = f"the disk of {_name(node)} has {format_size(node.disk_free)} left of {format_size(node.disk_size)}"
         yield WarningView(
             "disk_filling" if level is Level.FILLING else "disk_full",
             "warning" if level is Level.FILLING else "error",

@@ -23,7 +23,7 @@ from raftoral.errors import RaftoralError
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.runs import ENDED
 from raftoral.registry import catalog
-from raftoral.runtime.execution.counters import BOUNDS, Times
+from raftoral.runtime.execution.counters import BOUNDS, Histogram
 from raftoral.runtime.monitoring.state import all_warnings
 
 if TYPE_CHECKING:
@@ -78,7 +78,9 @@ def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
     workflows = catalog.names(engine.host.groups[MANAGEMENT].state)
     activities = engine.loader.activity_names()
     running = Counter(
-        a.effect.call.activity for each in engine.executors.values() for a in each.under_way()
+        a.effect.call.activity
+        for each in engine.executors.values()
+        for a in each.attempts_in_flight()
     )
     failed = Counter[str]()
     for (activity, _), number in counters.failures.items():
@@ -86,7 +88,7 @@ def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
     started, steps = _from_zero(workflows, counters.started), _from_zero(workflows, counters.steps)
     ended = _from_zero(product(workflows, ENDED), counters.ended)
     by_error = _from_zero(product(activities, ["other"]), counters.failures)
-    times = dict.fromkeys(activities, Times()) | counters.attempts
+    times = dict.fromkeys(activities, Histogram()) | counters.attempts
     yield _metric("runs_started_total workflow", "Runs that started.", started)
     yield _metric("runs_ended_total workflow status", "Runs that ended.", ended)
     yield _metric(
@@ -112,7 +114,7 @@ def _node_metrics(engine: Observed) -> Iterator[Metric]:
     counters, groups, disk_space = (
         engine.counters,
         [each.view() for each in engine.host.groups.values()],
-        engine.condition().room,
+        engine.condition().disk,
     )
     lag = max((each.last - match for each in groups for match in each.match.values()), default=0)
     yield _metric(
@@ -154,7 +156,7 @@ def _node_metrics(engine: Observed) -> Iterator[Metric]:
 async def _cluster_metrics(engine: Observed) -> list[Metric]:
     services, led = (
         engine.services,
-        [gid for gid, each in engine.host.groups.items() if each.reigns],
+        [gid for gid, each in engine.host.groups.items() if each.is_active_leader],
     )
     metrics: list[Metric] = []
     try:
@@ -196,7 +198,7 @@ def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
     return family
 
 
-def _histogram(head: str, text: str, values: Mapping[str, Times]) -> Metric:
+def _histogram(head: str, text: str, values: Mapping[str, Histogram]) -> Metric:
     name, *labels = f"raftoral_{head}".split()
     family = HistogramMetricFamily(name, text, labels=labels)
     for key, times in values.items():

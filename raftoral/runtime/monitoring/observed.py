@@ -30,7 +30,7 @@ class ObservedServices(Protocol):
     routing: Routing
     node_reports: NodeReports
     releases: Releases
-    comparing: ReplicaChecker
+    replica_checker: ReplicaChecker
     versions: Versions
     counts: Counts
     queues: Queues
@@ -47,7 +47,7 @@ class Observed(Protocol):
     counters: Counters
     lanes: dict[str, Lane]
     warnings: list[WarningView]
-    is_settled: bool
+    is_running: bool
     phase: str
 
     @property

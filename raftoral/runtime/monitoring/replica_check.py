@@ -49,7 +49,7 @@ class ReplicaChecker:
     def tick(self) -> None:
         """Start the next comparison that is due. Only one runs at a time."""
         loop = asyncio.get_running_loop()
-        now, led = loop.time(), self._host.reigning
+        now, led = loop.time(), self._host.led_groups
         if self._due.keys() != led:
             self._due = {group: self._due.get(group, now + FIRST_CHECK_S) for group in sorted(led)}
         if min(self._due.values(), default=math.inf) > now:

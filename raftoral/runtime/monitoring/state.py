@@ -58,7 +58,9 @@ async def all_groups(engine: Observed) -> Groups:
     # Ignore errors: the rest of the status matters most when nodes are down.
     with suppress(RaftoralError, TimeoutError):
         async with asyncio.timeout(PEER_TIMEOUT_S):
-            responses = await routing.ask_nodes(fetch, filter(routing.reachable_members, remote))
+            responses = await routing.gather_groups(
+                fetch, filter(routing.reachable_members, remote)
+            )
             for values, owners, *_ in chain.from_iterable(cast("list[Any]", responses)):
                 view = read_response(GroupView, values)
                 views[GroupId(view.id)] = replace(view, member=False)
@@ -143,8 +145,8 @@ def node_views(
                 zone=node.zone,
                 release=releases[node.id].name if node.id in releases else "",
                 wrong_clock_ms=wrong_clock_ms(host, node.id),
-                disk_free=report.room.free,
-                disk_size=report.room.size,
+                disk_free=report.disk.free,
+                disk_size=report.disk.size,
                 certificate_until=report.certificate_until,
                 authority_until=report.authority_until,
                 in_memory=node.in_memory,
@@ -186,7 +188,7 @@ def _group_view(engine: Observed, group: GroupId, meant: list[NodeId]) -> GroupV
         live_runs=0 if group == MANAGEMENT else engine.executors[group].count(),
         meant=sorted(meant),
         parked_runs=0 if group == MANAGEMENT else _count(runs.parked_ids(host.groups[group].state)),
-        difference=engine.services.comparing.differences.get(group, ""),
+        difference=engine.services.replica_checker.differences.get(group, ""),
         undeclared_queues=[] if group == MANAGEMENT else _undeclared(host.groups[group].state),
     )
 
@@ -226,7 +228,7 @@ def waiting_for(engine: Observed) -> str:
                 "new ones in --join"
             )
         return f"no leader is known for group {group}"
-    return "" if engine.is_settled else engine.phase
+    return "" if engine.is_running else engine.phase
 
 
 def _plan(engine: Observed, reader: Reader) -> str:
@@ -274,7 +276,7 @@ def _local_warnings(engine: Observed) -> list[WarningView]:
     stuck = [
         WarningView("run_stuck", "warning", f"run {run} is stuck on this node: {problem}", run=run)
         for executor in engine.executors.values()
-        for run, cached in executor.live.items()
+        for run, cached in executor.cached.items()
         if (problem := cached.core.stuck or (cached.vault and cached.vault.problem))
     ]
     return [*engine.warnings, *stuck[:10]]
@@ -322,8 +324,8 @@ async def cluster_view(engine: Observed) -> ClusterView:
     groups, gaps, lags, voters, delays = await asyncio.gather(
         all_groups(engine),
         engine.services.versions.gaps(),
-        engine.services.routing.ask_all("group.lag", partial(serve_lag, engine), []),
-        engine.services.routing.ask_all("group.voters", partial(serve_voters, engine), []),
+        engine.services.routing.call_all("group.lag", partial(serve_lag, engine), []),
+        engine.services.routing.call_all("group.voters", partial(serve_voters, engine), []),
         handover_delays(engine),
     )
     lag_by_member = {

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
 from raftoral.codec import pack_message, pack_value, unpack_message
-from raftoral.convert import EARLIER_VALUES, EXACT_VALUES, from_json, to_json, to_plain
+from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, from_json, to_json, to_plain
 from raftoral.errors import CorruptionError, InvalidInput, UsageError
 from raftoral.replay.effects import Queue, as_span
 from raftoral.values import EPOCH, INT_MAX, format_span, millis_of, span_of
@@ -222,7 +222,7 @@ def _value(value: object) -> object:
 
 def _plain(value: object) -> object:
     """Convert a value that is only displayed or searched for to plain data."""
-    plain = EARLIER_VALUES.data(value)
+    plain = PLAIN_VALUES.data(value)
     pack_value(plain)
     return plain
 

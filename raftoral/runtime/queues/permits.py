@@ -85,7 +85,9 @@ class Permits:
         self._declared: dict[Queue, asyncio.Task[Any]] = {}
         routing.serve("queues.permitted", self._serve_permitted)
 
-    def ask(self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]) -> Permit:
+    def request(
+        self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
+    ) -> Permit:
         """Request a permit. ``on_change`` is called in a later loop iteration, when it is granted or lost.
 
         ``since`` is the time at which the call was first requested. A request can also be lost before it is
@@ -99,7 +101,7 @@ class Permits:
             self._sessions[group] = _Session(
                 group, self._routing, next(self._names), self._process, self._wall, self._on_end
             )
-        return self._sessions[group].ask(place, since, on_change)
+        return self._sessions[group].request(place, since, on_change)
 
     def declare(self, queue: Queue) -> None:
         """Propose the limits that the code declares for a queue, retrying in the background until committed."""
@@ -128,7 +130,7 @@ class Permits:
         for session in [*self._sessions.values()]:
             session.tick()
 
-    async def rest(self) -> None:
+    async def drain(self) -> None:
         """Wait briefly for all permits to be released, so that other calls need not wait for a lease to expire."""
         if ending := [session.end() for session in self._sessions.values()]:
             await asyncio.wait(ending, timeout=DRAIN_TIMEOUT_S)
@@ -176,7 +178,9 @@ class _Session:
         self._task = self._loop.create_task(self._run())
 
     # -------------------------------------------------------------- calls
-    def ask(self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]) -> Permit:
+    def request(
+        self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
+    ) -> Permit:
         """Add a request for a permit to the next turn."""
         permit = Permit(self, next(self._numbers), on_change)
         self._permits[permit.number] = permit

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple
 from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
-from raftoral.machines import queues
+from raftoral.machines import management, queues
 from raftoral.machines.commands import PutQueue
 from raftoral.replay.effects.queues import NO_LIMIT, Limits
 from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.peer_records import read_response, to_row
 from raftoral.runtime.views import QueueView
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class Queues:
 
     async def all(self) -> list[QueueView]:
         """Return the queues of all groups, sorted by name."""
-        found = await self._routing.ask_nodes(self._list_on_node, self._routing.groups())
+        found = await self._routing.gather_groups(self._list_on_node, self._routing.groups())
         return sorted(chain.from_iterable(found), key=lambda view: view.name)
 
     async def _list_on_node(self, node: NodeId, groups: list[GroupId]) -> list[QueueView]:
@@ -42,14 +42,15 @@ class Queues:
             self._routing.check_here(groups)
             return [_view(each) for group in groups for each in self._local_queues(group)]
         response = await self._routing.call(node, "queue.list", [to_wire(groups)])
-        return [QueueView(*each) for each in cast("list[Any]", response)]
+        return [read_response(QueueView, each) for each in cast("list[Any]", response)]
 
     def _local_queues(self, group: GroupId) -> list[queues.Queue]:
         return [*queues.queues(self._routing.state(group))]
 
     async def _serve_list(self, groups: int | list[int]) -> Value:
         views = await self._list_on_node(self._routing.node, from_wire(groups))
-        return [[*astuple(view)] for view in views]
+        cluster_format = management.cluster_format(self._routing.topology)
+        return [to_row(view, cluster_format) for view in views]
 
     async def declare(self, name: str, limits: Limits) -> None:
         """Declare the queue that a start request names, unless the registry already declares it.

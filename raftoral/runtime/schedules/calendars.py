@@ -88,7 +88,7 @@ class Calendar:
                 "expression such as '0 0 1 */3 *'"
             )
 
-    def words(self) -> str:
+    def describe(self) -> str:
         """Return the rule in English, such as ``At 03:00 every day``."""
         return self._cron.capitalize() if self._every else CronSim(self._cron, EPOCH).explain()
 

@@ -16,7 +16,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import pack_value, unpack
-from raftoral.convert import EARLIER_VALUES
+from raftoral.convert import PLAIN_VALUES
 from raftoral.errors import (
     CodecFailed,
     InvalidInput,
@@ -96,7 +96,7 @@ class Schedules:
         """Return the current state of a schedule. Raises `UnknownSchedule`."""
         group = self._routing.group_of(runs.check_run_id(schedule))
         if not self._routing.is_here(group):
-            return _view_of(await self._routing.ask(group, "schedule.show", [schedule]))
+            return _view_of(await self._routing.call_group(group, "schedule.show", [schedule]))
         await self._routing.barrier(group)
         record = schedules.find(self._routing.state(group), schedule)
         if record is None:
@@ -122,7 +122,7 @@ class Schedules:
 
     async def all(self) -> list[ScheduleView]:
         """Return the schedules of all groups, sorted by id."""
-        per_node = await self._routing.ask_nodes(self._list_on_node, self._routing.groups())
+        per_node = await self._routing.gather_groups(self._list_on_node, self._routing.groups())
         views = [await self._decrypted(view) for view in chain.from_iterable(per_node)]
         views.sort(key=lambda view: view.id)
         if not self._routing.supports("schedule_recent"):
@@ -135,7 +135,7 @@ class Schedules:
                 return await self._serve_recent(groups, schedule)
             return await self._routing.call(node, "schedule.runs", [[*groups], schedule])
 
-        responses = await self._routing.ask_nodes(fetch, self._routing.groups())
+        responses = await self._routing.gather_groups(fetch, self._routing.groups())
         views = [read_response(RecentView, each) for each in chain.from_iterable(responses)]
         return sorted(views, key=lambda view: view.id)[-RECENT_RUNS:]
 
@@ -143,7 +143,9 @@ class Schedules:
         """Return a schedule's newest runs. Their ids end with the scheduled time, so the last ids are the newest."""
         self._routing.check_here(groups)
         state = self._routing.state
-        ids = merge(*(runs.last_ids(state(each), f"{schedule}@") for each in groups), reverse=True)
+        ids = merge(
+            *(runs.ids_descending(state(each), f"{schedule}@") for each in groups), reverse=True
+        )
         recent = (
             runs.find(state(self._routing.group_of(each)), each)
             for each in islice(ids, RECENT_RUNS)
@@ -217,7 +219,7 @@ class Schedules:
             return await self._routing.call(node, "schedule.live", [[*groups], schedule])
 
         try:
-            responses = await self._routing.ask_nodes(fetch, self._routing.groups())
+            responses = await self._routing.gather_groups(fetch, self._routing.groups())
         except Unavailable as error:
             log.warning("schedule %s may overlap runs that started before it: %s", schedule, error)
             return []
@@ -244,16 +246,18 @@ class Schedules:
         """Validate a spec against the currently deployed workflow, and return its stored form."""
         encryption = self._routing.encryption
         if encryption.is_on:
-            await encryption.agreed()
+            await encryption.registered_sealer()
         definition = await self._starts.definitions.find(spec.name, spec.version or None)
         arguments = self._starts.portable(spec.input)
         if definition.kind == "rwf":
-            arguments = EARLIER_VALUES.data(arguments)
+            arguments = PLAIN_VALUES.data(arguments)
         if not isinstance(arguments, (dict, list)):
             raise InvalidInput(
                 "the input of a schedule must map parameters to values, or list them"
             )
-        self._starts.loader.checked_input(definition, arguments, self._starts.rules())
+        self._starts.loader.checked_input(
+            definition, arguments, self._starts.rules(), for_caller=True
+        )
         Calendar(spec.when, spec.zone)
         data = pack_value(arguments)
         return Spec(
@@ -392,7 +396,7 @@ def _view(record: schedules.Schedule, current: str) -> ScheduleView:
         last_at=record.last_at,
         fired=record.fired,
         left_out=record.left_out,
-        missed=len(record.behind),
+        missed=len(record.backlog),
         warning=warning_of(spec.when, spec.zone),
     )
 

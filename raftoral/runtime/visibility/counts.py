@@ -142,7 +142,9 @@ class Counts:
                 local(groups) if is_here else self._routing.call(node, method, [[*groups]])
             )
 
-        return [*chain.from_iterable(await self._routing.ask_nodes(fetch, self._routing.groups()))]
+        return [
+            *chain.from_iterable(await self._routing.gather_groups(fetch, self._routing.groups()))
+        ]
 
     async def _finish_counting(self, group: GroupId) -> None:
         """Wait until a local group has counted all its runs, proposing further batches as needed."""
@@ -202,7 +204,7 @@ class Counts:
             queue = queues.find(self._routing.state(group), name)
             return queue is not None and queue.limits is None
         with suppress(Unavailable):
-            listed: Any = await self._routing.ask(group, "queue.list", [to_wire([group])])
+            listed: Any = await self._routing.call_group(group, "queue.list", [to_wire([group])])
             views = (read_response(QueueView, each) for each in listed)
             return any(each.name == name and not each.declared for each in views)
         return False
@@ -219,7 +221,7 @@ class Counts:
     async def _step_counts(self) -> tuple[list[tuple[StepCountKey, int, list[Any]]], list[int]]:
         """Return the step counts of all nodes, and the ids of the nodes that did not respond."""
         check_upgraded(self._routing, "counting by step")
-        responses = await self._routing.ask_all("run.waits", self._local_step_counts, [])
+        responses = await self._routing.call_all("run.waits", self._local_step_counts, [])
         rows = chain.from_iterable(responses.values())
         nodes = management.nodes(self._routing.topology)
         silent = [int(each.id) for each in nodes if each.id not in responses]
@@ -229,14 +231,14 @@ class Counts:
         rows: dict[StepCountKey, list[Any]] = {}
         cluster_format = management.cluster_format(self._routing.topology)
         for group, executor in [*self._executors.items()]:
-            step_counts = executor.census()
+            step_counts = executor.step_counts()
             for index, run_id in enumerate([*step_counts.stale]):
                 if index % 20 == 0:
                     await asyncio.sleep(0)
                 if self._executors.get(group) is executor:
                     self._recount(group, step_counts, run_id)
             step_counts.sort()
-            for key, waiting_since in step_counts.stands.items():
+            for key, waiting_since in step_counts.by_step.items():
                 if waiting_since:
                     row = rows.setdefault(key, [to_row(key, cluster_format), 0, []])
                     first = [[at, run_id] for run_id, at in islice(waiting_since.items(), EXAMPLES)]
@@ -256,7 +258,7 @@ class Counts:
             if run.status == runs.RUNNING and (failing(steps) or awaited(steps)):
                 need = "failing" if first.error else "waits"
                 key = key._replace(need=need, name=first.name, error=first.error)
-        cached = self._executors[group].live.get(run_id)
+        cached = self._executors[group].cached.get(run_id)
         if run.status == runs.RUNNING and cached and cached.vault and cached.vault.problem:
             key = key._replace(need="failing", name="", error="CodecFailed")
         step_counts.put(run_id, key, since)
@@ -265,7 +267,7 @@ class Counts:
 def _queue_of(state: Reader, oldest: list[Any]) -> str:
     """Return the queue that a cause's paused runs are waiting in, if any. Only the oldest run is checked."""
     first = (runs.find(state, RunId(each)) for _, each in oldest[:1])
-    return next((run.queue[1] for run in first if run and queued_runs.waits(run)), "")
+    return next((run.queue[1] for run in first if run and queued_runs.is_waiting(run)), "")
 
 
 def _read_rows(kind: type[_Key], rows: Iterable[Any]) -> list[tuple[_Key, int, list[Any]]]:

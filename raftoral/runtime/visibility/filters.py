@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, get_args
 
 from raftoral.errors import InvalidInput
 from raftoral.lang import ast
-from raftoral.lang.diagnostics import Diagnostics, Enough
+from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
 from raftoral.lang.parse import parse_expression
 from raftoral.lang.source import Source
 from raftoral.runtime.explanations import main_step
@@ -79,7 +79,7 @@ class Where:
         if len(text) > LENGTH_MAX:
             raise InvalidInput(f"a filter can have at most {LENGTH_MAX:,} characters")
         diagnostics, tree = Diagnostics(), None
-        with suppress(Enough):
+        with suppress(TooManyErrors):
             tree = parse_expression(Source("", text), diagnostics)
         if tree is None or diagnostics.has_errors:
             raise _invalid(diagnostics.all()[0].message)

@@ -64,7 +64,7 @@ class Listing:
                 return await self._list_local(groups, run_filter, limit, start_after)
             return await self._list_remote(node, groups, run_filter, limit, start_after)
 
-        pages = await self._routing.ask_nodes(fetch, self._routing.groups())
+        pages = await self._routing.gather_groups(fetch, self._routing.groups())
         return sorted(chain.from_iterable(pages), key=_place, reverse=True)[:limit]
 
     async def changes(self, where: str, limit: int) -> AsyncGenerator[list[RunView]]:
@@ -130,7 +130,7 @@ class Listing:
             if (
                 run
                 and run.started_at == candidate.started_at
-                and run_filter.fits(states[group], run)
+                and run_filter.matches(states[group], run)
             ):
                 view = self._lookup.with_details(self._lookup.view(group, run), run, wake=wake)
                 if run.encrypted:

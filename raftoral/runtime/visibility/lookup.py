@@ -42,7 +42,7 @@ from raftoral.replay.history import (
 )
 from raftoral.replay.rules import Rules, rules_of
 from raftoral.runtime.base.routing import refusal_of
-from raftoral.runtime.base.subscriptions import STANDING, STEPS, Topic
+from raftoral.runtime.base.subscriptions import STATE, STEPS, Topic
 from raftoral.runtime.peer_records import to_map
 from raftoral.runtime.views import (
     ActionView,
@@ -130,7 +130,7 @@ class Lookup:
             return await self._routing.encryption.view(view) if run.encrypted else view
         # Nodes of older releases accept only one argument.
         request: list[Value] = [run_id, True] if or_copy else [run_id]
-        return run_of(await self._routing.ask(group, "run.show", request))
+        return run_of(await self._routing.call_group(group, "run.show", request))
 
     async def summary(self, run_id: RunId) -> RunView:
         """Return a run as a list shows it: with its pending steps, and possibly slightly stale."""
@@ -165,7 +165,7 @@ class Lookup:
         """Return the digest of a run's input, or empty bytes if the run is encrypted."""
         group = self._routing.group_of(run_id)
         if not self._routing.is_here(group):
-            return cast("bytes", await self._routing.ask(group, "run.plain", [run_id]))
+            return cast("bytes", await self._routing.call_group(group, "run.plain", [run_id]))
         run = await self.find(group, run_id)
         if not run.encrypted:
             run = await self.find_latest(group, run_id)  # An encrypted run may have replaced it.
@@ -190,7 +190,7 @@ class Lookup:
                 view = await self.show(run_id)  # Confirm: it may have been retried since.
             return view if view.ended or (parked and view.status == runs.PARKED) else None
 
-        final = await self._subscriptions.until(Topic(group, checked_id, STANDING), ended, timeout)
+        final = await self._subscriptions.until(Topic(group, checked_id, STATE), ended, timeout)
         view = final if final is not None else await self.show(run_id, or_copy=True)
         if view.ended and view.reason:
             raise CodecFailed(view.reason)  # Never return the "encrypted" placeholder as a result.
@@ -208,10 +208,10 @@ class Lookup:
                 pass
             return True
 
-        topic = Topic(self._routing.group_of(run_id), run_id, STANDING)
+        topic = Topic(self._routing.group_of(run_id), run_id, STATE)
         return bool(await self._subscriptions.until(topic, poll, timeout))
 
-    async def first_cells(self, group: GroupId, run_id: RunId) -> None:
+    async def wait_for_first_checkpoints(self, group: GroupId, run_id: RunId) -> None:
         """Wait briefly until a new generation of a run in a local group has set its first checkpoints."""
 
         async def poll() -> bool | None:
@@ -236,7 +236,7 @@ class Lookup:
             view = await self.show(run_id, local=True)
             return view if last is None or _watched_fields(view) != _watched_fields(last) else None
 
-        changed = await self._subscriptions.until(Topic(group, checked_id, STANDING), poll)
+        changed = await self._subscriptions.until(Topic(group, checked_id, STATE), poll)
         assert changed is not None, "there is no timeout"
         return changed
 
@@ -317,7 +317,7 @@ class Lookup:
             standing=self.standing(group, run, wake=wake and run.length <= LIST_REPLAY_EVENTS_MAX),
             declared=view.error is not None
             and self.declares(run.name, run.version, view.error.name),
-            queue=run.queue[1] if queued_runs.waits(run) else "",
+            queue=run.queue[1] if queued_runs.is_waiting(run) else "",
             owners=[OwnerView(*each) for each in audit.owners(state, run)] if whole else [],
             actions=[ActionView(*each) for each in audit.actions(state, run.id)] if whole else [],
         )
@@ -342,7 +342,7 @@ class Lookup:
                 event.path, _KINDS[type(event)], step_name(event), 0, run.ended_at
             )
             return [replace(failed, attempt=getattr(event, "attempts", 0), error=error)]
-        pending, steps = executor.spots(run.id, wake=wake), []
+        pending, steps = executor.pending_steps(run.id, wake=wake), []
         is_busy = any(each.kind == "compute" for each in pending)
         attempted = {wait.path: wait for wait, _ in executor.attempted(run.id)} if is_busy else {}
         for path, kind, name, line, position in pending:

@@ -61,7 +61,7 @@ def _apply_change(
         raise UsageError(f"cannot fork this run: {trace.problem[0]}")
     if cut > trace.stops[-1].position:
         raise UsageError(_divergence_advice(session, trace))
-    if isinstance(trace.events[cut - 1], h.RunEnded | h.ContinuedAsNew):
+    if isinstance(trace.events[cut - 1], h.GenerationEnd):
         raise UsageError("the run has already ended; go back to an earlier event to fork it")
     change = " ".join(change.split())
     with closing(ForkBuilder(old, cut, route)) as builder:

@@ -14,7 +14,7 @@ from raftoral import system
 from raftoral.convert import from_json
 from raftoral.errors import UsageError
 from raftoral.runtime.history.rhx import exported
-from raftoral.testing.world import BEGINNING
+from raftoral.testing.world import START_TIME
 from raftoral_repl import words
 from raftoral_repl.commands.change import call_allowed_activities, go_to_end
 from raftoral_repl.commands.table import command
@@ -62,7 +62,7 @@ def _new(session: Session, rest: str) -> Output:
         raise UsageError(f"usage: {calls}" if calls else f"{draft.path} has no workflow yet")
     name, mocks = code.definition.name, {} if rest or old is None else old.root.mocks
     first = replace(
-        initial_history(code, code.test_id, start_event(stored, BEGINNING)),
+        initial_history(code, code.test_id, start_event(stored, START_TIME)),
         mocks=mocks,
         is_local=True,
     )

@@ -210,7 +210,7 @@ def _mailbox(session: Session, _: str) -> Output:
     lines = [
         f"received later: {words.event(history, at).strip()}"
         for at, event in enumerate(history.trace.events)
-        if at >= session.stop.position and isinstance(event, h.SignalReceived | h.UpdateAnswered)
+        if at >= session.stop.position and isinstance(event, h.MailReceived)
     ]
     lines += [
         f"never received: {name} {short(payload)}"

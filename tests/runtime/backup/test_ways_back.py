@@ -108,7 +108,7 @@ def _back_up_under_load(cluster: Cluster, file: Path) -> tuple[int, int]:
     assert file.stat().st_mode & 0o777 == 0o600
     again = _cli("backup", file, "--node", second.url)
     assert again.returncode == 2
-    assert "a backup replaces no file" in again.stderr
+    assert "a backup never overwrites a file" in again.stderr
     return before, after
 
 

@@ -82,7 +82,7 @@ def test_what_concerns_all_groups_is_asked_once_a_node() -> None:
 
     def answers() -> list[GroupId]:
         asked.clear()
-        pages = asyncio.run(Dealing(members).ask_nodes(ask, map(GroupId, members)))
+        pages = asyncio.run(Dealing(members).gather_groups(ask, map(GroupId, members)))
         return sorted(group for page in pages for group in page)
 
     assert answers() == [*members]

@@ -12,7 +12,7 @@ from raftoral.errors import NodeStopped, ProposalUnknown, Unavailable, UnknownRu
 from raftoral.ids import Epoch, GroupId, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.machines import execution, runs
 from raftoral.replay.history import CellSet, Paused, Resumed, RunEnded, encode
-from raftoral.runtime.base.subscriptions import STANDING, STEPS, Subscriptions, Topic
+from raftoral.runtime.base.subscriptions import STATE, STEPS, Subscriptions, Topic
 from tests.virtual import run
 
 if TYPE_CHECKING:
@@ -238,7 +238,7 @@ def test_which_events_change_which_side() -> None:
     async def main() -> None:
         net = Net()
         member = net.subscriptions[2]
-        sides = {STEPS: Topic(GROUP, RUN, STEPS), STANDING: Topic(GROUP, RUN, STANDING)}
+        sides = {STEPS: Topic(GROUP, RUN, STEPS), STATE: Topic(GROUP, RUN, STATE)}
 
         async def never() -> None:
             return None
@@ -246,24 +246,22 @@ def test_which_events_change_which_side() -> None:
         async def woken(event: execution.Event) -> set[str]:
             with (
                 member._registered(sides[STEPS]) as steps,
-                member._registered(sides[STANDING]) as standing,
+                member._registered(sides[STATE]) as standing,
             ):
                 member.applied(GROUP, [event])
-                return {
-                    side for side, each in ((STEPS, steps), (STANDING, standing)) if each.is_set()
-                }
+                return {side for side, each in ((STEPS, steps), (STATE, standing)) if each.is_set()}
 
         def settled(status: str, event: Event) -> execution.Event:
             return execution.Settled(record(status), Position(0), [encode(event)])
 
         assert await woken(settled("running", CellSet("c", 1))) == {STEPS}
-        assert await woken(settled("completed", RunEnded("completed", 1))) == {STEPS, STANDING}
-        assert await woken(settled("paused", Paused("why"))) == {STEPS, STANDING}
-        assert await woken(settled("running", Resumed())) == {STEPS, STANDING}
-        assert await woken(execution.Regenerated(record())) == {STEPS, STANDING}
-        assert await woken(execution.RunCreated(record(), b"")) == {STEPS, STANDING}
-        assert await woken(execution.OwnerChanged(record(), NodeId(1))) == {STANDING}
-        assert await woken(execution.Forgotten(RUN)) == {STEPS, STANDING}
+        assert await woken(settled("completed", RunEnded("completed", 1))) == {STEPS, STATE}
+        assert await woken(settled("paused", Paused("why"))) == {STEPS, STATE}
+        assert await woken(settled("running", Resumed())) == {STEPS, STATE}
+        assert await woken(execution.Regenerated(record())) == {STEPS, STATE}
+        assert await woken(execution.RunCreated(record(), b"")) == {STEPS, STATE}
+        assert await woken(execution.OwnerChanged(record(), NodeId(1))) == {STATE}
+        assert await woken(execution.Forgotten(RUN)) == {STEPS, STATE}
         assert await woken(execution.Signalled(RUN, "s")) == set()
         net.close()
 

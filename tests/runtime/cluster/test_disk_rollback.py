@@ -102,9 +102,14 @@ def test_a_member_with_another_state_is_an_error_that_every_node_shows() -> None
         leading = next(node for node in nodes if node.id == leader)
         for damaged in (False, True):
             if damaged:
-                await odd._ask(damage)
+                await odd._with_engine(damage)
             async with asyncio.timeout(20):
-                while await leading._ask(lambda engine: engine.services.comparing.compare(G)) < 3:
+                while (
+                    await leading._with_engine(
+                        lambda engine: engine.services.replica_checker.compare(G)
+                    )
+                    < 3
+                ):
                     pass
             for node in nodes:
                 found = (await node.status()).warnings

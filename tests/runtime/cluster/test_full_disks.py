@@ -74,7 +74,8 @@ def disks(monkeypatch: pytest.MonkeyPatch) -> dict[str, Level]:
     """How full the disk of each data folder is; a test may change it."""
     levels: dict[str, Level] = {}
     monkeypatch.setattr(
-        "raftoral.runtime.environment.room_of", lambda path: ROOM[levels.get(path, Level.AMPLE)]
+        "raftoral.runtime.environment.disk_space_of",
+        lambda path: ROOM[levels.get(path, Level.AMPLE)],
     )
     return levels
 

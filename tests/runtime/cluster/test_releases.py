@@ -203,7 +203,7 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
             assert _zones(cluster) == ""
         cluster.wait_full()
         shown = _upgrade(third, "--finish")
-        assert (shown.returncode, "nothing is left to do" in shown.stdout) == (0, True), shown
+        assert (shown.returncode, "nothing to upgrade" in shown.stdout) == (0, True), shown
         until(lambda: _zones(cluster) == "abcd")
         third.stop()
         third.environment, third.arguments = old, ()
@@ -244,8 +244,8 @@ async def _are_all_compared(nodes: list[Node], group: GroupId) -> bool:
     for node in nodes:
         engine = node._engine
         assert engine is not None
-        if group in engine.host.reigning:
-            compared = await node._call(engine.services.comparing.compare(group))
+        if group in engine.host.led_groups:
+            compared = await node._call(engine.services.replica_checker.compare(group))
             return compared >= (len(nodes) if group == MANAGEMENT else 3)
     return False
 
@@ -292,7 +292,7 @@ def test_an_older_release_cannot_join_a_cluster_that_uses_what_is_new() -> None:
             engine = node._engine
             assert engine is not None
             old = ["nonce", "old", "127.0.0.1:1", ""]
-            with pytest.raises(UsageError, match=f"uses what release {RELEASES[NEWEST]} brought"):
+            with pytest.raises(UsageError, match=f"uses the format of release {RELEASES[NEWEST]}"):
                 await node._call(engine.transport.call(engine.node, "cluster.join", old, 5))
 
     asyncio.run(main())

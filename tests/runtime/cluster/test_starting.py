@@ -141,7 +141,7 @@ def _seed(folder: Path, addresses: list[str], number: int, expect: int = 1) -> N
 
 async def _add_dead(node: Node, address: str) -> None:
     dead = AddNode(uuid4().hex, "", address, "").encode()
-    await node._ask(lambda engine: engine.host.propose(MANAGEMENT, dead, timeout=5))
+    await node._with_engine(lambda engine: engine.host.propose(MANAGEMENT, dead, timeout=5))
 
 
 def test_a_start_names_the_step_that_it_is_in(
@@ -155,11 +155,11 @@ def test_a_start_names_the_step_that_it_is_in(
     async def main() -> None:
         node = Node(_registry(), data=tmp_path / "n", listen=f"127.0.0.1:{free_port()}")
         starting = asyncio.create_task(node.start())
-        await _until_waits(node, "the cluster does not know yet that it is here")
+        await _until_waits(node, "it is registering with the cluster")
         starting.cancel()
         await asyncio.gather(starting, return_exceptions=True)
 
-    monkeypatch.setattr(engine, "settle_in", never)
+    monkeypatch.setattr(engine, "register_node", never)
     asyncio.run(main())
 
 

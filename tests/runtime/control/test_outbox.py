@@ -143,7 +143,7 @@ class World:
         """Apply a command and tell the leader what happened."""
         result, events = self.logs[group].apply(command)
         if any(isinstance(event, execution.OutboxGrew) for event in events):
-            self.leaders[group].grew(group)
+            self.leaders[group].poll(group)
         return result
 
     def _later(self, group: GroupId, command: bytes) -> None:

@@ -115,7 +115,9 @@ def test_what_is_wrong_with_a_query_is_told() -> None:
     async def main() -> None:
         async with Node(Registry(workflows=[counting]), listen=_address()) as node:
             await node.start_run(counting, id="c")
-            with pytest.raises(UnknownQuery, match="there are: broken, endless, leaving, progress"):
+            with pytest.raises(
+                UnknownQuery, match="its queries are: broken, endless, leaving, progress"
+            ):
                 await node.query("c", "nothing")
             with pytest.raises(UnknownRun):
                 await node.query("d", "progress")
@@ -125,7 +127,7 @@ def test_what_is_wrong_with_a_query_is_told() -> None:
                 await node.query("c", "endless")
             with pytest.raises(QueryFailed, match="failed: SystemExit: no more"):
                 await node.query("c", "leaving")
-            with pytest.raises(QueryFailed, match="the answer of query strange"):
+            with pytest.raises(QueryFailed, match="the result of query strange"):
                 await node.query("c", "strange")
             assert await node.query("c", "progress") == {"done": 0, "page": "first"}
 

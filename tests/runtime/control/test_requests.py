@@ -308,7 +308,7 @@ def test_the_id_of_a_removed_run_stays_taken(monkeypatch: pytest.MonkeyPatch) ->
                 run_id = f"b{number}"
                 await node.start_run(brief, [number], id=run_id)
                 await gone(partial(node.show, run_id))
-                with pytest.raises(ResultExpired, match="Its id stays taken for a while"):
+                with pytest.raises(ResultExpired, match="Its id stays reserved for a while"):
                     await node.run(brief, number, id=run_id)
                 with pytest.raises(RunConflict):
                     await node.run(brief, 7, id=run_id)
@@ -615,7 +615,7 @@ def test_a_compensation_is_tried_until_it_is_skipped() -> None:
         async with cluster() as (node,):
             FAILURES[:] = ["Late", *["Down"] * 1_000]
             run = await node.start_run(stays, id="s")
-            with pytest.raises(UsageError, match="that of step `paid` is `undo/paid`"):
+            with pytest.raises(UsageError, match="the compensation of step `paid` is `undo/paid`"):
                 await run.skip("paid")
             while "AttemptFailed" not in await events(node, "s"):  # noqa: ASYNC110  # no other sign
                 await asyncio.sleep(0.01)
@@ -653,7 +653,7 @@ def test_a_fork_goes_on_from_the_steps_that_it_was_given() -> None:
                 await node.fork("w", 6)
             with pytest.raises(RunConflict, match="fork under another id"):
                 await node.fork("w", 1, new_id="v")
-            with pytest.raises(UsageError, match="not its end"):
+            with pytest.raises(UsageError, match="stop before its end"):
                 await node.fork("w", 5, new_id="x")
 
     asyncio.run(main())

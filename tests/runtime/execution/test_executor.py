@@ -597,7 +597,7 @@ async def test_no_attempt_begins_while_the_leader_is_not_heard() -> None:
     async with cluster(registry(w)) as made:
         made.members[0].port.is_connected = False
         made.start("r", w)
-        await made.until(lambda: RunId("r") in made.members[0].executor.live)
+        await made.until(lambda: RunId("r") in made.members[0].executor.cached)
         await asyncio.sleep(0.12)
         assert calls == []
         made.members[0].port.is_connected = True
@@ -631,14 +631,14 @@ async def test_a_returning_owner_waits_until_the_group_knows_of_its_start() -> N
         await made.until(lambda: not made.find("r").live)
         count = len(calls)
         lost.restart(made)
-        assert lost.executor.live[RunId("r")].core.run.owner == lost.node, "so it is stored"
+        assert lost.executor.cached[RunId("r")].core.run.owner == lost.node, "so it is stored"
         lost.executor.tick()
         await asyncio.sleep(0.1)
         made.publish(lost)
         lost.apply(made.log[lost.applied :])
         await asyncio.sleep(0.1)
         assert len(calls) == count
-        assert not lost.executor.live
+        assert not lost.executor.cached
 
 
 @run
@@ -653,7 +653,7 @@ async def test_runs_go_on_once_the_start_of_their_owner_is_applied() -> None:
     ours = registry(w)
     async with cluster(ours) as made:
         made.start("r", w)
-        await made.until(lambda: RunId("r") in made.members[0].executor.live)
+        await made.until(lambda: RunId("r") in made.members[0].executor.cached)
         made.members[0].restart(made)
         made.signal("r", "go", "1", "x")
         await asyncio.sleep(0.1)
@@ -755,7 +755,7 @@ async def test_a_diverging_replica_stops_and_hands_over() -> None:
         assert "history has ActivityEnded one = double(1)" in problem
         assert "the code yields compute one = double(2)" in problem
         assert not made.find("r").reason, "the run is healthy"
-        assert "other arguments" in problem
+        assert "different arguments" in problem
         assert "`raftoral history r --export run.rhx`" in problem
         made.signal("r", "go", "1", "x")
         await made.until(lambda: not made.find("r").live)
@@ -825,9 +825,9 @@ async def test_an_endless_finally_block_does_not_stop_the_node() -> None:
     ours = registry(w)
     async with cluster(ours, watchdog=watchdog) as made:
         made.start("r", w)
-        await made.until(lambda: RunId("r") in made.members[0].executor.live)
+        await made.until(lambda: RunId("r") in made.members[0].executor.cached)
         made.members[0].executor.load()
-        assert RunId("r") in made.members[0].executor.live
+        assert RunId("r") in made.members[0].executor.cached
 
 
 @run
@@ -850,9 +850,11 @@ async def test_a_step_at_a_time_is_limited_and_not_a_whole_history() -> None:
     async with cluster(ours, watchdog=watchdog) as made:
         made.start("r", w)
         await made.until(lambda: made.find("r").length == 81)
-        await made.until(lambda: made.members[0].executor.live[RunId("r")].core.replay is not None)
+        await made.until(
+            lambda: made.members[0].executor.cached[RunId("r")].core.replay is not None
+        )
         made.members[0].executor.load()
-        live = made.members[0].executor.live[RunId("r")]
+        live = made.members[0].executor.cached[RunId("r")]
         assert live.core.stuck == ""
         made.signal("r", "end", "1", "x")
         await made.ended("r")
@@ -1012,15 +1014,15 @@ async def test_runs_that_wait_need_no_generator() -> None:
             made.start(run_id, patient, number=number)
         await made.until(lambda: all(made.find(each).length == 3 for each in ids))
         for member in made.members:
-            await made.until(lambda each=member: len(each.executor.live) <= 5)  # type: ignore[misc]
+            await made.until(lambda each=member: len(each.executor.cached) <= 5)  # type: ignore[misc]
             assert member.executor.owners() == Counter(made.find(each).owner for each in ids)
         owner = made.owner("r0").executor
         asleep = next(each for each in owner.evicted if made.find(each).owner == owner._node)
         assert owner.waiting_for(asleep) == "signal say (say#0)"
         for run_id in ids:  # As a list by step does.
             await owner.decrypted(run_id)
-            assert [each.name for each in owner.spots(run_id, wake=False)] == ["say"]
-        await made.until(lambda: len(owner.live) <= 5)
+            assert [each.name for each in owner.pending_steps(run_id, wake=False)] == ["say"]
+        await made.until(lambda: len(owner.cached) <= 5)
         for run_id in ids:
             made.signal(run_id, "say", "1", "hello")
         await made.ended(*ids)
@@ -1062,10 +1064,10 @@ async def test_many_runs_are_replayed_in_slices() -> None:
         own = {each for each in ids if made.find(each).owner == mine.node}
         with patch("raftoral.runtime.execution.executor.SLICE_S", -1):
             mine.executor.load()
-            assert 1 <= len(mine.executor.live) <= 2
-            await made.until(lambda: len(mine.executor.live) >= len(own))
-            assert set(list(mine.executor.live)[: len(own)]) == own
-            await made.until(lambda: len(mine.executor.live) == len(ids))
+            assert 1 <= len(mine.executor.cached) <= 2
+            await made.until(lambda: len(mine.executor.cached) >= len(own))
+            assert set(list(mine.executor.cached)[: len(own)]) == own
+            await made.until(lambda: len(mine.executor.cached) == len(ids))
         for run_id in ids:
             made.signal(run_id, "say", "1", "hello")
         await made.ended(*ids)
@@ -1080,10 +1082,10 @@ async def test_a_run_of_another_owner_is_followed_once_it_is_not_young() -> None
         await made.until(lambda: made.find("r").length == 3)
         other = next(each for each in made.members if each is not made.owner("r"))
         other.executor.tick()
-        assert RunId("r") not in other.executor.live
+        assert RunId("r") not in other.executor.cached
         await asyncio.sleep(YOUNG_S + 0.1)
         other.executor.tick()
-        assert RunId("r") in other.executor.live
+        assert RunId("r") in other.executor.cached
 
 
 @run
@@ -1178,7 +1180,7 @@ async def test_events_of_one_batch_are_fed_once() -> None:
             await made.until(lambda: late.inbox.empty())
             await asyncio.sleep(0.01)
             real(pending)
-            assert RunId("r") not in late.executor.live
+            assert RunId("r") not in late.executor.cached
             assert late.port.state.items() == made.leader.items()
     assert not [line for line in lines if "stops on this node" in line]
 
@@ -1212,9 +1214,9 @@ async def test_a_definition_that_is_behind_is_waited_for() -> None:
     async with cluster(ours) as made:
         made.unknown_here.add("steps")
         made.start("r", steps, number=2)
-        await made.until(lambda: RunId("r") in made.members[0].executor.live)
+        await made.until(lambda: RunId("r") in made.members[0].executor.cached)
         made.members[0].executor.tick()
-        assert made.members[0].executor.live[RunId("r")].core.replay is None
+        assert made.members[0].executor.cached[RunId("r")].core.replay is None
         made.unknown_here.clear()
         made.members[0].executor.tick()
         await made.ended("r")

@@ -13,7 +13,7 @@ from raftoral.runtime.settings import STOP_GRACE_S, TAKEOVER_AFTER_S
 from raftoral.storage.base import Identity, NodeStore
 from tests.sim.cluster import CONVERGES, EQUAL_BYTES, Cluster, Options
 from tests.sim.faults import CALM
-from tests.sim.node import BEGINNING, SimNode
+from tests.sim.node import START_TIME, SimNode
 from tests.sim.stack.callers import Caller, Founder
 from tests.sim.stack.flows import Journal, registry
 from tests.sim.stack.process import StackProcess
@@ -69,7 +69,7 @@ class StackCluster(Cluster):
     def _found(self) -> None:
         """Put the beginning of every group on the disks of its first members."""
         members = ConfState(tuple(sorted(self.nodes)))
-        meta = SnapshotMeta(BEGINNING, Term(1), members)
+        meta = SnapshotMeta(START_TIME, Term(1), members)
         for node in self.nodes.values():
             node.groups.clear()
             store = NodeStore(node.disk)
@@ -163,7 +163,7 @@ class StackCluster(Cluster):
         for node in self.nodes.values():
             engine = self.engine_of(node)
             for executor in () if engine is None else engine.executors.values():
-                for live in executor.live.values():
+                for live in executor.cached.values():
                     if live.core.stuck:
                         self.checkers.fail(NO_DIVERGENCE, f"{live.id}: {live.core.stuck}")
         return self.promises.trouble(

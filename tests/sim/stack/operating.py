@@ -175,7 +175,7 @@ class Holding(Operated):
     def _start_restored(self, run_id: RunId, name: str) -> None:
         async def start(engine: Engine, request: str) -> object:
             command = await engine.services.starts.command(run_id, name, 1, [0], request=request)
-            return await engine.services.routing.say(
+            return await engine.services.routing.propose_for_run(
                 run_id, replace(command, restored=True).encode()
             )
 

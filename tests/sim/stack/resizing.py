@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import Unavailable
-from raftoral.ids import MANAGEMENT, NOBODY, GroupId, NodeId
+from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId
 from raftoral.machines import commands, management
 from raftoral.runtime.views import ClusterView
 from tests.sim.cluster import CONVERGES
@@ -47,7 +47,7 @@ class ResizingCluster(MovingCluster):
         random = self.random
         self.events.after(random.expovariate(1.0), self._resize)
         group, node = random.choice(self.execution), random.choice(sorted(self.nodes))
-        command: Command = commands.MoveMember(group, *random.sample((node, NOBODY), 2))
+        command: Command = commands.MoveMember(group, *random.sample((node, NO_NODE), 2))
         if random.random() < 0.3:
             command = commands.SetReplicas(random.choice((3, 5, 5)))
         self.run_on(

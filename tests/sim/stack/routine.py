@@ -130,9 +130,9 @@ class RoutineCluster(MovingCluster):
         busy = [
             node
             for node, engine in engines
-            if engine and any(each.under_way() for each in engine.executors.values())
+            if engine and any(each.attempts_in_flight() for each in engine.executors.values())
         ]
-        if not busy or not all(engine and engine.is_settled for _, engine in engines):
+        if not busy or not all(engine and engine.is_running for _, engine in engines):
             self.events.after(0.5, self._operate)
             return
         node = random.choice(busy)
@@ -186,7 +186,7 @@ class RoutineCluster(MovingCluster):
         self._removed = node.process.loop, self.events.now
 
         async def ask(engine: Engine) -> object:
-            return await engine.services.removal.ask(node.id, timedelta(seconds=GRACE_S))
+            return await engine.services.removal.request(node.id, timedelta(seconds=GRACE_S))
 
         def asked(result: object) -> None:
             if result == node.id:
