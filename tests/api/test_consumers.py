@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from raftoral import BlockingNode, Flow, Money, ReceiveSignal, Registry, workflow
-from tests.values.test_types import EVERYTHING, carrying, holder
+from tests.values.samples import EVERYTHING, carrying, holder
 
 DOCS = Path(__file__).parents[2] / "docs"
 FLOWS = """

@@ -31,7 +31,7 @@ from raftoral.api.app import application
 from raftoral.api.server import listener_at, serve
 from raftoral.cli import main
 from tests.api.fakes import FakeNode
-from tests.api.test_http import problem
+from tests.api.requests import problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

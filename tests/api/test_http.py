@@ -2,39 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import hashlib
 import json
 import logging
-from collections.abc import Callable
 from decimal import Decimal
 from typing import Any
 
-import httpx
 import pytest
 
 from raftoral import errors
-from raftoral.api.app import ENDPOINTS, application
+from raftoral.api.app import ENDPOINTS
 from raftoral.api.guard import BODY_BYTES_MAX
 from raftoral.replay.history import CellSet, decode
 from tests.api.fakes import FakeNode
-
-Ask = Callable[..., httpx.Response]
-
-
-def asker(node: FakeNode, bound_to: str = "127.0.0.1", url: str = "http://localhost:7480") -> Ask:
-    """Return a function that sends one request to the application, without a socket."""
-
-    def ask(method: str, path: str, **kwargs: Any) -> httpx.Response:
-        async def once() -> httpx.Response:
-            transport = httpx.ASGITransport(application(node, bound_to, trust="all"))
-            async with httpx.AsyncClient(transport=transport, base_url=url) as client:
-                return await client.request(method, path, **kwargs)
-
-        return asyncio.run(once())
-
-    return ask
+from tests.api.requests import Ask, asker, problem
 
 
 @pytest.fixture
@@ -47,14 +29,6 @@ def node() -> FakeNode:
 def ask(node: FakeNode) -> Ask:
     """Ask that node."""
     return asker(node)
-
-
-def problem(response: httpx.Response) -> tuple[int, str, str]:
-    """Return status, code and message of a refusal."""
-    body = response.json()
-    assert set(body) == {"error"}
-    assert set(body["error"]) == {"code", "message"}
-    return response.status_code, body["error"]["code"], body["error"]["message"]
 
 
 # ------------------------------------------------------------------ definitions

@@ -31,7 +31,8 @@ VALUES = [
     NOON, timedelta(seconds=1.5), uuid.UUID(int=1), [[], {}], {1: (2, 3)}, {3, 1},
 ]  # fmt: skip
 ODD = [
-    *VALUES, 0, 1, -1, 2**31, 2**63 - 1, 2**64, 10**400, 0.1, Parcel("a"), math.nan, "1", " ", ".", "..", "a/b", "%2F?#", "\x01",
+    *VALUES, 0, 1, -1, 2**31, 2**63 - 1, 2**64, 10**400, 0.1, Parcel("a"), math.nan,
+    "1", " ", ".", "..", "a/b", "%2F?#", "\x01",
     "\ud800", "x" * 201, "x" * 70_000, "x" * 300_000, NOON.replace(tzinfo=None), datetime.min.replace(tzinfo=UTC),
     datetime.max.replace(tzinfo=UTC), timedelta.max, -timedelta(1), Path("missing.rwf"), object, ["a"], [None],
 ]  # fmt: skip
@@ -94,7 +95,8 @@ def plausible(node):
         "at": TIMES, "catch_up": [None, "1h", timedelta(0)], "revision": [None], "what": [source], "path": ["é.rwf"],
         "definition": [text], "definitions": [[text], (text,), []], "instead_of": [text.meaning_hash],
         "signature": [b"", b"\x01"], "checked_against": [(), [text.meaning_hash]], "checks": [(), ["fits"]],
-        "replicas": [3], "state": ["active"], "grace": [None, "1m", timedelta(0)], "percent": [100, 50], "max_failed": [None, None, 5, 0.25], "min_runs": [None, None, 3],
+        "replicas": [3], "state": ["active"], "grace": [None, "1m", timedelta(0)], "percent": [100, 50],
+        "max_failed": [None, None, 5, 0.25], "min_runs": [None, None, 3],
         "node": [1, 9, "none"], "scopes": ["all", ["read", "act"]],
         "expires": ["1h", timedelta(days=1)], "digest": ["ab" * 32], "serial": ["0a"], "note": ["", "é"],
         "reason": ["", "é\n"], "by": ["", "ann"], "count.by": [(), ("status",), ("workflow,version",), ("step",)],

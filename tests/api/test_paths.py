@@ -17,8 +17,8 @@ from raftoral.client.clients import Client, changes, follow_json
 from raftoral.codec import unpack
 from raftoral.replay.effects import Queue
 from tests.api.fakes import QUEUE, SCHEDULE, FakeNode
-from tests.api.test_http import asker, problem
-from tests.api.test_server import with_client
+from tests.api.requests import asker, problem
+from tests.api.servers import with_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,7 +7,6 @@ import re
 import shutil
 import socket
 import subprocess
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
@@ -22,6 +21,7 @@ from raftoral.errors import LimitExceeded, Unavailable
 from raftoral.security import certificates
 from raftoral.security.tls import client_context
 from tests.bench.processes import free_port
+from tests.waiting import until
 
 NGINX = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}{os.pathsep}/usr/sbin")
 PAGE = Path(__file__).parents[2] / "docs" / "proxy.md"
@@ -41,13 +41,6 @@ pytestmark = [
     pytest.mark.skipif(NGINX is None, reason="nginx is not installed: apt install nginx-light"),
     pytest.mark.processes,
 ]
-
-
-def until(condition):
-    """Return the first true result; the test's timeout ends the wait."""
-    while not (found := condition()):
-        time.sleep(0.02)
-    return found
 
 
 @contextmanager

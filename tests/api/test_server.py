@@ -6,7 +6,6 @@ import asyncio
 import os
 import socket
 import time
-from typing import TYPE_CHECKING, TypeVar
 
 import pytest
 
@@ -17,22 +16,7 @@ from raftoral.client.failures import error_of
 from raftoral.runtime.history.rhx import read_rhx, write_rhx
 from raftoral.transport.ports import holder_of
 from tests.api.fakes import FakeNode
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-T = TypeVar("T")
-
-
-def with_client(node: FakeNode, use: Callable[[Client], T]) -> T:
-    """Serve ``node`` on a free port and use a client of it in another thread."""
-
-    async def served() -> T:
-        async with serve(node, port=0, trust="user") as url:
-            with Client(url, patience=0.5) as client:
-                return await asyncio.to_thread(use, client)
-
-    return asyncio.run(served())
+from tests.api.servers import with_client
 
 
 def test_client_sees_what_the_node_said() -> None:

@@ -1,7 +1,7 @@
 """`make bench RIVALS=1`: the same ten steps on Raftoral, Restate and DBOS; writes the table of docs/comparison.md.
 
-Needs npm, ``unshare``, ``ip`` and the programs of a PostgreSQL server. All systems listen on loopback only, sync to the disk of
-``TMPDIR``, and send no telemetry.
+Needs npm, ``unshare``, ``ip`` and the programs of a PostgreSQL server. All systems listen on loopback only, sync to
+the disk of ``TMPDIR``, and send no telemetry.
 """
 
 from __future__ import annotations
@@ -97,7 +97,8 @@ def table(seen: dict[tuple[str, int], list[Any]], seconds: float) -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     machine = f"{len(os.sched_getaffinity(0))} cores" + (f" ({model[1]})" if model else "")
     return "\n".join(lines) + (
-        f"\n\nRaftoral does {one:.1f} times the steps a second of Restate on one node, and {three:.1f} times on three.\n"
+        f"\n\nRaftoral does {one:.1f} times the steps a second of Restate on one node, "
+        f"and {three:.1f} times on three.\n"
         f"Medians of {len(rounds)} rounds of {seconds:g} s, in turn, on {machine}.\n"
     )
 

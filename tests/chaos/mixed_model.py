@@ -64,9 +64,9 @@ class RunState(NamedTuple):
 def mixed_model() -> Model:
     """Return the model of one run.
 
-    ``("start",)`` and ``("shown",)`` (see `parted`) are answered with a `Standing`, ``("look",)`` too or `ABSENT`; ``("signal", id)`` and
-    ``("pause" | "resume" | "cancel", id)`` with `DONE` or `ENDED`; ``("add", id, amount)`` with the
-    sum so far or `ENDED`; ``("read",)`` with `Seen`, or `ABSENT`.
+    ``("start",)`` and ``("shown",)`` (see `parted`) are answered with a `Standing`, ``("look",)`` too or `ABSENT`;
+    ``("signal", id)`` and ``("pause" | "resume" | "cancel", id)`` with `DONE` or `ENDED`; ``("add", id, amount)``
+    with the sum so far or `ENDED`; ``("read",)`` with `Seen`, or `ABSENT`.
     """
     return Model(RunState(), _step)
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftoral.cli import main
 from raftoral.client.clients import Client
-from tests.cli.test_processes import free_address, started
+from tests.cli.processes import free_address, started
 
 if TYPE_CHECKING:
     from pathlib import Path

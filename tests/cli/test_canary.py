@@ -17,7 +17,8 @@ from raftoral.machines import commands
 from raftoral.registry import canary, catalog
 from raftoral.registry.definition import Definition
 from tests.bench.processes import Cluster
-from tests.machines.test_versions import Versions
+from tests.machines.versions import Versions
+from tests.waiting import until
 
 PRICE = """
 error Broken
@@ -40,15 +41,6 @@ def ended(node, names, number, bad=False):
     """Return the versions of some runs that have ended."""
     runs = [node.start("price", bad, id=next(names)) for _ in range(number)]
     return {node.wait(run.id).version for run in runs}
-
-
-def until(condition):
-    """Return the first true result."""
-    deadline = time.monotonic() + 40
-    while not (found := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    return found
 
 
 @pytest.fixture

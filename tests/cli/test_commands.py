@@ -16,14 +16,14 @@ import pytest
 import typer
 
 from raftoral import errors
-from raftoral.api.server import listener, serve
+from raftoral.api.server import listener
 from raftoral.cli import main, root
 from raftoral.runtime.history.rhx import read_rhx
 from raftoral.runtime.views import GroupView, NodeView, WarningView
-from tests.api.fakes import FakeNode
+from tests.bench.processes import free_port
+from tests.cli.commands import Served, raftoral
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from pathlib import Path
 
     from raftoral.runtime.views import ClusterView
@@ -90,61 +90,6 @@ COMMANDS = [
     "certs init",
     "certs issue",
 ]
-
-
-class Served:
-    """A fake node behind a real socket, on a loop in a thread of its own."""
-
-    def __init__(self) -> None:
-        self.node = FakeNode()
-        self.url = ""
-        self._up = threading.Event()
-        self._loop = asyncio.new_event_loop()
-        self._end = asyncio.Event()
-        self._thread = threading.Thread(target=self._loop.run_until_complete, args=(self._run(),))
-
-    async def _run(self) -> None:
-        async with serve(self.node, port=0, trust="user") as self.url:
-            self._up.set()
-            await self._end.wait()
-
-    def __enter__(self) -> Served:
-        self._thread.start()
-        assert self._up.wait(10)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._loop.call_soon_threadsafe(self._end.set)
-        self._thread.join(10)
-        self._loop.close()
-
-
-@pytest.fixture
-def served(monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
-    """A node that every command finds through RAFTORAL_NODE."""
-    with Served() as served:
-        monkeypatch.setenv("RAFTORAL_NODE", served.url)
-        yield served
-
-
-def raftoral(*args: str, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
-    """Run the command line as its own process, in a pipe."""
-    return subprocess.run(
-        [sys.executable, "-m", "raftoral", *args],
-        input=stdin,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        env={**os.environ, **env},
-        check=False,
-    )
-
-
-def free_port() -> int:
-    """Return a port that nobody listens on."""
-    with listener("127.0.0.1", 0) as sock:
-        port: int = sock.getsockname()[1]
-    return port
 
 
 # ------------------------------------------------------------------ help and usage

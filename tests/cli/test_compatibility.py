@@ -22,8 +22,8 @@ from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 from raftoral.runtime.views import HistoryView
 from raftoral.testing import World
 from raftoral.testing.histories import begin_of
+from tests.lang.pair_runs import compiled, history, mocks
 from tests.lang.pairs import Pair
-from tests.lang.test_pairs import compiled, history, mocks
 
 if TYPE_CHECKING:
     from raftoral.registry.definition import Definition

@@ -12,7 +12,7 @@ from raftoral import errors
 from raftoral.cli import main, render
 from raftoral.replay.effects import Queue
 from tests.api.fakes import FakeNode
-from tests.cli.test_commands import Served, raftoral, served
+from tests.cli.commands import Served, raftoral, served
 
 __all__ = ["served"]
 

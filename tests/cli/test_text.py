@@ -18,7 +18,7 @@ from raftoral.convert import from_json
 from raftoral.runtime.execution import attempts
 from raftoral.security.certificates import inspect
 from raftoral.security.tls import TlsFiles, client_context, https_context
-from tests.cli.test_commands import raftoral
+from tests.cli.commands import raftoral
 
 FORMS = [
     ("utf-8", "", "\r"),

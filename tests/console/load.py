@@ -1,6 +1,7 @@
 """Many runs, and what ten people in the console do to the time of a commit.
 
-The people are a process of their own that asks what a browser asks. Ten real browsers would take the cores of the nodes.
+The people are a process of their own that asks what a browser asks. Ten real browsers would take the cores of the
+nodes.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from statistics import median, quantiles
 from urllib.parse import urlsplit
 
 from raftoral import Client
-from tests.console.shop import until
+from tests.waiting import until
 
 ROUNDS = 5
 ROUND_S = 12.0
@@ -80,7 +81,8 @@ def compare(url: str, token: str) -> None:
             [quantiles(each, n=100)[at] for each in side] for side in zip(*rounds, strict=True)
         )
         print(
-            f"commit {name}: {median(alone):.1f} ms alone ({min(alone):.1f} to {max(alone):.1f}), {median(used):.1f} ms "
+            f"commit {name}: {median(alone):.1f} ms alone ({min(alone):.1f} to {max(alone):.1f}), "
+            f"{median(used):.1f} ms "
             f"with ten people ({min(used):.1f} to {max(used):.1f}), ratio {median(used) / median(alone):.2f}"
         )
 

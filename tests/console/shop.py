@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftoral import Compute, Flow, Money, Registry, WorkflowFailed, activity, workflow
 from raftoral.registry.apps import load_file
+from tests.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from raftoral import Client
 
 WORKFLOWS = Path(__file__).parents[2] / "workflows"
@@ -78,15 +76,6 @@ registry = Registry(
     workflows=[sample.order, buggy],
     activities=[sample.reserve, sample.release, sample.dispatch, charge, echo],
 )
-
-
-def until(holds: Callable[[], Any], seconds: float = 30) -> Any:
-    """Return the first answer that is true."""
-    end = time.monotonic() + seconds
-    while not (found := holds()):
-        assert time.monotonic() < end, "it never held"
-        time.sleep(0.05)
-    return found
 
 
 def order(

@@ -25,7 +25,8 @@ from raftoral.runtime.explanations import headline
 from raftoral.runtime.views import AttentionView
 from tests.bench.processes import Cluster, Member
 from tests.console import shop
-from tests.console.shop import FAILED, HOSTILE, until
+from tests.console.shop import FAILED, HOSTILE
+from tests.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

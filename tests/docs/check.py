@@ -1,8 +1,9 @@
 """Runs the code blocks of README and `docs/`: ``python -m tests.docs.check [PAGE...]``.
 
-A page is one session of bash in a new folder. Its Python blocks are one program, and a block with a ``title`` is saved
-as that file. A command must succeed and print the lines that stand under it, where ``...`` is anything. Blocks of ``text``
-are output, not code. Comments before a block say ``before: COMMAND``, ``run by TEST`` or ``not run: WHY``.
+A page is one session of bash in a new folder. Its Python blocks are one program, and a block with a ``title`` is
+saved as that file. A command must succeed and print the lines that stand under it, where ``...`` is anything.
+Blocks of ``text`` are output, not code. Comments before a block say ``before: COMMAND``, ``run by TEST`` or ``not
+run: WHY``.
 """
 
 from __future__ import annotations
@@ -153,7 +154,8 @@ def main() -> int:
             [sys.executable, "-m", "pytest", "-q", *sorted({*tests})], cwd=ROOT
         )
     print(
-        f"{count['ran']} blocks ran here and {len(tests)} in tests, {count['left']} say why not, {count['failed']} failures"
+        f"{count['ran']} blocks ran here and {len(tests)} in tests, "
+        f"{count['left']} say why not, {count['failed']} failures"
     )
     return int(count["failed"] > 0)
 

@@ -1,4 +1,4 @@
-"""Builds the site: the documents in the folders that they have here, so that links work in both, and a reference from the code."""
+"""Builds the site: the documents in their own folders, so that links work in both, and a generated reference."""
 
 from __future__ import annotations
 
@@ -91,7 +91,10 @@ def _type(hint: Any) -> str:
 def http_api() -> Iterator[str]:
     """Yield the paragraphs about every endpoint."""
     yield "# HTTP API"
-    yield "Send JSON, with `Authorization: Bearer TOKEN`. A node's `/openapi.json` also has the schemas of your workflows."
+    yield (
+        "Send JSON, with `Authorization: Bearer TOKEN`. "
+        "A node's `/openapi.json` also has the schemas of your workflows."
+    )
     for each in ENDPOINTS:
         facts = [f"- Scopes: {each.scopes or 'none'}"]
         facts += [f"- Query: {', '.join(f'`{name}`' for name, _ in each.query)}"] * bool(each.query)

@@ -27,7 +27,7 @@ from raftoral import (
 )
 from raftoral.security.keys import create_ring
 from raftoral.testing import run
-from tests.frameworks.postgres import until
+from tests.waiting import until
 
 calls = defaultdict(int)
 behaviours = {}

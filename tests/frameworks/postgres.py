@@ -4,10 +4,8 @@ import os
 import pwd
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
-import time
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -15,20 +13,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-
-def free_port():
-    """Return a loopback port that is free now."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return probe.getsockname()[1]
-
-
-def until(condition, seconds=60):
-    """Return the first true value of `condition()`."""
-    deadline = time.monotonic() + seconds
-    while not (value := condition()):
-        assert time.monotonic() < deadline, f"{condition} never became true"
-        time.sleep(0.02)
-    return value
+from tests.bench.processes import free_port
+from tests.waiting import until
 
 
 class Postgres:

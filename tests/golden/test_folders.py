@@ -37,7 +37,8 @@ def differences(recorded, now, where=""):
 def check_same(release, recorded, now) -> None:
     """Fail with a line for each of the `differences`.
 
-    The migration of the unnumbered format gives events other tags and may append fields. All other events keep their bytes.
+    The migration of the unnumbered format gives events other tags and may append fields. All other events keep
+    their bytes.
     """
     if not read(release, "layouts.json"):
         for run_id, history in recorded["histories"].items():

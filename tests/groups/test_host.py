@@ -46,7 +46,8 @@ from raftoral.storage.records import HARD, LOG, group_prefix
 from raftoral.transport.base import Local
 from raftoral.transport.frame import Frame, Kind, frame_of
 from raftoral.transport.tcp import TcpTransport
-from tests.groups.toy import G1, G2, QUICK, WALL, Node, Toy, ToyCluster, run, until
+from tests.groups.toy import G1, G2, QUICK, WALL, Node, Toy, ToyCluster, run
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -121,7 +122,7 @@ def test_any_member_proposes() -> None:
             kind, _index, at, count = await node.host.propose(G1, b"c%d" % number, 5)
             assert (kind, count) == ("ok", number)
             assert at >= WALL
-        await until(lambda: all(len(node.events) == 3 for node in cluster.nodes.values()))
+        await until_async(lambda: all(len(node.events) == 3 for node in cluster.nodes.values()))
         for node in cluster.nodes.values():
             assert node.commands() == [b"c1", b"c2", b"c3"]
             assert [event.command for event in node.events] == node.commands()
@@ -193,7 +194,7 @@ def test_many_at_once_share_syncs() -> None:
         )
         assert len({answer[1] for answer in answers}) == 1_000
         assert leader.flushes.count(True) - before < 20
-        await until(lambda: all(len(n.commands()) == 1_000 for n in cluster.nodes.values()))
+        await until_async(lambda: all(len(n.commands()) == 1_000 for n in cluster.nodes.values()))
         assert leader.commands() == one.commands()
 
     run(test)
@@ -205,9 +206,9 @@ def test_two_groups_share_one_sync() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three(G1, G2)
         leader.host.transfer_leadership(G1, leader.id)
-        await until(lambda: leader.host.groups[G2].leader != 0)
+        await until_async(lambda: leader.host.groups[G2].leader != 0)
         leader.host.transfer_leadership(G2, leader.id)
-        await until(lambda: leader.host.groups[G2].is_active_leader)
+        await until_async(lambda: leader.host.groups[G2].is_active_leader)
         await asyncio.sleep(0.02)
         for node in (leader, one, two):
             node.flushes.clear()
@@ -242,12 +243,12 @@ def test_a_cut_off_leader_does_not_know() -> None:
         cluster.network.cut(leader.id, two.id)
         with pytest.raises(ProposalUnknown):
             await leader.host.propose(G1, b"lost", 0.02)
-        await until(
+        await until_async(
             lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
         )
         await one.host.propose(G1, b"kept", 5)
         cluster.network.heal()
-        await until(lambda: leader.commands() == [b"kept"])
+        await until_async(lambda: leader.commands() == [b"kept"])
 
     run(test)
 
@@ -261,8 +262,8 @@ def test_an_entry_replaced_by_another_leader_is_dropped() -> None:
         cluster.network.cut(leader.id, one.id)
         cluster.network.cut(leader.id, two.id)
         outcome = leader.host._submit(G1, EntryKind.NORMAL, b"lost", leader.clock.monotonic() + 9)
-        await until(lambda: len(group.waiters) == 1)
-        await until(
+        await until_async(lambda: len(group.waiters) == 1)
+        await until_async(
             lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
         )
         await one.host.propose(G1, b"kept", 5)
@@ -285,9 +286,9 @@ def test_entries_above_the_new_leaders_log_are_dropped_at_once() -> None:
         cluster.network.cut(leader.id, two.id)
         until_then = leader.clock.monotonic() + 60
         lost = [leader.host._submit(G1, EntryKind.NORMAL, b"lost", until_then) for _ in range(20)]
-        await until(lambda: len(group.waiters) == 20)
+        await until_async(lambda: len(group.waiters) == 20)
         term = group.raw.term
-        await until(
+        await until_async(
             lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
         )
         cluster.network.heal()
@@ -330,7 +331,7 @@ def test_a_lost_answer_is_unknown_at_once() -> None:
         cluster.network.loses = lambda _sender, _to, frame: frame.kind is Kind.PROPOSED
         started = one.clock.monotonic()
         call = asyncio.ensure_future(one.host.propose(G1, b"c", 60))
-        await until(lambda: leader.commands() == [b"c"])
+        await until_async(lambda: leader.commands() == [b"c"])
         cluster.network.cut(leader.id, one.id)
         with pytest.raises(ProposalUnknown, match="lost before it responded"):
             await call
@@ -367,7 +368,7 @@ def test_too_large_commands_are_refused() -> None:
         with pytest.raises(LimitExceeded):
             await one.host.propose(G1, b"x" * (512 * 1024 + 1), 1)
         await one.host.propose(G1, b"x" * 512 * 1024, 5)
-        await until(lambda: all(len(n.commands()) == 1 for n in cluster.nodes.values()))
+        await until_async(lambda: all(len(n.commands()) == 1 for n in cluster.nodes.values()))
 
     run(test)
 
@@ -407,7 +408,7 @@ def test_a_restarted_node_goes_on_from_its_disk() -> None:
         await two.host.propose(G1, b"meanwhile", 5)
         one.start()
         one.add(G1)
-        await until(lambda: one.commands() == leader.commands())
+        await until_async(lambda: one.commands() == leader.commands())
         assert len(one.commands()) == 21
         assert one.snapshots == []
 
@@ -444,7 +445,7 @@ def test_a_busy_group_keeps_little_of_its_log_in_memory() -> None:
         commands = [b"%d" % number + bytes(4_000) for number in range(200)]
         before = held()
         await asyncio.gather(*(leader.host.propose(G1, each, 5) for each in commands))
-        await until(lambda: all(len(node.commands()) == 200 for node in others))
+        await until_async(lambda: all(len(node.commands()) == 200 for node in others))
         assert 0 < held() - before < 3 * 100_000
 
     run(test)
@@ -457,7 +458,7 @@ def test_a_log_of_large_commands_holds_fewer() -> None:
         leader, *_ = await cluster.three()
         for _ in range(60):
             await leader.host.propose(G1, bytes(10_000), 5)
-        await until(lambda: leader.host.view(G1).first > 30)
+        await until_async(lambda: leader.host.view(G1).first > 30)
 
     run(test, dataclasses.replace(QUICK, log_bytes_max=100_000))
 
@@ -473,19 +474,19 @@ def test_a_node_far_behind_gets_a_snapshot() -> None:
         await one.kill()
         for n in range(60):
             await leader.host.propose(G1, b"%d" % n + b"x" * 20_000, 5)
-        await until(lambda: leader.host.view(G1).first > 30)
+        await until_async(lambda: leader.host.view(G1).first > 30)
         one.start()
         one.add(G1)
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert len(one.snapshots) == 1
         # Killed before its leader knows of it, it would rightly get another.
-        await until(lambda: leader.host.view(G1).match[one.id] >= one.snapshots[0][1])
+        await until_async(lambda: leader.host.view(G1).match[one.id] >= one.snapshots[0][1])
         await one.kill()
         one.start()
         one.add(G1)
         assert one.commands()[:50] == leader.commands()[:50]
         await two.host.propose(G1, b"after", 5)
-        await until(lambda: one.commands() == leader.commands())
+        await until_async(lambda: one.commands() == leader.commands())
         assert len(one.snapshots) == 1
 
     run(test, COMPACTING)
@@ -499,7 +500,7 @@ def test_a_snapshot_whose_chunk_is_lost_is_sent_again() -> None:
         await one.kill()
         for n in range(60):
             await leader.host.propose(G1, b"%d" % n + b"x" * 20_000, 5)
-        await until(lambda: leader.host.view(G1).first > 30)
+        await until_async(lambda: leader.host.view(G1).first > 30)
         lost: list[int] = []
 
         def loses(_sender: NodeId, to: NodeId, frame: Frame) -> bool:
@@ -511,7 +512,7 @@ def test_a_snapshot_whose_chunk_is_lost_is_sent_again() -> None:
         cluster.network.loses = loses
         one.start()
         one.add(G1)
-        await until(lambda: one.commands() == leader.commands())
+        await until_async(lambda: one.commands() == leader.commands())
         assert lost == [one.id, one.id]
 
     run(test, COMPACTING)
@@ -528,9 +529,9 @@ def test_a_new_member_gets_a_snapshot() -> None:
         for operation in (ConfOp.ADD_LEARNER, ConfOp.ADD_VOTER):
             change = ConfChange(((operation, newcomer.id),))
             assert await one.host.propose_conf_change(G1, change, 5) == ["ok"]
-        await until(lambda: newcomer.commands() == [b"before"])
-        await until(lambda: newcomer.host.view(G1).conf.voters == (1, 2, 3, 4))
-        await until(lambda: bool(newcomer.snapshots))
+        await until_async(lambda: newcomer.commands() == [b"before"])
+        await until_async(lambda: newcomer.host.view(G1).conf.voters == (1, 2, 3, 4))
+        await until_async(lambda: bool(newcomer.snapshots))
         assert len(newcomer.snapshots) == 1
         assert (await newcomer.host.propose(G1, b"own", 5))[3] == 2
         await newcomer.kill()
@@ -661,7 +662,7 @@ def test_a_panic_in_a_drain_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> N
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
         group = node.add(G1, voters=(1,))
-        await until(lambda: group.is_active_leader)
+        await until_async(lambda: group.is_active_leader)
 
         def breaks(_entries: object) -> None:
             raise Panicked("out of bounds")
@@ -686,7 +687,7 @@ def test_an_error_in_a_tick_stops_the_node(place: str, error: type[BaseException
         node = cluster.node(1)
         group = node.add(G1)
         setattr(group, place, fails)
-        await until(lambda: node.failures != [])
+        await until_async(lambda: node.failures != [])
         assert [type(failure) for failure in node.failures] == [error]
         with pytest.raises(NodeStopped):
             await node.host.propose(G1, b"c", 5)
@@ -712,7 +713,7 @@ def test_a_slow_disk_does_not_lead() -> None:
         leader, one, two = await cluster.three()
         slow_down(leader)
         await one.host.propose(G1, b"c", 5)
-        await until(
+        await until_async(
             lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
         )
         assert leader.host.slow_syncs > 0
@@ -803,7 +804,7 @@ def test_leadership_is_told_once_everything_is_applied() -> None:
         one.host.on_leadership = told
         await asyncio.gather(*(leader.host.propose(G1, b"%d" % n, 5) for n in range(50)))
         leader.host.transfer_leadership(G1, one.id)
-        await until(lambda: seen == [50])
+        await until_async(lambda: seen == [50])
         assert leader.leadership == [(G1, True), (G1, False)]
         view = one.host.view(G1)
         assert (view.is_leader, view.leader, set(view.match)) == (True, one.id, {1, 2, 3})
@@ -821,7 +822,7 @@ def test_stamps_never_go_back() -> None:
         stamps = []
         for target in (one, two, leader, one):
             target.host.transfer_leadership(G1, target.id)
-            await until(lambda: target.host.groups[G1].is_active_leader)  # noqa: B023  # awaited at once
+            await until_async(lambda: target.host.groups[G1].is_active_leader)  # noqa: B023  # awaited at once
             for node in (leader, one, two):
                 stamps.append((await node.host.propose(G1, b"c", 5))[2])
             assert abs(target.host.stamp_now(G1) - stamps[-1]) < 1_000
@@ -837,7 +838,7 @@ def test_a_node_with_a_wrong_clock_does_not_lead() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
         leader.clock.ahead_ms = 60_000
-        await until(
+        await until_async(
             lambda: one.host.groups[G1].is_active_leader or two.host.groups[G1].is_active_leader
         )
         assert leader.host.clock_is_off
@@ -845,7 +846,7 @@ def test_a_node_with_a_wrong_clock_does_not_lead() -> None:
         assert not one.host.clock_is_off
         assert abs(one.host.clock_offsets()[leader.id] - 60_000) < 1_000
         leader.clock.ahead_ms = 0
-        await until(lambda: leader.host.groups[G1].raw.may_lead)
+        await until_async(lambda: leader.host.groups[G1].raw.may_lead)
 
     run(test, dataclasses.replace(QUICK, slow_disk_tenure_ms=0))
 
@@ -856,13 +857,13 @@ def test_leadership_is_never_handed_to_a_wrong_clock() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three()
         one.clock.ahead_ms = -60_000
-        await until(lambda: not leader.host.can_lead(one.id))
+        await until_async(lambda: not leader.host.can_lead(one.id))
         for node in (leader, two):
             node.host.transfer_leadership(G1, one.id)
             assert leader.host.groups[G1].raw.status().transferee == 0
         assert (await two.host.propose(G1, b"c", 0.01))[0] == "ok"
         assert leader.host.step_aside(G1)
-        await until(lambda: two.host.groups[G1].is_active_leader)
+        await until_async(lambda: two.host.groups[G1].is_active_leader)
 
     run(test)
 
@@ -876,7 +877,7 @@ def test_a_group_is_led_also_where_all_its_clocks_are_wrong() -> None:
             cluster.node(number)
         for node in (leader, one, two):
             node.clock.ahead_ms = 60_000
-        await until(lambda: all(node.host.clock_is_off for node in (leader, one, two)))
+        await until_async(lambda: all(node.host.clock_is_off for node in (leader, one, two)))
         await asyncio.sleep(1)
         assert leader.leadership == [(G1, True)]
         await leader.kill()
@@ -911,7 +912,7 @@ def test_silent_peers_are_hung_up_on() -> None:
         assert leader.host.heard(one.id) < 1
         assert leader.host.heard(NodeId(9)) == float("inf")
         cluster.network.loses = lambda sender, _to, _frame: sender == one.id
-        await until(lambda: one.id not in leader.transport.connected())
+        await until_async(lambda: one.id not in leader.transport.connected())
         cluster.network.loses = lambda _sender, _to, _frame: False
         cluster.network.heal()
         assert (await one.host.propose(G1, b"c", 5))[0] == "ok"
@@ -926,7 +927,7 @@ def test_messages_for_groups_elsewhere_are_counted() -> None:
         await cluster.three()
         for number in (1, 2):
             cluster.nodes[number].add(G2)
-        await until(lambda: cluster.nodes[3].host.router.unknown_groups[G2] > 0)
+        await until_async(lambda: cluster.nodes[3].host.router.unknown_groups[G2] > 0)
 
     run(test)
 
@@ -956,7 +957,7 @@ def test_hostile_frames_are_the_peers_fault(frame: Frame) -> None:
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
         node.add(G1, voters=(1,))
-        await until(lambda: node.host.groups[G1].is_active_leader)
+        await until_async(lambda: node.host.groups[G1].is_active_leader)
         with pytest.raises(PeerError):
             node.host.deliver(NodeId(2), frame)
         assert (await node.host.propose(G1, b"c", 5))[0] == "ok"
@@ -1043,7 +1044,7 @@ def test_three_hosts_over_sockets() -> None:
             host.start()
             transport.set_peers(peers)
             hosts.append(host)
-        await until(lambda: all(host.groups[G1].leader for host in hosts))
+        await until_async(lambda: all(host.groups[G1].leader for host in hosts))
         answers = await asyncio.gather(
             *(host.propose(G1, b"%d" % n, 10) for n in range(100) for host in hosts)
         )
@@ -1061,7 +1062,9 @@ def test_a_node_whose_entries_the_cluster_has_lost_stops() -> None:
     async def test(cluster: ToyCluster) -> None:
         keeper, absent, reset = await cluster.three()
         await keeper.host.propose(G1, b"old", 5)
-        await until(lambda: all(node.commands() == [b"old"] for node in cluster.nodes.values()))
+        await until_async(
+            lambda: all(node.commands() == [b"old"] for node in cluster.nodes.values())
+        )
         await absent.kill()
         copy = reset.disk.pairs.items()
         for number in range(5):
@@ -1077,7 +1080,7 @@ def test_a_node_whose_entries_the_cluster_has_lost_stops() -> None:
         await absent.host.propose(G1, b"new", 5)
         keeper.start()
         keeper.add(G1)
-        await until(lambda: bool(keeper.failures))
+        await until_async(lambda: bool(keeper.failures))
         assert isinstance(keeper.failures[0], CorruptionError)
         assert "has lost entries that it had acknowledged" in str(keeper.failures[0])
 
@@ -1134,9 +1137,9 @@ def test_idle_nodes_send_one_frame_of_raft_a_beat() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, _ = await cluster.three(G1, G2)
         leader.host.transfer_leadership(G1, leader.id)
-        await until(lambda: leader.host.groups[G2].leader != 0)
+        await until_async(lambda: leader.host.groups[G2].leader != 0)
         one.host.transfer_leadership(G2, one.id)
-        await until(lambda: one.host.groups[G2].is_active_leader)
+        await until_async(lambda: one.host.groups[G2].is_active_leader)
         await asyncio.sleep(0.1)
         sent: Counter[tuple[Kind, NodeId, NodeId]] = Counter()
 
@@ -1161,7 +1164,7 @@ def test_nodes_that_share_no_group_beat_seldom_and_are_known_to_live() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, _ = await cluster.three()
         outside = cluster.node(4)
-        await until(lambda: outside.id in leader.transport.connected())
+        await until_async(lambda: outside.id in leader.transport.connected())
         beats: Counter[NodeId] = Counter()
         silent = 0.0
 

@@ -13,7 +13,8 @@ from raftoral.errors import NoMajority, NotLeader, ProposalUnknown, Unavailable
 from raftoral.ids import GroupId, Index, NodeId
 from raftoral.raft.messages import ConfChange, ConfOp
 from raftoral.transport.frame import Frame, Kind
-from tests.groups.toy import G1, QUICK, Node, Toy, ToyCluster, Wrote, run, until
+from tests.groups.toy import G1, QUICK, Node, Toy, ToyCluster, Wrote, run
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -62,7 +63,9 @@ def test_crashes_of_all_around_compactions_lose_no_answer(seed: int) -> None:
             await asyncio.gather(*calls)
         leader, *_ = await cluster.roles()
         await leader.host.propose(G1, b"last", 5)
-        await until(lambda: all(n.commands()[-1:] == [b"last"] for n in cluster.nodes.values()))
+        await until_async(
+            lambda: all(n.commands()[-1:] == [b"last"] for n in cluster.nodes.values())
+        )
         commands = leader.commands()
         assert len(answered) > 20
         assert set(answered) <= set(commands)
@@ -79,7 +82,7 @@ def test_a_whole_cluster_restarts_from_compacted_logs() -> None:
         leader, *_ = await cluster.three()
         for number in range(70):
             await leader.host.propose(G1, b"%d" % number, 5)
-        await until(lambda: all(n.host.view(G1).first > 20 for n in cluster.nodes.values()))
+        await until_async(lambda: all(n.host.view(G1).first > 20 for n in cluster.nodes.values()))
         await crash_and_restart(cluster, Random(0))
         leader, *_ = await cluster.roles()
         assert (await leader.host.propose(G1, b"more", 5))[3] == 71
@@ -123,7 +126,7 @@ def test_two_of_five_do_not_go_back_to_being_two_of_three() -> None:
         changes = ((ConfOp.ADD_VOTER, NodeId(4)), (ConfOp.ADD_VOTER, NodeId(5)))
         assert await leader.host.propose_conf_change(G1, ConfChange(changes), 5) == ["ok"]
         everyone = (1, 2, 3, 4, 5)
-        await until(
+        await until_async(
             lambda: all(
                 (view := node.host.view(G1)).conf.voters == everyone
                 and not view.conf.voters_outgoing
@@ -141,7 +144,7 @@ def test_two_of_five_do_not_go_back_to_being_two_of_three() -> None:
         for node in (one, two):
             with pytest.raises((NotLeader, NoMajority)):
                 await node.host.propose(G1, b"of two", 0.2)
-        await until(
+        await until_async(
             lambda: any(
                 cluster.nodes[n].host.groups[G1].is_active_leader for n in (leader.id, 4, 5)
             )
@@ -150,7 +153,9 @@ def test_two_of_five_do_not_go_back_to_being_two_of_three() -> None:
         assert not one.host.view(G1).leader
         assert len({*one.host.view(G1).conf.voters} - {1, 2, 3}) == 2
         cluster.network.heal()
-        await until(lambda: all(n.commands() == [b"of three"] for n in cluster.nodes.values()))
+        await until_async(
+            lambda: all(n.commands() == [b"of three"] for n in cluster.nodes.values())
+        )
 
     run(test)
 
@@ -181,8 +186,10 @@ def test_those_who_were_removed_do_not_go_back_to_being_a_majority() -> None:
         swap += [(ConfOp.REMOVE, gone.id) for gone in (one, two)]
         assert await leader.host.propose_conf_change(G1, ConfChange(tuple(swap)), 5) == ["ok"]
         now = tuple(sorted((leader.id, NodeId(4), NodeId(5))))
-        await until(lambda: all(n.host.view(G1).conf.voters == now for n in cluster.nodes.values()))
-        await until(lambda: not any(n.host.view(G1).conf.voters_outgoing for n in (one, two)))
+        await until_async(
+            lambda: all(n.host.view(G1).conf.voters == now for n in cluster.nodes.values())
+        )
+        await until_async(lambda: not any(n.host.view(G1).conf.voters_outgoing for n in (one, two)))
         last = one.host.view(G1).last
         for node in (one, two):
             await node.kill()
@@ -219,7 +226,7 @@ def test_a_member_without_a_log_elects_nobody() -> None:
         assert not two.host.view(G1).leader
         leader.start()
         leader.add(G1)
-        await until(lambda: one.commands() == two.commands() == [b"kept"])
+        await until_async(lambda: one.commands() == two.commands() == [b"kept"])
 
     run(test)
 
@@ -230,11 +237,11 @@ def test_a_snapshot_that_arrives_damaged_is_not_acknowledged() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, _two = await cluster.three()
         await leader.host.propose(G1, b"early", 5)
-        await until(lambda: one.commands() == [b"early"])
+        await until_async(lambda: one.commands() == [b"early"])
         await one.kill()
         for number in range(60):
             await leader.host.propose(G1, b"%d" % number + b"x" * 20_000, 5)
-        await until(lambda: leader.host.view(G1).first > 30)
+        await until_async(lambda: leader.host.view(G1).first > 30)
         damaged: list[int] = []
 
         def damages(_sender: NodeId, to: NodeId, frame: Frame) -> bool:
@@ -250,7 +257,7 @@ def test_a_snapshot_that_arrives_damaged_is_not_acknowledged() -> None:
         cluster.network.loses = damages
         one.start()
         one.add(G1)
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert damaged == [one.id, one.id]
         assert len(one.snapshots) == 1
 
@@ -266,7 +273,7 @@ def test_a_large_snapshot_keeps_nobody_waiting() -> None:
         block = b"x" * 500_000
         for number in range(80):
             await leader.host.propose(G1, b"%03d" % number + block, 10)
-        await until(lambda: leader.host.view(G1).first > 50)
+        await until_async(lambda: leader.host.view(G1).first > 50)
         term = leader.host.view(G1).term
         newcomer = cluster.node(4)
         newcomer.host.add_group(G1, Toy())
@@ -277,7 +284,7 @@ def test_a_large_snapshot_keeps_nobody_waiting() -> None:
             await asyncio.sleep(0.001)
             meanwhile += 1
         assert meanwhile > 5
-        await until(lambda: len(newcomer.commands()) == len(leader.commands()))
+        await until_async(lambda: len(newcomer.commands()) == len(leader.commands()))
         assert newcomer.commands()[:80] == leader.commands()[:80]
         assert leader.host.view(G1).term == term
 
@@ -309,11 +316,11 @@ def test_who_waits_for_an_entry_that_a_snapshot_jumps_over_learns_so() -> None:
         leader, one, _two = await cluster.three()
         cluster.network.loses = lambda _sender, to, frame: to == one.id and frame.kind is Kind.RAFT
         call = asyncio.ensure_future(one.host.propose(G1, b"mine", 60))
-        await until(lambda: b"mine" in leader.commands())
-        await until(lambda: one.host.view(G1).waiting == 1)
+        await until_async(lambda: b"mine" in leader.commands())
+        await until_async(lambda: one.host.view(G1).waiting == 1)
         for number in range(60):
             await leader.host.propose(G1, b"%d" % number + b"x" * 20_000, 5)
-        await until(lambda: leader.host.view(G1).first > 30)
+        await until_async(lambda: leader.host.view(G1).first > 30)
         assert not call.done()
         cluster.network.loses = lambda _sender, _to, _frame: False
         with pytest.raises(ProposalUnknown, match="replaced by a snapshot"):
@@ -339,7 +346,9 @@ def test_callers_that_give_up_do_not_disturb_what_they_proposed() -> None:
         answers = await asyncio.gather(*calls, return_exceptions=True)
         assert all(isinstance(answer, list) for answer in answers[1::2])
         await leader.host.propose(G1, b"last", 5)
-        await until(lambda: all(n.commands()[-1:] == [b"last"] for n in cluster.nodes.values()))
+        await until_async(
+            lambda: all(n.commands()[-1:] == [b"last"] for n in cluster.nodes.values())
+        )
         commands = leader.commands()
         assert len(commands) == len(set(commands))
         assert {b"%d" % number for number in range(1, 30, 2)} <= set(commands)
@@ -354,7 +363,7 @@ def test_a_callback_that_raises_stops_the_node_and_applies_nothing_twice() -> No
     async def test(cluster: ToyCluster) -> None:
         node = cluster.node(1)
         node.add(G1, voters=(1,))
-        await until(lambda: node.host.groups[G1].is_active_leader)
+        await until_async(lambda: node.host.groups[G1].is_active_leader)
         await node.host.propose(G1, b"one", 5)
 
         def raises(_gid: GroupId, _index: Index, _events: Sequence[Event]) -> None:
@@ -367,7 +376,7 @@ def test_a_callback_that_raises_stops_the_node_and_applies_nothing_twice() -> No
         await node.kill()
         node.start()
         node.add(G1, voters=(1,))
-        await until(lambda: node.host.groups[G1].is_active_leader)
+        await until_async(lambda: node.host.groups[G1].is_active_leader)
         assert (await node.host.propose(G1, b"three", 5))[3] == 3
         assert node.commands() == [b"one", b"two", b"three"]
 
@@ -387,7 +396,7 @@ def test_a_minority_waits_and_unseats_nobody() -> None:
         for number in range(20):
             await two.host.propose(G1, b"%d" % number, 5)
         cluster.network.heal()
-        await until(lambda: one.commands() == leader.commands())
+        await until_async(lambda: one.commands() == leader.commands())
         assert len(one.commands()) == 20
         assert leader.host.groups[G1].is_active_leader
         assert {node.host.view(G1).term for node in (leader, one, two)} == {term}
@@ -415,10 +424,10 @@ def test_who_lags_behind_is_told_everything_or_that_it_missed_something() -> Non
         cluster.network.cut(one.id, two.id)
         for number in range(60):
             await two.host.propose(G1, b"late %d" % number + b"x" * 20_000, 5)
-        await until(lambda: leader.host.view(G1).first > 30)
+        await until_async(lambda: leader.host.view(G1).first > 30)
         cluster.network.heal()
         await leader.host.propose(G1, b"last", 5)
-        await until(lambda: bool(skipped) and one.commands() == leader.commands())
+        await until_async(lambda: bool(skipped) and one.commands() == leader.commands())
         assert len(skipped) == 1
         indexes = [
             int.from_bytes(key[3:], "big")

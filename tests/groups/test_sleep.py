@@ -8,7 +8,8 @@ import pytest
 from raftoral.errors import PeerError
 from raftoral.ids import GroupId
 from raftoral.transport.frame import Kind, frame_of
-from tests.groups.toy import G1, G2, QUICK, run, until
+from tests.groups.toy import G1, G2, QUICK, run
+from tests.waiting import until_async
 
 MANY = [GroupId(number) for number in range(1, 9)]
 BEAT_S = QUICK.heartbeat_ticks * QUICK.tick_ms / 1_000
@@ -17,7 +18,7 @@ BEAT_S = QUICK.heartbeat_ticks * QUICK.tick_ms / 1_000
 async def asleep(cluster, *gids):
     """Return the leader of the first group and its followers, once all groups sleep."""
     nodes = await cluster.three(*gids)
-    await until(lambda: not any(node.host._awake for node in nodes))
+    await until_async(lambda: not any(node.host._awake for node in nodes))
     await asyncio.sleep(4 * BEAT_S)
     return nodes
 
@@ -70,7 +71,7 @@ def test_a_sleeping_group_takes_proposals_and_reads_and_sleeps_again():
             await nodes[2].host.read_barrier(G1, BEAT_S / 2)
             await asyncio.sleep(1.5 * BEAT_S)
             assert all(G2 not in each.host._awake for each in nodes)
-            await until(lambda: not any(each.host._awake for each in nodes))
+            await until_async(lambda: not any(each.host._awake for each in nodes))
         assert [node.commands() for node in nodes] == [[b"c"] * 3] * 3
         assert nodes[0].host.view(G1).term == term
 
@@ -87,13 +88,13 @@ def test_a_lost_leader_is_replaced_as_soon_as_without_sleep(how):
             await leader.kill()
         else:
             cluster.network.loses = lambda sender, to, _frame: leader.id in (sender, to)
-        await until(
+        await until_async(
             lambda: any(node.host.groups[G1].leader != leader.id for node in (one, two)),
             2 * QUICK.election_seconds + BEAT_S,
         )
         await one.host.propose(G1, b"c", 5)
         if how == "cut off":
-            await until(lambda: not leader.host.groups[G1].raw.is_leader)
+            await until_async(lambda: not leader.host.groups[G1].raw.is_leader)
 
     run(test)
 
@@ -104,7 +105,7 @@ def test_a_group_that_its_leader_drops_wakes_although_that_node_lives():
     async def test(cluster):
         leader, one, _ = await asleep(cluster, *MANY)
         leader.host.remove_group(G1)
-        await until(lambda: one.host.groups[G1].leader not in (0, leader.id))
+        await until_async(lambda: one.host.groups[G1].leader not in (0, leader.id))
         await one.host.propose(G1, b"c", 5)
 
     run(test)
@@ -119,7 +120,7 @@ def test_a_follower_that_restarts_finds_the_leader_of_a_sleeping_group():
         await one.kill()
         one.start()
         one.add(G1)
-        await until(lambda: one.host.groups[G1].leader == leader.id and not one.host._awake)
+        await until_async(lambda: one.host.groups[G1].leader == leader.id and not one.host._awake)
         assert one.host.view(G1).term == term
 
     run(test)
@@ -162,7 +163,7 @@ def test_the_commit_of_a_quiet_entry_needs_no_message_of_its_own():
             await quietly(leader, b"c")
             await asyncio.sleep(BEAT_S / 100)
         assert appends == [1] * 10
-        await until(lambda: len(one.commands()) == len(two.commands()) == 5, 3 * BEAT_S)
+        await until_async(lambda: len(one.commands()) == len(two.commands()) == 5, 3 * BEAT_S)
 
     run(test)
 

@@ -15,7 +15,8 @@ from raftoral.storage.memory import MemoryNodeStore
 from raftoral.transport.base import Local
 from raftoral.transport.frame import Frame, Kind
 from raftoral.transport.tcp import TcpTransport
-from tests.groups.toy import G1, G2, QUICK, Node, Toy, ToyCluster, run, until
+from tests.groups.toy import G1, G2, QUICK, Node, Toy, ToyCluster, run
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from raftoral.transport.connection import Connection
@@ -66,7 +67,7 @@ async def one_far_behind(cluster: ToyCluster) -> tuple[Node, Node]:
     await one.kill()
     for n in range(40):
         await leader.host.propose(G1, b"%d" % n + LARGE, 5)
-    await until(lambda: leader.host.view(G1).first > 20)
+    await until_async(lambda: leader.host.view(G1).first > 20)
     return leader, one
 
 
@@ -85,12 +86,12 @@ def test_a_transfer_goes_on_after_a_lost_connection() -> None:
         parts.lost_from = 12
         one.start()
         one.add(G1)
-        await until(lambda: parts.last >= 12)
+        await until_async(lambda: parts.last >= 12)
         cluster.network.cut(leader.id, one.id)
         before = len(parts.seen)
         parts.lost_from = None
         cluster.network.heal()
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert len(parts.transfers) == 1
         assert min(number for _, number in parts.seen[before:]) >= 8
         assert len(one.snapshots) == 1
@@ -107,7 +108,7 @@ def test_a_lost_part_is_sent_again_at_once() -> None:
         parts.lost_once = {3, 9, 15}
         one.start()
         one.add(G1)
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert len(parts.transfers) == 1
         assert not parts.lost_once
 
@@ -123,9 +124,9 @@ def test_lost_acknowledgements_are_made_up_for() -> None:
         parts.lost_kinds = {Kind.SNAPSHOT_ACK}
         one.start()
         one.add(G1)
-        await until(lambda: parts.seen.count((min(parts.transfers, default=0), 0)) > 1)
+        await until_async(lambda: parts.seen.count((min(parts.transfers, default=0), 0)) > 1)
         parts.lost_kinds = set()
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert len(parts.transfers) == 1
 
     run(test, COMPACTING)
@@ -140,12 +141,12 @@ def test_a_receiver_without_its_half_begins_anew() -> None:
         parts.lost_from = 12
         one.start()
         one.add(G1)
-        await until(lambda: parts.last >= 12)
+        await until_async(lambda: parts.last >= 12)
         await one.kill()
         parts.lost_from = None
         one.start()
         one.add(G1)
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert len(parts.transfers) == 2
 
     run(test, COMPACTING)
@@ -160,17 +161,17 @@ def test_what_makes_no_progress_is_given_up_and_holds_nothing() -> None:
         parts.lost_from = 12
         one.start()
         one.add(G1)
-        await until(lambda: parts.last >= 12)
+        await until_async(lambda: parts.last >= 12)
         offered = leader.host.view(G1).applied
         assert b"N" in machine_keys(one)
         cluster.network.cut(leader.id, one.id)
         for n in range(60):
             await leader.host.propose(G1, b"%d" % n, 5)
-        await until(lambda: leader.host.view(G1).first > offered)
-        await until(lambda: b"N" not in machine_keys(one))
+        await until_async(lambda: leader.host.view(G1).first > offered)
+        await until_async(lambda: b"N" not in machine_keys(one))
         parts.lost_from = None
         cluster.network.heal()
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert len(parts.transfers) == 2
 
     run(test, COMPACTING)
@@ -185,19 +186,19 @@ def test_the_log_reaches_back_until_the_receiver_has_caught_up() -> None:
         parts.lost_from = 12
         one.start()
         one.add(G1)
-        await until(lambda: parts.last >= 12)
+        await until_async(lambda: parts.last >= 12)
         for n in range(100):
             await leader.host.propose(G1, b"%d" % n, 5)
         parts.lost_kinds, parts.lost_to = {Kind.RAFT}, one.id
         parts.lost_from = None
-        await until(lambda: bool(one.snapshots))
+        await until_async(lambda: bool(one.snapshots))
         await asyncio.sleep(0.05)  # Ticks that compact, while nothing gets through.
         parts.lost_kinds = set()
-        await until(lambda: one.commands() == leader.commands())
+        await until_async(lambda: one.commands() == leader.commands())
         assert len(one.snapshots) == 1
         assert len(parts.transfers) == 1
         await leader.host.propose(G1, b"after", 5)
-        await until(lambda: leader.host.view(G1).first > 100)
+        await until_async(lambda: leader.host.view(G1).first > 100)
 
     run(test, COMPACTING)
 
@@ -211,7 +212,7 @@ def test_a_transfer_keeps_its_rate() -> None:
         began = loop.time()
         one.start()
         one.add(G1)
-        await until(lambda: bool(one.snapshots) and one.commands() == leader.commands())
+        await until_async(lambda: bool(one.snapshots) and one.commands() == leader.commands())
         assert loop.time() - began > 0.35
 
     run(test, dataclasses.replace(COMPACTING, snapshot_bytes_per_s=20_000_000))
@@ -228,8 +229,8 @@ def test_a_forgotten_group_leaves_nothing() -> None:
         one.start()
         one.add(G1)
         one.add(G2, voters=(one.id,))
-        await until(lambda: parts.last >= 12)
-        await until(lambda: b"N" in machine_keys(one))
+        await until_async(lambda: parts.last >= 12)
+        await until_async(lambda: b"N" in machine_keys(one))
         one.host.remove_group(G1, forget=True)
         assert machine_keys(one) == set()
         assert one.store.groups() == [G2]
@@ -247,7 +248,7 @@ def test_a_removed_member_can_forget_all_that_it_stored() -> None:
     async def test(cluster: ToyCluster) -> None:
         leader, one, two = await cluster.three(G1, G2)
         await leader.host.propose(G1, b"c", 5)
-        await until(lambda: one.commands() == [b"c"])
+        await until_async(lambda: one.commands() == [b"c"])
         change = ConfChange(((ConfOp.REMOVE, one.id),))
         assert await leader.host.propose_conf_change(G1, change, 5) == ["ok"]
         one.host.remove_group(G1, forget=True)
@@ -301,8 +302,10 @@ def test_a_snapshot_over_sockets_has_a_connection_of_its_own() -> None:
         transports[0].send = watched  # type: ignore[method-assign]  # notes and passes on
         change = ConfChange(((ConfOp.ADD_LEARNER, NodeId(2)),))
         assert await leader.propose_conf_change(G1, change, 5) == ["ok"]
-        await until(lambda: joiner.groups[G1].store.applied == leader.groups[G1].store.applied)
-        await until(lambda: transports[0].bulk(NodeId(2)) is None)
+        await until_async(
+            lambda: joiner.groups[G1].store.applied == leader.groups[G1].store.applied
+        )
+        await until_async(lambda: transports[0].bulk(NodeId(2)) is None)
         assert len(bulk) > 30
         assert len(set(bulk)) == 2
         assert len(bulk) < 60

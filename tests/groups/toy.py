@@ -15,6 +15,7 @@ from raftoral.storage.memory import MemoryDisk, MemoryNodeStore
 from raftoral.transport.base import Local
 from tests import virtual
 from tests.transport.memory import MemoryNetwork
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
@@ -173,17 +174,10 @@ class ToyCluster:
                 len(leaders) == 1 and self.nodes[max(*leaders, 1)].host.groups[gid].is_active_leader
             )
 
-        await until(agreed)
+        await until_async(agreed)
         leader = self.nodes[members[0].host.groups[gid].leader]
         first, second = [node for node in members if node is not leader]
         return leader, first, second
-
-
-async def until(true: Callable[[], bool], timeout: float = 10) -> None:
-    """Wait until something holds."""
-    async with asyncio.timeout(timeout):
-        while not true():  # noqa: ASYNC110  # what is waited for is any predicate
-            await asyncio.sleep(0.001)
 
 
 def run(

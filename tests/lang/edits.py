@@ -29,7 +29,7 @@ class Score:
         self.count: Counter[str] = Counter()
 
     def edit(self, chance: Random) -> str:
-        """Leave out, replace, insert, double or mistype one word or sign of a sample or a random program; return a poor report."""
+        """Delete, replace, insert, double or mistype one token of a program; return a poor report."""
         path = chance.choice(PAGES)
         text = (
             path.read_text() if chance.random() < 0.5 else Pair(lambda n: chance.randrange(n)).text

@@ -1,7 +1,8 @@
 """The corpus of mistakes, and how many get the report of a good teacher: `make mistakes`.
 
-Each file of `mistakes/` ends with that report: the line and the cause, in which the report must have the word between stars;
-and the line to ``write`` instead, or a form that it ``shows``. There must be no second error. A fix must give the line to write.
+Each file of `mistakes/` ends with that report: the line and the cause, in which the report must have the word
+between stars; and the line to ``write`` instead, or a form that it ``shows``. There must be no second error. A fix
+must give the line to write.
 """
 
 from __future__ import annotations

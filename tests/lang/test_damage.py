@@ -14,7 +14,7 @@ from raftoral.lang.compile import Source, compile_source
 from raftoral.lang.render import render_all
 from tests.lang.damage import damaged
 from tests.lang.driving import Drive
-from tests.lang.test_evaluate import EFFECTS, FAILING
+from tests.lang.programs import EFFECTS, FAILING
 
 SAMPLES = [(asset("workflows") / "order.rwf").read_text(), EFFECTS, FAILING]
 

@@ -55,7 +55,8 @@ workflow w version 1 (maybe: int? = 4) -> json {
             'at 1s signal one(by: "a")  at 2s signal two(by: "b", ok: false)  expect result == "ac"',
         ),
         (
-            "signal go()  sleep 1h  await go timeout -1s else { return 0 }  await go timeout 0s else { return 1 }  return 2",
+            "signal go()  sleep 1h  await go timeout -1s else { return 0 }  "
+            "await go timeout 0s else { return 1 }  return 2",
             "at 1s signal go()  expect result == 1",
         ),
     ],

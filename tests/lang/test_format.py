@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import functools
 import re
-from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -16,44 +13,9 @@ from raftoral.lang.compile import compile_source
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import FIELDS, LISTS, MEMBERS, WIDTH, format_source
 from raftoral.lang.source import Source
-from tests.lang.test_evaluate import EFFECTS, FAILING
+from tests.lang.corpus import CORPUS, formatted, read_tokens
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-HERE = Path(__file__).parent
 _SKIPPED = re.compile(r'"""[\s\S]*?"""|"(?:\\.|[^"\\\n])*"|(#[^\n]*)')
-
-
-def formatted(text: str) -> str | None:
-    """Return the canonical text, or None for a text that does not parse."""
-    return format_source(Source("x.rwf", text).clean(), Diagnostics())
-
-
-def sources() -> Iterator[tuple[str, str]]:
-    """Every text of this project that parses, by a name for people."""
-    yield "effects", EFFECTS
-    yield "failing", FAILING
-    for folder in (asset("workflows"), asset("grammar"), HERE, HERE.parent / "repl"):
-        for path in sorted({*folder.rglob("*.rwf")} - {*folder.glob("mistakes/*")}):
-            yield f"{path.parent.name}/{path.stem}", re.sub(r" *###.*", "", path.read_text())
-    readme = (asset("grammar") / "README.md").read_text()
-    for number, text in enumerate(re.findall(r"```rwf\n(.*?)```", readme, re.DOTALL)):
-        yield f"reference {number}", text
-
-
-CORPUS = {name: text for name, text in sources() if formatted(text) is not None}
-
-
-@functools.cache
-def parser() -> Any:
-    """Return one parser for all tests: making one takes longer than most of them."""
-    return grammar.build(None)
-
-
-def read_tokens(text: str) -> list[Any]:
-    """Return the tokens of a text as the parser reads them."""
-    return list(parser().parse_interactive(text, start="start").iter_parse())
 
 
 def tokens(text: str) -> list[str]:

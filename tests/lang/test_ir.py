@@ -21,7 +21,7 @@ from raftoral.registry.files import import_loader
 from raftoral.testing.blocks import _TrialRunner
 from raftoral.testing.world import BUG_NOTE
 from tests.lang.driving import unit
-from tests.lang.test_evaluate import EFFECTS, FAILING
+from tests.lang.programs import EFFECTS, FAILING
 
 if TYPE_CHECKING:
     from collections.abc import Container

@@ -14,7 +14,7 @@ from raftoral.lang import grammar
 from raftoral.lang.lexer import RwfLexer
 from raftoral.lang.types import SIMPLE
 from raftoral.lang.words import GROUPS, TYPES
-from tests.lang.test_format import CORPUS, parser, read_tokens
+from tests.lang.corpus import CORPUS, parser, read_tokens
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

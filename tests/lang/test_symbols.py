@@ -11,8 +11,8 @@ from raftoral.lang.editor.completion import Document
 from raftoral.lang.fixing import apply_fixes
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
-from tests.lang.test_format import CORPUS
-from tests.lang.test_graph import EVERYTHING
+from tests.lang.corpus import CORPUS
+from tests.lang.diagrams import EVERYTHING
 
 SOUND = {
     name: text

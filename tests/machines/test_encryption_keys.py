@@ -6,7 +6,7 @@ from raftoral.ids import Index, NodeId
 from raftoral.machines import encryption_keys
 from raftoral.machines.commands import ReportKeys
 from raftoral.machines.rebootstrap import reset_topology
-from tests.machines.test_management import Zero
+from tests.machines.group_zero import Zero
 
 
 class Keyed(Zero):

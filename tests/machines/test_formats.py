@@ -17,7 +17,7 @@ from raftoral.lang import verify
 from raftoral.machines import commands, management
 from raftoral.machines.base import Unreadable
 from raftoral.replay import history
-from tests.machines.test_management import Zero
+from tests.machines.group_zero import Zero
 
 FIRST = Path(__file__).with_name("format-1.txt")
 """Every command and event of the first format, with its fields. It never changes."""

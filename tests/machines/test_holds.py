@@ -23,7 +23,7 @@ from raftoral.machines.context import CommandContext
 from raftoral.machines.rebootstrap import reconcile
 from raftoral.replay.history import ContinuedAsNew, RunEnded
 from tests.machines.group import Group, R
-from tests.machines.test_queues import Runs
+from tests.machines.queued import Runs
 
 A, B, C = map(RunId, "abc")
 

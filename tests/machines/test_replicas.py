@@ -8,7 +8,7 @@ from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, management, planner
 from raftoral.machines.commands import MoveMember, Promoted, SetReplicas
 from raftoral.machines.rebootstrap import reset_topology
-from tests.machines.test_planner import Planned
+from tests.machines.planned import Planned
 
 
 class Resized(Planned):

@@ -11,7 +11,7 @@ from raftoral.machines import commands, scheduled_runs
 from raftoral.machines.schedules import run_id_of
 from raftoral.replay.history import RunEnded
 from tests.machines.group import FAILED, Group
-from tests.machines.test_schedules import DAY, NINE, SPEC, carry, daily, fire, known, put
+from tests.machines.scheduling import DAY, NINE, SPEC, carry, daily, fire, known, put
 
 PAST = [run_id_of("nightly", Millis(NINE - days * DAY)) for days in (2, 1)]
 TODAY, TOMORROW = (run_id_of("nightly", Millis(NINE + days * DAY)) for days in (0, 1))

@@ -131,9 +131,9 @@ def test_three_nodes_of_which_one_lags_end_with_equal_states(tmp_path):
             await stack.enter_async_context(nodes[2])
             await has_everything(nodes[0], shown)
             for group in range(3):
-                while not any(
+                while not any(  # noqa: ASYNC110
                     [await n._with_engine(lambda e, g=group: compared(e, g)) for n in nodes]
-                ):  # noqa: ASYNC110
+                ):
                     await asyncio.sleep(0.1)
             assert [node._engine.services.replica_checker.differences for node in nodes] == [{}] * 3
 

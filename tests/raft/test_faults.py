@@ -1,8 +1,8 @@
 """Random groups under random faults: whatever happens, the invariants of the paper hold.
 
-Messages are lost, doubled and reordered, groups are cut in two; members crash between any two parts of a `Ready` and come
-back with what was stored; memberships change, logs are compacted, leadership is handed over. Each
-run is decided by its seed.
+Messages are lost, doubled and reordered, groups are cut in two; members crash between any two parts of a `Ready`
+and come back with what was stored; memberships change, logs are compacted, leadership is handed over. Each run is
+decided by its seed.
 """
 
 from __future__ import annotations

@@ -23,15 +23,16 @@ from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.opening import DEMO, Cluster, Sources
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
+from tests.lang.pair_runs import compiled, history, mocks
 from tests.lang.pairs import Pair
-from tests.lang.test_pairs import compiled, history, mocks
 
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.long] * (seed > 2))
     for seed in range(int(os.environ.get("RAFTORAL_SEEDS", "12")))
 ]
 ARGUMENTS = (
-    "", "", "1", "3", "7", "99999", "n", "n +", "end", "cause", "+2s", ":12", "'1", "2s", "s(x: 1)", "a.b", "fork1", "²",
+    "", "", "1", "3", "7", "99999", "n", "n +", "end", "cause", "+2s", ":12",
+    "'1", "2s", "s(x: 1)", "a.b", "fork1", "²",
     "result = 2", "a.b returns 1", "fails Timeout", "4 result = 1", "5 fails Timeout", "a.b fails Timeout", "\0", '"',
     "x.rhx --redact n", "event:TimerFired", "2 5", "status", "approve(by='x')",
 )  # fmt: skip

@@ -32,7 +32,7 @@ from raftoral.security import certificates
 from raftoral.security.tls import client_context
 from raftoral.security.tokens import SCOPES, digest_of
 from tests.bench.processes import free_port
-from tests.security.test_cluster import Site, on, total, whole
+from tests.security.sites import Site, on, total, whole
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -12,7 +12,8 @@ from raftoral.machines.commands import AddNode
 from raftoral.machines.management import Management
 from raftoral.runtime.cluster.names import Names
 from tests.security.authorities import Authority
-from tests.security.test_peers import ONE, THREE, TWO, Peer, Wire, introduce, on, until
+from tests.security.wires import ONE, THREE, TWO, Peer, Wire, introduce, on
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -40,10 +41,10 @@ def test_a_node_that_was_away_learns_from_a_peer_who_the_new_leader_is(tmp_path:
         behind = Names(host_of("n1", "n2"), one.transport, {})
         Names(host_of("n1", "n2", "n3"), two.transport, {})
         introduce(two, one)
-        await until(lambda: one.ups == [TWO])
+        await until_async(lambda: one.ups == [TWO])
         assert behind.name_of(THREE) is None
         introduce(three, one)
-        await until(lambda: one.ups == [TWO, THREE] and three.ups == [ONE])
+        await until_async(lambda: one.ups == [TWO, THREE] and three.ups == [ONE])
         assert behind.name_of(THREE) == "n3"
         behind.close()
 

@@ -4,98 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from contextlib import asynccontextmanager
 from functools import partial
-from random import Random
 from typing import TYPE_CHECKING
 
 import pytest
 
 from raftoral.errors import NotTrusted, PeerError, Unavailable
-from raftoral.ids import GroupId, Millis, NodeId
+from raftoral.ids import GroupId, NodeId
 from raftoral.transport import connection as connections
 from raftoral.transport import tcp
-from raftoral.transport.base import CERTIFIED, Local
+from raftoral.transport.base import CERTIFIED
 from raftoral.transport.frame import Decoder, Frame, Kind, encode, frame_of
-from raftoral.transport.tcp import TcpTransport
 from tests.security.authorities import LONG_AGO, Authority
+from tests.security.wires import ONE, THREE, TWO, Peer, Wire, introduce, on
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine
-
-    from raftoral.security.tls import Tls
     from raftoral.transport.connection import Connection
     from raftoral.values import Value
-
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
-NAMES = {ONE: "n1", TWO: "n2", THREE: "n3"}
-
-
-class Peer:
-    """A transport, and all it reported."""
-
-    def __init__(self, node: int, tls: Tls | None, name: str = "", listen: str = "") -> None:
-        self.names = dict(NAMES)
-        self.ups: list[NodeId] = []
-        self.frames: list[tuple[NodeId, Frame]] = []
-        self.transport = TcpTransport(
-            Local("c" if node else "", NodeId(node), name or f"n{node}"),
-            listen or "127.0.0.1:0",
-            wall=lambda: Millis(1),
-            random_below=Random(node).randrange,
-            tls=tls,
-        )
-        self.transport.name_of = self.names.get
-        self.transport.on_peer_up = lambda node, _wall: self.ups.append(node)
-        self.transport.on_frame = lambda sender, frame: self.frames.append((sender, frame))
-
-    @property
-    def reasons(self) -> str:
-        """Why it has no connection, all reasons in one text."""
-        return "; ".join(self.transport.refusals.values())
-
-
-class Wire:
-    """Starts peers and takes them down."""
-
-    def __init__(self, authority: Authority) -> None:
-        self.authority = authority
-        self.all: list[Peer] = []
-
-    async def add(self, peer: Peer) -> Peer:
-        """Start a peer."""
-        await peer.transport.start()
-        self.all.append(peer)
-        return peer
-
-    async def node(self, node: int) -> Peer:
-        """Start node ``node``, with the certificate that is its own."""
-        return await self.add(Peer(node, self.authority.tls(f"n{node}")))
-
-
-def introduce(dialler: Peer, *peers: Peer) -> None:
-    """Tell a peer where the others are."""
-    dialler.transport.set_peers(
-        {peer.transport.local.node: peer.transport.address for peer in peers}
-    )
-
-
-async def until(true: Callable[[], object]) -> None:
-    """Wait until something holds."""
-    async with asyncio.timeout(5):
-        while not true():  # noqa: ASYNC110  # what is waited for is any predicate
-            await asyncio.sleep(0.002)
-
-
-@asynccontextmanager
-async def wired(authority: Authority) -> AsyncIterator[Wire]:
-    """A wire that is closed at the end."""
-    wire = Wire(authority)
-    try:
-        yield wire
-    finally:
-        for peer in wire.all:
-            await peer.transport.close()
 
 
 @pytest.fixture(scope="module")
@@ -110,16 +36,6 @@ def foreign(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority.create(tmp_path_factory.mktemp("foreign"))
 
 
-def on(authority: Authority, test: Callable[[Wire], Coroutine[None, None, None]]) -> None:
-    """Run one test in a loop of its own."""
-
-    async def main() -> None:
-        async with wired(authority) as wire:
-            await test(wire)
-
-    asyncio.run(main())
-
-
 # ------------------------------------------------------------------ those who may
 def test_frames_travel_sealed(authority: Authority) -> None:
     """Between two nodes with certificates frames arrive both ways, whole and in order."""
@@ -127,12 +43,12 @@ def test_frames_travel_sealed(authority: Authority) -> None:
     async def test(wire: Wire) -> None:
         one, two = await wire.node(1), await wire.node(2)
         introduce(two, one)
-        await until(lambda: one.ups == [TWO] and two.ups == [ONE])
+        await until_async(lambda: one.ups == [TWO] and two.ups == [ONE])
         frames = [Frame(Kind.PROPOSE, GroupId(n), [n, b"x" * 300 * n]) for n in range(200)]
         for near, far, to in ((one, two, TWO), (two, one, ONE)):
             assert all(near.transport.send(to, frame) for frame in frames)
             near.transport.flush()
-            await until(partial(lambda seen: len(seen) == 200, far.frames))
+            await until_async(partial(lambda seen: len(seen) == 200, far.frames))
             assert [frame for _, frame in far.frames] == frames
         assert one.reasons == two.reasons == ""
 
@@ -149,16 +65,16 @@ def test_snapshots_travel_sealed_on_a_connection_that_is_checked_as_well(
         liar = await wire.add(Peer(3, authority.tls("n3")))
         for peer in (one, two, liar):
             introduce(peer, one, two, liar)
-        await until(lambda: one.ups != [] and two.ups != [])
+        await until_async(lambda: one.ups != [] and two.ups != [])
         part = Frame(Kind.SNAPSHOT, GroupId(1), [1, 2, 1, b"x" * 200_000])
         one.transport.set_bulk({TWO})
-        await until(lambda: one.transport.bulk(TWO) is not None)
+        await until_async(lambda: one.transport.bulk(TWO) is not None)
         assert one.transport.send(TWO, part)
         one.transport.flush()
-        await until(lambda: (ONE, part) in two.frames)
+        await until_async(lambda: (ONE, part) in two.frames)
         two.names[THREE] = "another"
         liar.transport.set_bulk({TWO})
-        await until(lambda: "'n3'" in two.reasons)
+        await until_async(lambda: "'n3'" in two.reasons)
         assert liar.transport.bulk(TWO) is None
 
     on(authority, test)
@@ -177,7 +93,7 @@ def test_a_joiner_calls_under_the_name_of_its_certificate(authority: Authority) 
         assert await joiner.transport.call(one.transport.address, "who", None, 2) == "n9"
         two = await wire.node(2)
         introduce(two, one)
-        await until(lambda: two.ups)
+        await until_async(lambda: two.ups)
         assert await two.transport.call(ONE, "who", None, 2) == "n2"
 
     on(authority, test)
@@ -194,12 +110,12 @@ def test_a_member_that_is_news_waits_until_it_is_known(
         asked: list[NodeId] = []
         one.transport.on_unknown = asked.append
         introduce(three, one)
-        await until(lambda: asked == [THREE])
+        await until_async(lambda: asked == [THREE])
         one.transport.names_changed()
         assert one.ups == []
         one.names[THREE] = "n3"
         one.transport.names_changed()
-        await until(lambda: one.ups == [THREE] and three.ups == [ONE])
+        await until_async(lambda: one.ups == [THREE] and three.ups == [ONE])
         assert caplog.records == []
 
     on(authority, test)
@@ -215,7 +131,7 @@ def test_an_id_that_stays_unknown_is_refused(
         one, three = await wire.node(1), await wire.node(3)
         del one.names[THREE]
         introduce(three, one)
-        await until(lambda: three.reasons)
+        await until_async(lambda: three.reasons)
         assert "no node 3 is known here" in three.reasons
         assert one.ups == []
 
@@ -242,7 +158,7 @@ def test_a_valid_peer_cannot_speak_as_another(
         thief = await wire.add(Peer(claims, wire.authority.tls("n3"), calls_itself))
         if claims:
             introduce(thief, one)
-            await until(lambda: thief.reasons)
+            await until_async(lambda: thief.reasons)
             assert reason in thief.reasons
         else:
             with pytest.raises(PeerError, match=reason):
@@ -261,7 +177,7 @@ def test_a_valid_peer_cannot_answer_as_another(authority: Authority) -> None:
         thief = await wire.add(Peer(1, wire.authority.tls("n3"), "n1"))
         two = await wire.node(2)
         introduce(two, thief)
-        await until(lambda: two.reasons and thief.reasons)
+        await until_async(lambda: two.reasons and thief.reasons)
         assert "its certificate is not for 'n1'" in two.reasons
         assert "names another node or host" in thief.reasons
         assert two.ups == thief.ups == []
@@ -330,7 +246,7 @@ def test_both_ends_say_why_once_and_the_dialler_goes_on_trying(
 
         one.transport.on_connected = count  # type: ignore[method-assign]
         introduce(two, one)
-        await until(lambda: dials >= 4)
+        await until_async(lambda: dials >= 4)
         assert dialler_says in two.reasons
         assert listener_says in one.reasons
         assert len(caplog.records) == 2
@@ -346,7 +262,7 @@ def test_tls_against_a_node_without(authority: Authority, caplog: pytest.LogCapt
     async def test(wire: Wire) -> None:
         plain, two = await wire.add(Peer(1, None)), await wire.node(2)
         introduce(two, plain)
-        await until(lambda: two.reasons and plain.reasons)
+        await until_async(lambda: two.reasons and plain.reasons)
         assert "the listening one does not; start both with --tls" in two.reasons
         assert "the listening one does not; start both with --tls" in plain.reasons
         joiner = await wire.add(Peer(0, wire.authority.tls("n9"), "n9"))

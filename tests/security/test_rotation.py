@@ -18,6 +18,7 @@ from raftoral.runtime.execution import vault
 from raftoral.security.keys import ID_BYTES, KeyRing, create_ring, merge_rings, rotate_ring
 from tests.bench.processes import free_port
 from tests.security import secrets_app as app
+from tests.waiting import until_async
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
@@ -62,14 +63,6 @@ def test_concurrent_rotations_lose_no_key(tmp_path: Path) -> None:
     assert sorted(ids(tmp_path / "keys")[1:]) == sorted(added)
 
 
-async def until(found):
-    """Return the first true result."""
-    async with asyncio.timeout(20):
-        while not (value := await found()):  # noqa: ASYNC110 - it has no event
-            await asyncio.sleep(0.03)
-    return value
-
-
 async def key_warnings(node: Node, count: int) -> list:
     """Return the warnings about keys, once there are so many."""
 
@@ -77,7 +70,7 @@ async def key_warnings(node: Node, count: int) -> list:
         found = [each for each in (await node.status()).warnings if each.code.startswith("key_")]
         return len(found) == count and [found]
 
-    return (await until(look))[0]
+    return (await until_async(look))[0]
 
 
 async def key_of_new_run(node: Node) -> str:
@@ -146,7 +139,7 @@ def test_a_missing_key_is_in_doctor_attention_and_metrics(tmp_path, monkeypatch)
             async def causes():
                 return [each for each in (await node.attention()).causes if old in each.message]
 
-            assert [each.runs for each in await until(causes)] == [1]
+            assert [each.runs for each in await until_async(causes)] == [1]
             page = await node.metrics()
             assert 'raftoral_warnings{code="key_missing",severity="error"} 1.0' in page
             assert 'raftoral_warnings{code="run_stuck",severity="warning"} 1.0' in page

@@ -10,7 +10,7 @@ from tests.sim.soak import hunt, quiet
 from tests.sim.stack.layer import ROUTINE
 from tests.sim.stack.mutants import ROUTINE_MUTANTS
 from tests.sim.stack.routine import RoutineCluster
-from tests.sim.test_stopping import Service
+from tests.sim.stack.service import Service
 
 
 def busy(seconds, **options):

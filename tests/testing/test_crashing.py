@@ -11,7 +11,7 @@ from raftoral.replay.history import ActivityEnded
 from raftoral.testing import InTurn, Request, Signal, Takes, crash_at_every_event, run_twice, rwf
 from raftoral.testing.crashing import _describe_difference
 from tests.testing import flows
-from tests.testing.test_running import MOCKS, WORKFLOWS
+from tests.testing.examples import MOCKS, WORKFLOWS
 
 EVERYTHING = {
     "signals": [Signal("approved", True, after="30m")],

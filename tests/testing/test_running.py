@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -14,9 +14,10 @@ from raftoral.replay.effects import Flow, Log, ReceiveSignal, Sleep, workflow
 from raftoral.testing import InTurn, Request, Signal, Takes, run, rwf
 from raftoral.values import Money
 from tests.testing import flows
+from tests.testing.examples import MOCKS, WORKFLOWS
 
-MOCKS = {flows.charge: "p-1", flows.ship: "t-1"}
-WORKFLOWS = Path(__file__).parents[2] / "workflows"
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 def test_a_day_passes_at_once_and_the_result_has_its_type() -> None:

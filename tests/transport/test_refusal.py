@@ -7,14 +7,8 @@ import pytest
 from raftoral.ids import NodeId
 from raftoral.transport import tcp
 from raftoral.transport.base import Local
-from tests.transport.test_transport import tcp_transport
-
-
-async def until(true):
-    """Wait for a condition."""
-    async with asyncio.timeout(20):
-        while not true():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
+from tests.transport.sockets import tcp_transport
+from tests.waiting import until_async
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
@@ -31,16 +25,16 @@ def test_either_end_learns_that_the_other_has_ended(monkeypatch, host, stays, en
         for each in both.values():
             each.set_peers(peers)
         here = both[stays]
-        await until(lambda: all(each.connected() for each in both.values()))
+        await until_async(lambda: all(each.connected() for each in both.values()))
         here.hang_up(ends)
         assert not here.is_refused(ends), "a closed connection proves nothing"
-        await until(here.connected)
+        await until_async(here.connected)
         await both[ends].close()
-        await until(lambda: here.is_refused(ends))
+        await until_async(lambda: here.is_refused(ends))
         again = tcp_transport(Local("c", NodeId(ends), f"n{ends}"))
         again._listen = f"127.0.0.1:{peers[ends].rpartition(':')[2]}"
         await again.start()
-        await until(here.connected)
+        await until_async(here.connected)
         assert not here.is_refused(ends)
         await again.close()
         await here.close()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from random import Random
 from typing import TYPE_CHECKING
 
 import pytest
@@ -19,20 +18,21 @@ from raftoral.errors import (
     UsageError,
     WorkflowFailed,
 )
-from raftoral.ids import GroupId, Millis, NodeId
+from raftoral.ids import GroupId, NodeId
 from raftoral.transport import connection, tcp
 from raftoral.transport.base import Local
 from raftoral.transport.frame import PROTOCOL_VERSION, Decoder, Frame, Kind, encode, frame_of
 from raftoral.transport.handshake import rejection
 from raftoral.transport.tcp import TcpTransport
 from tests.transport.memory import MemoryNetwork, MemoryTransport
+from tests.transport.sockets import WALL, tcp_transport
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine
 
     from raftoral.values import Value
 
-WALL = Millis(1_700_000_000_000)
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 
 
@@ -77,13 +77,8 @@ class Cluster:
         """Return nodes 1 and 2, connected."""
         one, two = await self.add(1), await self.add(2)
         introduce(one, two)
-        await until(lambda: one.ups == [TWO] and two.ups == [ONE])
+        await until_async(lambda: one.ups == [TWO] and two.ups == [ONE])
         return one, two
-
-
-def tcp_transport(local: Local, listen: str = "127.0.0.1:0") -> TcpTransport:
-    """Return a transport on a free port."""
-    return TcpTransport(local, listen, wall=lambda: WALL, random_below=Random(1).randrange)
 
 
 def introduce(*all_seen: Seen) -> None:
@@ -91,13 +86,6 @@ def introduce(*all_seen: Seen) -> None:
     peers = {seen.transport.local.node: seen.transport.address for seen in all_seen}
     for seen in all_seen:
         seen.transport.set_peers(peers)
-
-
-async def until(true: Callable[[], bool], timeout: float = 5) -> None:
-    """Wait until something holds."""
-    async with asyncio.timeout(timeout):
-        while not true():  # noqa: ASYNC110  # what is waited for is any predicate
-            await asyncio.sleep(0.002)
 
 
 @asynccontextmanager
@@ -136,7 +124,7 @@ def test_frames_arrive_in_order(sort: str) -> None:
         assert all(two.transport.send(ONE, frame) for frame in frames)
         one.transport.flush()
         two.transport.flush()
-        await until(lambda: len(one.frames) == len(two.frames) == 500)
+        await until_async(lambda: len(one.frames) == len(two.frames) == 500)
         assert two.frames == [(ONE, frame) for frame in frames]
         assert one.frames == [(TWO, frame) for frame in frames]
         assert not one.transport.send(THREE, frames[0])
@@ -201,7 +189,7 @@ def test_lost_answers_are_unknown(sort: str) -> None:
         two.transport.hang_up(ONE)
         with pytest.raises(ProposalUnknown, match="broke"):
             await waiting
-        await until(lambda: one.downs == [TWO] and two.downs == [ONE])
+        await until_async(lambda: one.downs == [TWO] and two.downs == [ONE])
 
     on(sort, test)
 
@@ -238,7 +226,7 @@ def test_peers_that_left_are_cut_off(sort: str) -> None:
     async def test(cluster: Cluster) -> None:
         one, two = await cluster.pair()
         two.transport.set_peers({})
-        await until(lambda: one.downs == [TWO] and two.downs == [ONE])
+        await until_async(lambda: one.downs == [TWO] and two.downs == [ONE])
         introduce(one, two)
         frame = Frame(Kind.PROPOSE, GroupId(1), [1, b"x"])
 
@@ -249,7 +237,7 @@ def test_peers_that_left_are_cut_off(sort: str) -> None:
             connected = all(len(each.ups) == len(each.downs) + 1 for each in (one, two))
             return connected and (TWO, frame) in one.frames and (ONE, frame) in two.frames
 
-        await until(delivers)
+        await until_async(delivers)
 
     on(sort, test)
 
@@ -262,11 +250,11 @@ def test_reconnects_after_a_restart() -> None:
         one, two = await cluster.pair()
         address = one.transport.address
         await one.transport.close()
-        await until(lambda: two.downs == [ONE])
+        await until_async(lambda: two.downs == [ONE])
         again = Seen(tcp_transport(Local("c", ONE, "n1"), address))
         await again.transport.start()
         cluster.all.append(again)
-        await until(lambda: again.ups == [TWO] and two.ups == [ONE, ONE])
+        await until_async(lambda: again.ups == [TWO] and two.ups == [ONE, ONE])
 
     on("tcp", test)
 
@@ -279,21 +267,21 @@ def test_a_node_is_back_at_another_address(monkeypatch: pytest.MonkeyPatch) -> N
         one, two, three = [await cluster.add(node) for node in (1, 2, 3)]
         introduce(one, two, three)
         everyone = [seen.transport for seen in (one, two, three)]
-        await until(lambda: [len(each.connected()) for each in everyone] == [2, 2, 2])
+        await until_async(lambda: [len(each.connected()) for each in everyone] == [2, 2, 2])
         before = one.transport.address
         await one.transport.close()
-        await until(lambda: two.downs == three.downs == [ONE])
+        await until_async(lambda: two.downs == three.downs == [ONE])
         again = await cluster.add(1)
         assert again.transport.address != before
         again.transport.set_peers({TWO: two.transport.address, THREE: three.transport.address})
-        await until(lambda: again.transport.connected() == [TWO, THREE])
-        await until(lambda: two.ups.count(ONE) == three.ups.count(ONE) == 2)
+        await until_async(lambda: again.transport.connected() == [TWO, THREE])
+        await until_async(lambda: two.ups.count(ONE) == three.ups.count(ONE) == 2)
         # Its connections serve both ends, and stay once the others know where it is.
         introduce(again, two, three)
         await asyncio.sleep(0.2)
         assert two.transport.send(ONE, Frame(Kind.PROPOSE, GroupId(0), []))
         two.transport.flush()
-        await until(lambda: len(again.frames) == 1)
+        await until_async(lambda: len(again.frames) == 1)
         assert again.downs == []
 
     on("tcp", test)
@@ -307,7 +295,7 @@ def test_a_pair_that_dials_at_once_keeps_one_connection(monkeypatch: pytest.Monk
         for _ in range(20):
             one, two = await cluster.add(1), await cluster.add(2)
             introduce(one, two)
-            await until(lambda: bool(one.ups) and bool(two.ups))  # noqa: B023  # awaited at once
+            await until_async(lambda: bool(one.ups) and bool(two.ups))  # noqa: B023  # awaited at once
             await asyncio.sleep(0.02)
             (low,), (high,) = [
                 [each for each in seen.transport._all if each.peer]  # type: ignore[union-attr]
@@ -342,7 +330,7 @@ def test_wrong_cluster_is_refused_once_in_the_log(caplog: pytest.LogCaptureFixtu
         introduce(one, two)
         dialler = two.transport
         assert isinstance(dialler, TcpTransport)
-        await until(lambda: ONE in dialler.refusals)
+        await until_async(lambda: ONE in dialler.refusals)
         await asyncio.sleep(0.3)
         assert "cluster 'other', but this node belongs to 'c'" in dialler.refusals[ONE]
         assert one.ups == two.ups == []
@@ -372,7 +360,7 @@ def test_impostors_are_refused(local: Local, reason: str) -> None:
     async def test(cluster: Cluster) -> None:
         two, three = await cluster.add(2), await cluster.add(3)
         introduce(two, three)
-        await until(lambda: two.ups == [THREE])
+        await until_async(lambda: two.ups == [THREE])
         answers = await greeted(
             two, frame_of(Kind.HELLO, 1, local.cluster, local.node, local.name, 0)
         )
@@ -395,7 +383,7 @@ def test_who_was_removed_is_refused_and_told_so() -> None:
         told: list[str] = []
         dialler.on_expelled = lambda: told.append("expelled")
         dialler.set_peers({ONE: listener.address})
-        await until(lambda: bool(told) and ONE in dialler.refusals)
+        await until_async(lambda: bool(told) and ONE in dialler.refusals)
         assert "was removed from the cluster" in dialler.refusals[ONE]
         assert (one.ups, two.ups) == ([], [])
 
@@ -466,9 +454,9 @@ def test_the_wrong_node_at_an_address() -> None:
         dialler = three.transport
         assert isinstance(dialler, TcpTransport)
         dialler.set_peers({TWO: one.transport.address})
-        await until(lambda: TWO in dialler.refusals)
+        await until_async(lambda: TWO in dialler.refusals)
         assert "is node 1, not node 2" in dialler.refusals[TWO]
-        await until(lambda: one.downs == [THREE])
+        await until_async(lambda: one.downs == [THREE])
         assert dialler.connected() == []
 
     on("tcp", test)
@@ -483,7 +471,7 @@ def test_the_queue_of_a_stuck_peer_is_bounded(monkeypatch: pytest.MonkeyPatch) -
         host, port = one.transport.address.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(encode(frame_of(Kind.HELLO, 1, "c", 3, "n3", 0)))
-        await until(lambda: one.ups == [THREE])
+        await until_async(lambda: one.ups == [THREE])
         frame = Frame(Kind.PROPOSE, GroupId(0), [0, b"x" * 100_000])
         sent = 0
         while one.transport.send(THREE, frame):
@@ -518,7 +506,7 @@ def test_a_joiner_becomes_a_member() -> None:
         one, joiner = await cluster.add(1), await cluster.add(0, cluster="")
         joiner.transport.become(Local("c", TWO, "n2"))
         introduce(one, joiner)
-        await until(lambda: one.ups == [TWO] and joiner.ups == [ONE])
+        await until_async(lambda: one.ups == [TWO] and joiner.ups == [ONE])
 
     on("tcp", test)
 
@@ -586,12 +574,12 @@ def test_snapshot_frames_have_a_connection_of_their_own(dialler: int) -> None:
         part = Frame(Kind.SNAPSHOT, GroupId(3), [1, 2, 1, b"chunk"])
         assert not sender.transport.send(there, part)
         sender.transport.set_bulk({there})
-        await until(lambda: sender.transport.bulk(there) is not None)
+        await until_async(lambda: sender.transport.bulk(there) is not None)
         assert sender.transport.send(there, part)
         sender.transport.flush()
-        await until(lambda: receiver.frames == [(here, part)])
+        await until_async(lambda: receiver.frames == [(here, part)])
         sender.transport.set_bulk(())
-        await until(lambda: sender.transport.bulk(there) is None)
+        await until_async(lambda: sender.transport.bulk(there) is None)
         assert not sender.transport.send(there, part)
         assert (sender.ups, receiver.ups) == ([there], [here])
         assert sender.downs + receiver.downs == []
@@ -607,9 +595,9 @@ def test_no_beat_waits_behind_a_chunk() -> None:
         assert isinstance(one.transport, TcpTransport)
         assert isinstance(two.transport, TcpTransport)
         one.transport.set_bulk({TWO})
-        await until(lambda: one.transport.bulk(TWO) is not None)
+        await until_async(lambda: one.transport.bulk(TWO) is not None)
         incoming = two.transport._bulk_in
-        await until(lambda: ONE in incoming)
+        await until_async(lambda: ONE in incoming)
         socket = incoming[ONE]._socket
         assert socket is not None
         socket.pause_reading()
@@ -621,10 +609,10 @@ def test_no_beat_waits_behind_a_chunk() -> None:
         beat = frame_of(Kind.BEAT, 5)
         assert one.transport.send(TWO, beat)
         one.transport.flush()
-        await until(lambda: (ONE, beat) in two.frames)
+        await until_async(lambda: (ONE, beat) in two.frames)
         assert len(two.frames) < 3
         socket.resume_reading()
-        await until(lambda: len(two.frames) == count + 1)
+        await until_async(lambda: len(two.frames) == count + 1)
 
     on("tcp", test)
 
@@ -636,14 +624,14 @@ def test_a_lost_connection_for_snapshots_is_dialled_again() -> None:
         one, two = await cluster.pair()
         assert isinstance(one.transport, TcpTransport)
         one.transport.set_bulk({TWO})
-        await until(lambda: one.transport.bulk(TWO) is not None)
+        await until_async(lambda: one.transport.bulk(TWO) is not None)
         first = one.transport.bulk(TWO)
         assert first is not None
         first.close("a test cuts it")
-        await until(lambda: one.transport.bulk(TWO) not in (None, first))
+        await until_async(lambda: one.transport.bulk(TWO) not in (None, first))
         assert one.downs + two.downs == []
         one.transport.set_peers({})
-        await until(lambda: one.transport.bulk(TWO) is None)
+        await until_async(lambda: one.transport.bulk(TWO) is None)
 
     on("tcp", test)
 

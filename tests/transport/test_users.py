@@ -19,7 +19,7 @@ from raftoral.transport.frame import Decoder, Kind, encode, fields_of
 from raftoral.transport.handshake import hello_frame
 from raftoral.transport.tcp import TcpTransport
 from tests.api.fakes import FakeNode
-from tests.transport.test_transport import WALL
+from tests.transport.sockets import WALL
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -1,6 +1,5 @@
 """Values on a real node: from its own process, from a client, from JSON, and before an upgrade is finished."""
 
-import time
 from contextlib import ExitStack
 from datetime import datetime
 from uuid import UUID
@@ -31,19 +30,12 @@ from raftoral.replay.history import decode
 from raftoral.security.keys import KeyRing
 from tests.values import models
 from tests.values.models import WAYS, Dog, Parcel, Price, Puppy, relay, same
+from tests.waiting import until
 
 AT = datetime(2027, 1, 1, 0, 30, 0, 123456, ZoneInfo("Asia/Tokyo"))
 EXTRA = {"z": 0.25, "a": (UUID(int=7), {2: None, 1: None})}
 PARCEL = Parcel(Price(cents=5), Dog(name="Rex"), AT, EXTRA)
 OPTIONS = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "trust": "user", "groups": 1}
-
-
-def until(condition):
-    """Wait for a condition."""
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 @pytest.fixture(params=["node", "client", "encrypted"])

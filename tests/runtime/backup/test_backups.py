@@ -12,7 +12,7 @@ from raftoral.runtime.backup.backups import UNREAD_S
 from raftoral.storage.backup import BackupReader
 from raftoral.storage.snapshots import CHUNK_BYTES_MAX, PairParser
 from tests.sim.stack.cluster import EXECUTION
-from tests.sim.test_stopping import Service
+from tests.sim.stack.service import Service
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from raftoral.errors import NodeStopped, Unavailable, UnknownRun
 from raftoral.runtime.base import backpressure
 from raftoral.runtime.base.backpressure import ADMITTED_MAX, WORK, Lane
 from raftoral.runtime.node import Local
+from tests.waiting import until_async
 
 
 @workflow("asked", version=1)
@@ -22,13 +23,6 @@ def asked() -> Flow[None]:
 def node():
     """Return a node in memory."""
     return Node(Registry(workflows=[asked]), listen="127.0.0.1:0", groups=1)
-
-
-async def until(true):
-    """Wait for a condition."""
-    async with asyncio.timeout(30):
-        while not true():  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
 
 
 def test_a_lane_admits_in_order_and_loses_no_place_to_a_cancelled_caller():
@@ -67,7 +61,7 @@ def test_a_full_lane_delays_python_refuses_the_network_and_lets_control_pass(mon
             taken = [await lane.admit() for _ in range(ADMITTED_MAX)]
             callers = [here] * 4 + [Local(here, workers=True)]
             starts = [asyncio.create_task(each.start(asked)) for each in callers]
-            await until(lambda: lane.waiting == 5)
+            await until_async(lambda: lane.waiting == 5)
             assert 'raftoral_requests_waiting{lane="work"} 5.0' in await here.metrics()
             with pytest.raises(Unavailable, match="overloaded"):
                 await Local(here).start(asked, id="refused")
@@ -106,7 +100,7 @@ def test_callers_that_wait_learn_that_the_node_has_stopped():
             lane = here._engine.lanes[WORK] = Lane(1)
             ticket = await lane.admit()
             starts = [asyncio.create_task(here.start(asked)) for _ in range(3)]
-            await until(lambda: lane.waiting == 3)
+            await until_async(lambda: lane.waiting == 3)
         ticket.release()
         errors = await asyncio.gather(*starts, return_exceptions=True)
         assert [type(each) for each in errors] == [NodeStopped] * 3

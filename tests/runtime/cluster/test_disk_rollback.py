@@ -13,9 +13,9 @@ from raftoral.errors import CorruptionError
 from raftoral.ids import GroupId, NodeId
 from tests.bench.processes import free_port
 from tests.runtime.family import child, registry
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from pathlib import Path
 
     from raftoral.groups.group import Group
@@ -28,12 +28,6 @@ def _group(node: Node) -> Group:
     """Return the execution group on a node."""
     assert node._engine is not None
     return node._engine.host.groups[G]
-
-
-async def _until(true: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not true():  # noqa: ASYNC110  # what is waited for is any predicate
-            await asyncio.sleep(0.05)
 
 
 def test_a_node_on_an_older_copy_of_its_disk_stops_and_says_what_to_do(tmp_path: Path) -> None:
@@ -50,13 +44,13 @@ def test_a_node_on_an_older_copy_of_its_disk_stops_and_says_what_to_do(tmp_path:
 
     async def main() -> None:
         first, second, third = [(await started(number))[0] for number in range(3)]
-        await _until(lambda: len(_group(first).raw.conf.voters) == 3)
+        await until_async(lambda: len(_group(first).raw.conf.voters) == 3)
         await third.stop()
         copytree(folders[2], tmp_path / "copy")
         (third,) = await started(2)
         for number in range(3):
             await first.run(child, number, id=f"r{number}")
-        await _until(
+        await until_async(
             lambda: (
                 _group(second).store.acknowledged.get(NodeId(3), (0, 0))[0]
                 >= _group(third).store.applied
@@ -95,7 +89,7 @@ def test_a_member_with_another_state_is_an_error_that_every_node_shows() -> None
             await Node(registry, listen=each, join=addresses[: each != addresses[0]]).start()
             for each in addresses
         ]
-        await _until(lambda: len(_group(nodes[0]).raw.conf.voters) == 3)
+        await until_async(lambda: len(_group(nodes[0]).raw.conf.voters) == 3)
         await nodes[0].run(child, 1, id="r")
         leader = (await nodes[0].status()).groups[1].leader
         odd = next(node for node in nodes if node.id != leader)

@@ -11,6 +11,7 @@ from raftoral import Compute, Flow, Node, ReceiveSignal, Registry, activity, wor
 from raftoral.errors import DiskFull, StorageFailed
 from raftoral.storage.disk_space import GIB, DiskSpace, Level
 from tests.bench.processes import free_port
+from tests.waiting import until_async
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -51,13 +52,6 @@ def registry(gate: Gate) -> Registry:
         return (yield from ReceiveSignal("go", str))
 
     return Registry(workflows=[steps, waits], activities=[held])
-
-
-async def until(true: Callable[[], Awaitable[bool]]) -> None:
-    """Wait until something holds."""
-    async with asyncio.timeout(30):
-        while not await true():  # noqa: ASYNC110  # what is waited for is any predicate
-            await asyncio.sleep(0.05)
 
 
 def shows(node: Node, code: str, count: int) -> Callable[[], Awaitable[bool]]:
@@ -114,11 +108,11 @@ def test_equal_disks_that_fill_together_stop_no_node(
         await asyncio.wait_for(gate.began.wait(), 20)
 
         disks[str(tmp_path / "0")] = Level.FULL
-        await until(shows(nodes[2], "disk_full", 1))
+        await until_async(shows(nodes[2], "disk_full", 1))
         await nodes[0].start_run("waits", id="one-of-three")
         disks[str(tmp_path / "1")] = Level.FULL
         for node in nodes:
-            await until(shows(node, "disk_full", 2))
+            await until_async(shows(node, "disk_full", 2))
             for refused in (
                 node.start_run("waits", id="new"),
                 node.signal("waits", "go", "now"),
@@ -133,19 +127,19 @@ def test_equal_disks_that_fill_together_stop_no_node(
         gate.began.clear()
         disks.clear()
         for node in nodes:
-            await until(shows(node, "disk_full", 0))
+            await until_async(shows(node, "disk_full", 0))
         running = await nodes[2].start_run("steps", id="again")
         await asyncio.wait_for(gate.began.wait(), 20)
         disks.update({str(tmp_path / str(n)): Level.LAST for n in range(3)})
         for node in nodes:
-            await until(shows(node, "disk_full", 3))
+            await until_async(shows(node, "disk_full", 3))
         gate.open.set()
         await asyncio.sleep(1)
         assert (await nodes[0].show("again")).status == "running", "nothing more is written"
         disks.clear()
         async with asyncio.timeout(20):
             assert await running.result() == 2
-            await until(shows(nodes[2], "disk_full", 0))
+            await until_async(shows(nodes[2], "disk_full", 0))
             await nodes[2].signal("waits", "go", "now")
             assert await waiting.result() == "now"
         await asyncio.gather(*(node.stop() for node in nodes))

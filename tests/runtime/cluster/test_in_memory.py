@@ -12,7 +12,7 @@ from raftoral.ids import NodeId
 from raftoral.machines import management
 from raftoral.runtime.cluster.members import MEMORY_LOST_S
 from tests.bench.processes import Cluster
-from tests.runtime.cluster.test_members import count_runs, owners, zero
+from tests.runtime.cluster.inspection import count_runs, owners, zero
 from tests.runtime.topology import Topology
 
 if TYPE_CHECKING:

@@ -15,45 +15,14 @@ from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.cluster.members import LEADER_TENURE_S, PROMOTION_WAIT_S
 from raftoral.runtime.monitoring.state import wrong_clock_ms
 from raftoral.storage.memory import MemoryNodeStore
+from tests.runtime.cluster.inspection import count_runs, owners, zero
 from tests.runtime.topology import Topology
 
 if TYPE_CHECKING:
-    from raftoral.kv import Reader
     from tests.runtime.topology import SimNode
 
 SETTLES_S = 60.0
 """Virtual seconds within which a cluster without faults must be as it is meant to be."""
-
-
-def zero(cluster: Topology) -> Reader:
-    """Return group 0 as its leader has applied it."""
-    leader = cluster.leader(MANAGEMENT)
-    assert leader is not None
-    return leader.topology
-
-
-def owners(cluster: Topology) -> set[NodeId]:
-    """Return who owns a run, in any group."""
-    found = set()
-    for group in cluster.all_groups()[1:]:
-        leader = cluster.leader(group)
-        assert leader is not None
-        state = leader.host.groups[group].state
-        for run_id in runs.live_ids(state):
-            run = runs.find(state, run_id)
-            assert run is not None
-            found.add(run.owner)
-    return found
-
-
-def count_runs(cluster: Topology) -> int:
-    """Return how many runs the groups hold."""
-    total = 0
-    for group in cluster.all_groups()[1:]:
-        leader = cluster.leader(group)
-        assert leader is not None
-        total += sum(1 for _ in runs.live_ids(leader.host.groups[group].state))
-    return total
 
 
 def check_gone(cluster: Topology, number: int, *, rest: set[int], all_runs: int) -> None:

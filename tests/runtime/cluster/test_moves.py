@@ -10,7 +10,7 @@ from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import MoveMember
 from raftoral.runtime.cluster import members
-from tests.runtime.cluster.test_members import count_runs, owners, zero
+from tests.runtime.cluster.inspection import count_runs, owners, zero
 from tests.runtime.topology import Topology
 
 SPREADS_S = 120.0

@@ -8,7 +8,7 @@ from raftoral.errors import UsageError
 from raftoral.ids import GroupId, NodeId
 from raftoral.machines import management
 from raftoral.runtime.cluster.removal import check_quorums
-from tests.machines.test_management import Zero
+from tests.machines.group_zero import Zero
 
 
 def test_no_node_is_removed_from_a_group_that_can_decide_nothing() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
@@ -26,6 +25,7 @@ from raftoral import (
     workflow,
 )
 from tests.bench.processes import free_port
+from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
@@ -69,15 +69,6 @@ def parent() -> Flow[None]:
 def idle() -> Flow[None]:
     """Wait for a signal."""
     yield from ReceiveSignal("go").timeout("1h")
-
-
-def until(true):
-    """Return the first true value of a function."""
-    end = time.monotonic() + 30
-    while not (value := true()):
-        assert time.monotonic() < end
-        time.sleep(0.05)
-    return value
 
 
 @pytest.fixture(scope="module")

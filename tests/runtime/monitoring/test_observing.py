@@ -6,30 +6,18 @@ import json
 import re
 import shutil
 import subprocess
-import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from raftoral import BlockingNode, Client, Interceptor, Registry, WorkflowFailed
 from tests.bench.processes import Cluster
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from tests.waiting import until
 
 ROOT = Path(__file__).parents[3]
 CALLER = "0af7651916cd43dd8448eb211c80319d"
-
-
-def until(found: Callable[[], Any]) -> Any:
-    """Return what is found as soon as it is something."""
-    deadline = time.monotonic() + 30
-    while not (value := found()):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    return value
 
 
 def records(file: Path) -> list[Any]:

@@ -1,0 +1,51 @@
+"""All valid `.rwf` sources of the repository, and their tokens."""
+
+from __future__ import annotations
+
+import functools
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from raftoral._assets import asset
+from raftoral.lang import grammar
+from raftoral.lang.diagnostics import Diagnostics
+from raftoral.lang.format import format_source
+from raftoral.lang.source import Source
+from tests.lang.programs import EFFECTS, FAILING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+HERE = Path(__file__).parent
+
+
+def formatted(text: str) -> str | None:
+    """Return the canonical text, or None for a text that does not parse."""
+    return format_source(Source("x.rwf", text).clean(), Diagnostics())
+
+
+def sources() -> Iterator[tuple[str, str]]:
+    """Every text of this project that parses, by a name for people."""
+    yield "effects", EFFECTS
+    yield "failing", FAILING
+    for folder in (asset("workflows"), asset("grammar"), HERE, HERE.parent / "repl"):
+        for path in sorted({*folder.rglob("*.rwf")} - {*folder.glob("mistakes/*")}):
+            yield f"{path.parent.name}/{path.stem}", re.sub(r" *###.*", "", path.read_text())
+    readme = (asset("grammar") / "README.md").read_text()
+    for number, text in enumerate(re.findall(r"```rwf\n(.*?)```", readme, re.DOTALL)):
+        yield f"reference {number}", text
+
+
+CORPUS = {name: text for name, text in sources() if formatted(text) is not None}
+
+
+@functools.cache
+def parser() -> Any:
+    """Return one parser for all tests: making one takes longer than most of them."""
+    return grammar.build(None)
+
+
+def read_tokens(text: str) -> list[Any]:
+    """Return the tokens of a text as the parser reads them."""
+    return list(parser().parse_interactive(text, start="start").iter_parse())
