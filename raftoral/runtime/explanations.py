@@ -92,7 +92,8 @@ def _explain_waiting(steps: list[StandingView], now: int) -> Why:
         names = " or ".join(dict.fromkeys(each.name for each in signals))
         due = min((each.due for each in steps if each.due), default=0)
         end = f"The wait times out in {duration_text(due - now)}."
-        then = f"It has been waiting for {duration_text(now - signals[0].since)}. {end if due else 'There is no time limit.'}"
+        waited = duration_text(now - signals[0].since)
+        then = f"It has been waiting for {waited}. {end if due else 'There is no time limit.'}"
         return Why("waits", f"It is waiting for the signal {names}", "", then)
     step = max(steps, key=lambda each: (each.attempt, each.kind == "call"))
     since = f"The step started {duration_text(now - step.since)} ago."

@@ -648,10 +648,11 @@ class World:
 
     def random_below(self, below: int) -> int:
         """Return a random integer in ``range(below)``."""
-        return self._rng.randrange(below)
+        return self.chance(below)  # Subclasses written for 0.4.0 may override that name.
 
-    chance = random_below
-    """An alias of `random_below`: its name in 0.4.0."""
+    def chance(self, below: int) -> int:
+        """An alias of `random_below`: its name in 0.4.0."""
+        return self._rng.randrange(below)
 
     def is_limited(self, _wait: ComputeWait) -> bool:
         """Return False: the world enforces queue limits itself, so owners need no permits."""
