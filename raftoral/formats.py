@@ -96,6 +96,7 @@ FEATURES: Final = {
     "code_reach": 3,  # `Definition.reach`, and the line numbers of `.rwf` functions.
     "idle_frames": 3,  # See `raftoral.groups.sleep`.
     "tolerant_peers": 4,  # Nodes ignore unknown fields in the responses of peers.
+    "rules_2": 4,  # `raftoral.replay.rules.CURRENT`.
     "rwf:after until": 2,
     "rwf:compute ... limit": 2,
     "rwf:on newest": 2,

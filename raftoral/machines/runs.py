@@ -16,12 +16,14 @@ from raftoral.ids import Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.machines import audit, counters, keyspace
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
 from raftoral.machines.keyspace import MEMBERS, SLOT_MAP, STAMP_BYTES
-from raftoral.replay.history import chained
+from raftoral.replay import rules
+from raftoral.replay.history import RunStarted, chained, decode
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.kv import Reader, Transaction
+    from raftoral.replay.rules import Rules
     from raftoral.values import Value
 
 __all__ = [
@@ -388,6 +390,13 @@ def event(reader: Reader, run: Run, position: int) -> bytes:
     if data is None:
         raise CorruptionError(f"run {run.id} has lost event {position}")
     return data[STAMP_BYTES:]
+
+
+def rules_of(reader: Reader, run: Run) -> Rules:
+    """Return the rules of a run's current generation. This decodes its input, so avoid it for each step."""
+    started = decode(event(reader, run, 0))
+    assert isinstance(started, RunStarted), "every history starts with RunStarted"
+    return rules.rules_of(started.rules)
 
 
 def last_event(reader: Reader, run: Run) -> bytes:

@@ -43,9 +43,16 @@ class Rules:
     """Whether `xs[-1]` in `.rwf` is the last item. Otherwise it is out of range."""
 
 
-CURRENT: Final = Rules(number=1)
+CURRENT: Final = Rules(number=2)
 
-EARLIER: Final = Rules(
+RELEASE_0_4: Final = replace(
+    CURRENT,
+    number=1,
+)
+"""The rules of release 0.4, and of runs that start before the upgrade from it is finished."""
+
+EARLIER: Final = replace(
+    RELEASE_0_4,
     number=0,
     hints=ALL_OR_NOTHING,
     values=PLAIN_VALUES,
@@ -66,7 +73,7 @@ LEGACY: Final = replace(
 )
 """The rules of commit a8fbda7, for the runs that were migrated from it."""
 
-_BY_NUMBER: Final = {each.number: each for each in (LEGACY, EARLIER, CURRENT)}
+_BY_NUMBER: Final = {each.number: each for each in (LEGACY, EARLIER, RELEASE_0_4, CURRENT)}
 
 
 def rules_of(number: int) -> Rules:
@@ -87,4 +94,6 @@ def is_known(number: object) -> bool:
 
 def for_new_runs(cluster_format: int) -> Rules:
     """Return the rules of a run that starts now in a cluster of that format."""
-    return CURRENT if supports(cluster_format, "start.rules") else EARLIER
+    if supports(cluster_format, "rules_2"):
+        return CURRENT
+    return RELEASE_0_4 if supports(cluster_format, "start.rules") else EARLIER

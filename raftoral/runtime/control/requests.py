@@ -44,7 +44,7 @@ from raftoral.machines.commands import (
 from raftoral.machines.context import Refused
 from raftoral.replay.describe import last_key
 from raftoral.replay.failures import as_error, failure_of
-from raftoral.replay.rules import CURRENT, Rules
+from raftoral.replay.rules import EARLIER, Rules
 from raftoral.runtime.base.backpressure import release_early
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STEPS, Topic
@@ -119,7 +119,7 @@ class Requests:
         self._routing.check_room(self._routing.group_of(checked_id))
         request = request or self._unique()
 
-        if self._starts.rules() is not CURRENT:
+        if self._starts.rules() is EARLIER:
             self._starts.portable(given)
 
         async def begin(version: int | None, rules: Rules | None = None) -> None:
@@ -364,7 +364,7 @@ class Requests:
     async def complete_callback(self, token: str, value: object) -> None:
         """Complete a callback with a result. Raises `InvalidInput` if it does not match the declared type."""
         run_id, data = _run_of(token), None
-        if self._starts.rules() is CURRENT:
+        if self._starts.rules() is not EARLIER:
             try:
                 key = last_key(token_of(token).path)
                 data = await self._checked_payload(run_id, "callback", key, value)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import NO_TAGS, pack
 from raftoral.convert import is_from_elsewhere
@@ -18,7 +18,7 @@ from raftoral.machines import management
 from raftoral.machines.commands import JOIN, REJECT, RESUME, RESUME_ANEW, StartRun
 from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
-from raftoral.replay.rules import CURRENT, EARLIER, Rules, for_new_runs
+from raftoral.replay.rules import EARLIER, Rules, for_new_runs
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Starts:
             self.routing.owner_of_new(run_id),
             *self.retention(definition),
             rules=rules.number,
-            thorough=policy not in (JOIN, REJECT) and self.rules() is CURRENT,
+            thorough=policy not in (JOIN, REJECT) and self.routing.supports("start.thorough"),
         )
 
     async def _checked(
@@ -92,7 +92,7 @@ class Starts:
         checked = self.loader.checked_input(definition, given, rules, for_caller=for_caller)
         if (
             definition.kind == "rwf"
-            or rules is not CURRENT
+            or rules is EARLIER
             or self.loader.local_workflow(name, version)
         ):
             return checked
@@ -116,7 +116,7 @@ class Starts:
     def portable(self, value: object) -> Value:
         """Convert a caller's value to a form that all nodes can read."""
         rules = self.rules()
-        if rules is not CURRENT and is_from_elsewhere(value):
+        if rules is EARLIER and is_from_elsewhere(value):
             # On this error, a client resends the value using its objects' own serializers.
             raise InvalidInput(f"this cluster reads no {NO_TAGS} until its upgrade is finished")
         return rules.values.data(value)
@@ -127,7 +127,7 @@ class Starts:
 
     async def rules_for(self, run_id: RunId) -> Rules:
         """Return the rules under which a start must store its input to join the run, if that already exists."""
-        if self.rules() is CURRENT:
+        if self.rules() is not EARLIER:
             with suppress(UnknownRun, ResultExpired):
                 group, routing = self.routing.group_of(run_id), self.routing
                 number = await (
@@ -135,7 +135,7 @@ class Starts:
                     if routing.is_here(group)
                     else routing.call_group(group, "run.rules", [run_id])
                 )
-                return CURRENT if number == CURRENT.number else EARLIER
+                return EARLIER if cast("int", number) <= EARLIER.number else self.rules()
         return self.rules()
 
     def retention(self, definition: Definition) -> tuple[Millis, Millis]:

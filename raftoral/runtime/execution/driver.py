@@ -41,7 +41,7 @@ from raftoral.owner.core import (
 from raftoral.replay.context import Pulse
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.history import ActivityEnded, is_kind
-from raftoral.replay.rules import CURRENT
+from raftoral.replay.rules import CURRENT, RELEASE_0_4
 from raftoral.runtime.execution.results import NodeResults
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
@@ -269,13 +269,15 @@ class Driver:
         self._on_progress([cached.id])
 
     def _with_rules(self, cached: CachedRun, settle: Settle) -> Settle:
-        """Switch a run that continues as new to the current rules, if all nodes support that."""
+        """Switch a run that continues as new to the newest rules that all nodes support."""
         replay = cached.core.replay
         if replay is None or not replay.restarting or replay.rules.number == CURRENT.number:
             return settle
-        return (
-            replace(settle, rules=CURRENT.number) if self._port.supports("settle.rules") else settle
-        )
+        if self._port.supports("rules_2"):
+            return replace(settle, rules=CURRENT.number)
+        if self._port.supports("settle.rules"):
+            return replace(settle, rules=RELEASE_0_4.number)
+        return settle
 
     def _begin(self, cached: CachedRun, wait: ComputeWait) -> None:
         path = wait.path

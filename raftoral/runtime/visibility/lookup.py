@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import unpack
 from raftoral.errors import CodecFailed, NoMajority, ResultExpired, Unavailable, UnknownRun
-from raftoral.ids import GroupId, Position
+from raftoral.ids import GroupId
 from raftoral.machines import (
     audit,
     counters,
@@ -37,10 +37,8 @@ from raftoral.replay.history import (
     CallbackEnded,
     ChildEnded,
     RunEnded,
-    RunStarted,
     decode,
 )
-from raftoral.replay.rules import Rules, rules_of
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STATE, STEPS, Topic
 from raftoral.runtime.peer_records import to_map
@@ -59,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
 
     from raftoral.ids import Millis, RunId
+    from raftoral.replay.rules import Rules
     from raftoral.replay.waits import ComputeWait
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.base.subscriptions import Subscriptions
@@ -151,8 +150,7 @@ class Lookup:
 
     def rules_of(self, group: GroupId, run: runs.Run) -> Rules:
         """Return the `Rules` that a run in a local group was started with."""
-        started = decode(runs.event(self._routing.state(group), run, Position(0)))
-        return rules_of(cast("RunStarted", started).rules)
+        return runs.rules_of(self._routing.state(group), run)
 
     async def _serve_rules(self, run_id: str) -> Value:
         checked_id = runs.check_known_id(run_id)
