@@ -1149,6 +1149,15 @@ class RunOwner:
         busy = self._attempts or self._answers or self._in_flight or self._takers or self._claimed
         return not (self.leaving or busy or yielded)
 
+    def may_change_code(self) -> bool:
+        """Return whether the replay can be replaced by one of other code without losing work.
+
+        Unlike for `idle`, events that the code has yielded do not count until they are proposed, nor do messages
+        that are still in their mailboxes. The new code derives both from the stored state.
+        """
+        busy = self._attempts or self._answers or self._in_flight or self._claimed
+        return not (self.leaving or busy)
+
     def is_evictable(self) -> bool:
         """Return whether the run can be evicted, because it only waits for timers or external events."""
         if self.leaving or self._attempts or self._answers or self._in_flight or self._takers:

@@ -1,6 +1,6 @@
 """Moves live runs to other code: the newest version, an amended revision, or a version that an operator chose.
 
-A run is moved only while it is idle, and only to code that can replay its history.
+A run is moved only while it has no work in flight, and only to code that can replay its history.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class VersionChanges:
         run, current = cached.core.run, cached.definition
         if not run.newest or run.owner != self._node or current is None:
             return False
-        if cached.core.idle():
+        if cached.core.may_change_code():
             newest, index = self._port.newest(run)
             if (
                 newest is None
@@ -78,7 +78,7 @@ class VersionChanges:
         if (
             revision is None
             or revision.meaning_hash in (current.meaning_hash, cached.incompatible_hash)
-            or not cached.core.idle()
+            or not cached.core.may_change_code()
         ):
             return False
         if reason := self._loader.missing(revision) or self._incompatibility(cached, revision):
@@ -108,7 +108,7 @@ class VersionChanges:
         lags = cached.vault is not None and (
             cached.vault.busy or not (core.replay or core.stuck or core.slow)
         )
-        is_free = not run.owner or (run.owner == self._node and core.idle())
+        is_free = not run.owner or (run.owner == self._node and core.may_change_code())
         if lags or not published or not is_free:
             raise Unavailable(
                 f"run {run.id} stays on version {run.version}: it has a step in flight; try again"
