@@ -91,7 +91,8 @@ class QueueLeader:
             task = loop.create_task(_log_failure(self._routing.propose(group, command)))
             self._proposals[group] = task
             task.add_done_callback(lambda _: self._proposals.pop(group, None))
-        elif not turns:
+        elif not turns and not any(queue.waiting for queue in queues.queues(state)):
+            # A queued run has no node's session, and only time may be needed to admit it.
             self._led[group] = None
 
     def close(self) -> None:
