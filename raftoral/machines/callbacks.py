@@ -108,11 +108,19 @@ class Open:
 
     def overdue(self, now: Millis) -> str:
         """Return the name of the timeout that has expired at ``now``, or an empty string."""
-        if self.due and now >= self.due:
-            return TIMEOUT
-        if self.beat and now >= self.beaten_at + self.beat:
-            return HEARTBEAT_TIMEOUT
-        return ""
+        return overdue(self.due or None, self.beaten_at + self.beat if self.beat else None, now)
+
+
+def overdue(due: int | None, heartbeat_due: int | None, now: Millis) -> str:
+    """Return the name of the timeout that has expired at ``now``, or an empty string. `TIMEOUT` has precedence.
+
+    The owner and the group must both use this rule: the group refuses a failure with any other name.
+    """
+    if due is not None and now >= due:
+        return TIMEOUT
+    if heartbeat_due is not None and now >= heartbeat_due:
+        return HEARTBEAT_TIMEOUT
+    return ""
 
 
 def find(reader: Reader, run_id: RunId, path: str) -> Open | None:

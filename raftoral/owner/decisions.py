@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 
 from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
 from raftoral.ids import Millis
+from raftoral.machines import callbacks
 from raftoral.replay.effects import Now, Random, Uuid
 from raftoral.replay.effects.sagas import DONE
 from raftoral.replay.failures import concluded, failure_of, outcome_unknown, recorded, still_unknown
@@ -439,18 +440,16 @@ def _uuid(number: int) -> str:
     return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
 
+_CALLBACK_TIMEOUTS: Final = {
+    callbacks.TIMEOUT: "nobody completed it in time",
+    callbacks.HEARTBEAT_TIMEOUT: "the holder of the token was silent too long",
+}
+
+
 def _callback(wait: CallbackWait, state: RunState) -> Decision:
-    now = state.now()
-    limits = [] if wait.due is None else [(wait.due, "Timeout", "nobody completed it in time")]
-    if wait.beat:
-        heartbeat_due = Millis(state.last_beat(wait.path) + wait.beat)
-        limits.append(
-            (heartbeat_due, "HeartbeatTimeout", "the holder of the token was silent too long")
-        )
-    if not limits:
-        return Later()
-    at, name, message = min(limits)
-    if now < at:
-        return Later(at)
-    failure: Failure = [name, message, {}]
+    heartbeat_due = Millis(state.last_beat(wait.path) + wait.beat) if wait.beat else None
+    name = callbacks.overdue(wait.due, heartbeat_due, state.now())
+    if not name:
+        return Later(min((at for at in (wait.due, heartbeat_due) if at is not None), default=None))
+    failure: Failure = [name, _CALLBACK_TIMEOUTS[name], {}]
     return Settle(CallbackEnded(wait.path, False, failure))
