@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tarfile
 import threading
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -31,6 +31,7 @@ from raftoral.storage.legacy import ORIGINAL, LegacyStore
 from raftoral.storage.rocks import RocksDisk, RocksNodeStore
 from tests.bench.processes import free_port
 from tests.migration import app
+from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
@@ -104,7 +105,7 @@ def test_a_node_migrates_its_folder_at_its_start(name, tmp_path, caplog):
             assert (await node.show("live-mailbox")).result == "mailbox: sent early"
 
     asyncio.run(story())
-    assert caplog.text.count("is migrated") == 1
+    assert caplog.text.count("has been migrated") == 1
     assert f"migrated {len(shown['runs']) + (name == 'stopped')} of " in caplog.text
 
 
@@ -186,11 +187,17 @@ def test_a_crash_at_any_point_leaves_a_folder_that_migrates(tmp_path, monkeypatc
     folder, images = tmp_path / "n1", []
     original = pairs(folder)
 
+    def copied(image):
+        """Return the copy, or None if RocksDB deleted a file meanwhile, in its own thread."""
+        shutil.rmtree(image, ignore_errors=True)
+        with suppress(shutil.Error):
+            return shutil.copytree(folder, image)
+
     def with_image(function):
         def change(*args, **kwargs):
             if not is_copying.locked():
                 with is_copying:
-                    images.append(shutil.copytree(folder, tmp_path / f"image-{len(images)}"))
+                    images.append(until(lambda: copied(tmp_path / f"image-{len(images)}")))
             return function(*args, **kwargs)
 
         return change

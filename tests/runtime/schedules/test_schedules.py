@@ -66,8 +66,13 @@ def test_a_schedule_starts_runs_until_it_is_paused_and_whenever_it_is_told(
             await fourth.pause_schedule("tick", reason="enough")
             paused = await first.schedule("tick")
             assert (paused.paused, paused.reason, paused.next_at) == (True, "enough", 0)
-            assert await fourth.schedules() == [paused]
-            runs = await first.list(name="reported")
+            async with asyncio.timeout(20):  # Its last run may still be ending.
+                while await fourth.schedules() != [await first.schedule("tick")]:  # noqa: ASYNC110
+                    await asyncio.sleep(0.02)
+            # A firing is counted before its start reaches the run's group.
+            async with asyncio.timeout(20):
+                while len(runs := await first.list(name="reported")) < paused.fired:  # noqa: ASYNC110
+                    await asyncio.sleep(0.02)
             assert len(runs) == paused.fired
             assert all(run.id.startswith("tick@20") and run.parent == "tick" for run in runs)
 
