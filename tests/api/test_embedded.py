@@ -213,4 +213,4 @@ with BlockingNode(Registry(workflows=[squares]), listen="127.0.0.1:0") as node:
 """,
     )
     assert done.returncode == 1
-    assert 'behind `if __name__ == "__main__":`' in done.stderr.splitlines()[-1]
+    assert 'under `if __name__ == "__main__":`' in done.stderr.splitlines()[-1]

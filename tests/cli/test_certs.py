@@ -65,7 +65,7 @@ def test_without_an_authority_the_way_to_one_is_told(
     [
         (["--tls", "/no/such"], "no file /no/such/ca.crt"),
         (["--tls", "/no/such", "--key", "k"], "either --tls DIR"),
-        (["--ca", "ca", "--cert", "c"], "go together"),
+        (["--ca", "ca", "--cert", "c"], "must be given together"),
         (["--listen", "0.0.0.0:0"], "--tls"),
     ],
 )

@@ -21,12 +21,14 @@ from raftoral.cli import main, root
 from raftoral.runtime.history.rhx import read_rhx
 from raftoral.runtime.views import GroupView, NodeView, WarningView
 from tests.bench.processes import free_port
-from tests.cli.commands import Served, raftoral
+from tests.cli.commands import Served, raftoral, served
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raftoral.runtime.views import ClusterView
+
+__all__ = ["served"]
 
 COMMANDS = [
     "start",
@@ -500,4 +502,6 @@ def test_config_shows_each_setting_and_where_it_comes_from(
     assert main(["config", "--listen", "0.0.0.0:7400"]) == 2
     assert "is not a loopback address" in capsys.readouterr().err
     assert main(["start", "--stop-grace", "soon"]) == 2
-    assert "--stop-grace is a number of seconds, 0 or more, not 'soon'" in capsys.readouterr().err
+    assert (
+        "--stop-grace must be a number of seconds, 0 or more, not 'soon'" in capsys.readouterr().err
+    )

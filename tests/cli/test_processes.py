@@ -115,7 +115,7 @@ def test_a_node_that_stops_lets_activities_end(tmp_path: Path) -> None:
         code, seconds, err = node.stop()
     assert (code, "Traceback" in err) == (0, False)
     assert seconds >= 2.0
-    assert "run endless, step first: endless did not end within 1 s" in err
+    assert "run endless, step first: endless did not finish within 1 s" in err
     assert err.endswith(
         "the stop grace period has expired; activities that are still running are cut off\n"
     )

@@ -119,7 +119,7 @@ def sign_in(page: Page, token: str) -> None:
     page.goto("/", wait_until="networkidle")
     look(page, "sign-in")
     page.keyboard.type(f"{token}\n")
-    expect(page.locator("h1")).to_contain_text("a person")
+    expect(page.locator("h1")).to_contain_text("attention")
 
 
 def look(page: Page, name: str) -> None:

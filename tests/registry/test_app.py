@@ -103,7 +103,7 @@ def test_a_function_that_is_no_generator_is_told_how_to_become_one() -> None:
 
     for function, message in (
         (waits, r"write `def waits`, not `async def`, and `yield from Compute\("),
-        (counts, r"counts yields nothing.* If it has none, begin it with `yield from \(\)`"),
+        (counts, r"counts yields nothing.* If it has none, start it with `yield from \(\)`"),
     ):
         with pytest.raises(UsageError, match=message):
             workflow("count", version=1)(function)  # type: ignore[arg-type]

@@ -103,7 +103,7 @@ def test_one_name_for_certificate_folder_and_option(tmp_path: Path) -> None:
     """A node starts neither under another name than its certificate's nor on another's folder."""
 
     async def test(site: Site) -> None:
-        with pytest.raises(UsageError, match="that of 'alpha', not of 'omega'"):
+        with pytest.raises(UsageError, match="belongs to 'alpha', not to 'omega'"):
             await site.node("alpha", first=True, name="omega").start()
         async with site.node("alpha", first=True, name="alpha"):
             pass

@@ -111,8 +111,8 @@ async def start(host: FakeHost, count: int, **options: Any) -> list[runs.Run]:
 async def turn(manager: Manager, able=NODES) -> None:
     """Let the manager look once, and what it began end."""
     manager._reconcile_group(GROUP, None, {*able}, [])
-    while manager._tasks._busy:
-        await asyncio.gather(*manager._tasks._busy.values())
+    while manager._tasks._running:
+        await asyncio.gather(*manager._tasks._running.values())
 
 
 def test_all_runs_of_a_silent_member_are_taken_over_in_parts() -> None:
@@ -172,7 +172,7 @@ def test_a_takeover_that_lands_behind_a_restart_changes_nothing(why) -> None:
         else:
             manager._reconcile_group(GROUP, None, {*NODES}, [node] if why == "leaves" else [])
         await host.propose(GROUP, Publish(node, "next").encode(), 1)
-        await asyncio.gather(*manager._tasks._busy.values())
+        await asyncio.gather(*manager._tasks._running.values())
         assert host.proposed[-1].lost == node
         assert runs.members_up(host.state) == NODES
         assert list(runs.owned_ids(host.state, node)) == owned

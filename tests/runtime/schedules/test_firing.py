@@ -368,7 +368,7 @@ def test_each_time_fires_once_or_is_left_out_once(seed: int) -> None:
         for name, (when, zone) in plans.items():
             known = world.get(name)
             times = Calendar(when, zone).between(NINE, world.now, 100_000)
-            waiting = bool(known.waiting) + len(known.behind)
+            waiting = bool(known.waiting) + len(known.backlog)
             assert known.fired + known.left_out + waiting == len(times), name
             assert len(set(world.begun(name))) == len(world.begun(name)) == known.fired
             assert set(world.begun(name)) <= {run_id_of(name, at) for at in times}
