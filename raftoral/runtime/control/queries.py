@@ -18,14 +18,15 @@ from raftoral.errors import (
 )
 from raftoral.ids import Position
 from raftoral.lang.ir import INPUT
-from raftoral.machines import runs
-from raftoral.replay.history import CellSet, decode, is_kind
+from raftoral.machines import queued_runs, runs
+from raftoral.replay.history import Arrival, CellSet, RunEnded, decode, is_kind
 from raftoral.runtime.execution.watchdog import StepTooLong
 
 if TYPE_CHECKING:
     from raftoral.ids import GroupId, RunId
+    from raftoral.machines.runs import Run
     from raftoral.registry.loader import Loader
-    from raftoral.replay.history import RunStarted
+    from raftoral.replay.history import Event, RunStarted
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.definitions.deploying import DefinitionService
     from raftoral.runtime.execution.watchdog import Watchdog
@@ -80,6 +81,33 @@ class Queries:
         run = await find(group, run_id)
         if run.behind == "":
             await self._lookup.wait_for_first_checkpoints(group, run_id)
+        try:
+            return await self._result(group, run, name)
+        except QueryFailed:
+            if self._has_progressed(group, run_id):
+                raise
+        # The query probably reads a checkpoint that the code has yet to set.
+        if run.status == runs.RUNNING:
+            await self._lookup.wait_for_steps(
+                group, run_id, lambda: self._has_progressed(group, run_id)
+            )
+        run = await find(group, run_id)
+        try:
+            return await self._result(group, run, name)
+        except QueryFailed as error:
+            if run.status == runs.RUNNING or self._has_progressed(group, run_id):
+                raise
+            raise _not_started(run, name) from error
+
+    def _has_progressed(self, group: GroupId, run_id: RunId) -> bool:
+        """Return whether a run's history has an event that shows that its code has run."""
+        events = runs.history(self._routing.state(group), run_id)
+        return not all(isinstance(decode(data), Arrival | RunEnded) for data in events) or (
+            bool(events) and _is_own_end(decode(events[-1]))
+        )
+
+    async def _result(self, group: GroupId, run: Run, name: str) -> Value:
+        run_id = run.id
         definition = await self._definitions.of_run(run)
         cells, rules = self._cells(group, run_id), self._lookup.rules_of(group, run)
         if definition.kind == "rwf":
@@ -111,3 +139,17 @@ class Queries:
                 path, value = cast("Any", decode(data))
                 cells[path] = value
         return cells
+
+
+def _is_own_end(event: Event) -> bool:
+    return isinstance(event, RunEnded) and event.status in (runs.COMPLETED, runs.FAILED)
+
+
+def _not_started(run: Run, name: str) -> QueryFailed:
+    """Return the error for a query that fails on a run that has not taken its first step."""
+    state = queued_runs.reason_of(run) if queued_runs.is_waiting(run) else f"it is {run.status}"
+    advice = "; query it again once it has started" if run.live else ""
+    return QueryFailed(
+        f"run {run.id} has not started its first step ({state}), so query {name} finds no "
+        f"checkpoints{advice}"
+    )

@@ -54,7 +54,7 @@ from raftoral.runtime.views import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
+    from collections.abc import AsyncGenerator, Callable, Mapping
 
     from raftoral.ids import Millis, RunId
     from raftoral.replay.rules import Rules
@@ -212,9 +212,19 @@ class Lookup:
     async def wait_for_first_checkpoints(self, group: GroupId, run_id: RunId) -> None:
         """Wait briefly until a new generation of a run in a local group has set its first checkpoints."""
 
-        async def poll() -> bool | None:
+        def is_caught_up() -> bool:
             run = runs.find(self._routing.state(group), run_id)
-            return run is None or run.behind != "" or None
+            return run is None or run.behind != ""
+
+        await self.wait_for_steps(group, run_id, is_caught_up)
+
+    async def wait_for_steps(
+        self, group: GroupId, run_id: RunId, is_done: Callable[[], bool]
+    ) -> None:
+        """Wait briefly until the steps of a run in a local group make ``is_done`` true."""
+
+        async def poll() -> bool | None:
+            return is_done() or None
 
         await self._subscriptions.until(Topic(group, run_id, STEPS), poll, FIRST_CHECKPOINTS_S)
 
