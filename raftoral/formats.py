@@ -79,6 +79,9 @@ NEEDS: Final = {
     "backfill.tracked": 3,
     "reportend": 3,
     "scheduledlive": 3,
+    "migrate.search": 4,
+    "migrate.retention": 4,
+    "migrate.id_retention": 4,
     # These set the format, so they are written only when every node can read it.
     "form.format": OLDEST,
     "form.replicas": OLDEST,

@@ -592,6 +592,9 @@ class Migrate(Command):
 
     Fenced by the epoch and by ``chain``, the digest of the history that was checked. The command starts a new
     epoch, so settlements of the old code that are still in flight are rejected.
+
+    ``search``, ``retention`` and ``id_retention`` are the version's settings, as in `StartRun`. If ``retention`` is
+    0, as it is before format 4, the run keeps all three.
     """
 
     tag = "migrate"
@@ -601,6 +604,9 @@ class Migrate(Command):
     version: Version
     meaning_hash: str
     catalog_index: Index
+    search: list[str] = field(default_factory=list)
+    retention: Millis = Millis(0)
+    id_retention: Millis = Millis(0)
 
 
 @command

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import NO_NODE, SLOTS, Epoch, Millis, NodeId
-from raftoral.machines import keyspace, runs
+from raftoral.machines import keyspace, retention, runs, search
 from raftoral.machines.events import OwnerChanged, Regenerated
 from raftoral.machines.lifecycle import status_of, without_fault
 from raftoral.machines.placement import home_of
@@ -163,6 +163,10 @@ def migrate(context: CommandContext, command: commands.Migrate) -> Result:
         planned=planned_losses(context.txn, run),
         newest=False,
     )
+    if command.retention:
+        search.check_names(command.search)
+        new = search.reindex(context, new, command.search)
+        new = retention.changed(context, new, command.retention, command.id_retention)
     runs.put(context.txn, new, run)
     context.events.append(Regenerated(new))
     return ["ok", command.version]

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from raftoral.machines import commands
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
+    from raftoral.machines.runs import Run
 
 AGEING_MAX: Final = 60_000
 """The most that a group ages between two `Forget` commands, in milliseconds.
@@ -62,6 +63,14 @@ def retain(context: CommandContext, command: commands.Retain) -> Result:
         runs.remove(txn, run)
         runs.put(txn, run._replace(retention=retention, id_retention=command.id_retention), None)
     return ["ok", len(keys)]
+
+
+def changed(context: CommandContext, run: Run, history: Millis, id_: Millis) -> Run:
+    """Return a live run with other retention periods. Its id stays reserved for at least as long as before."""
+    if history < run.retention and runs.oldest_generation(context.txn, run) < run.generation:
+        # A run outlives its earlier generations, whose expiry is already fixed.
+        run = run._replace(kept_until=Millis(max(run.kept_until, age(context) + run.retention)))
+    return run._replace(retention=history, id_retention=max(id_, run.id_retention))
 
 
 def forget(context: CommandContext, command: commands.Forget) -> Result:

@@ -159,6 +159,8 @@ class Run(NamedTuple):
     """Whether it was paused while it waited in its queue, and has not been granted a permit since."""
     restored: bool = False
     """Whether the end of its history may be lost; see `raftoral.machines.restored_runs`."""
+    kept_until: Millis = NEVER
+    """The group's age before which none of it is purged: earlier generations had a longer ``retention``."""
 
     @property
     def live(self) -> bool:
@@ -221,7 +223,8 @@ def _indexes(run: Run) -> list[bytes]:
 
 
 def _removable_key(run: Run, ended_age: Millis) -> bytes:
-    return keyspace.removable_key(ended_age + run.retention, run.generation, run.id)
+    expires = max(ended_age + run.retention, run.kept_until)
+    return keyspace.removable_key(expires, run.generation, run.id)
 
 
 def keep_generation(txn: Transaction, run: Run, ended_age: Millis) -> None:

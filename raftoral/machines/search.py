@@ -6,13 +6,13 @@ indexed, and the group emits `Warned`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from raftoral.codec import bare, pack, untagged
 from raftoral.errors import LimitExceeded, UsageError
-from raftoral.machines import keyspace
+from raftoral.machines import keyspace, runs
 from raftoral.machines.events import Warned
-from raftoral.replay.history import EVENT_BYTES_MAX
+from raftoral.replay.history import EVENT_BYTES_MAX, CellSet, decode, is_kind
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -49,6 +49,20 @@ def put(context: CommandContext, run: Run, path: str, value: Value) -> None:
         return
     context.txn.put(keyspace.cell_key(run.id, path), data)
     context.txn.put(_list_key(run, path, data), b"")
+
+
+def reindex(context: CommandContext, run: Run, names: list[str]) -> Run:
+    """Return a run with other searchable checkpoints, and index the values that they already have."""
+    added = [name for name in names if name not in run.search]
+    for path in run.search:
+        if path not in names:
+            _drop(context.txn, run, path)
+    if added:
+        sets = (data for data in runs.history(context.txn, run.id) if is_kind(data, CellSet))
+        events = (cast("CellSet", decode(data)) for data in sets)
+        for path, value in {each.path: each.value for each in events if each.path in added}.items():
+            put(context, run, path, value)
+    return run._replace(search=tuple(names))
 
 
 def clear(txn: Transaction, run: Run) -> None:

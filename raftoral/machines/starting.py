@@ -185,6 +185,7 @@ def _new_run(
         request=command.request,
         retention=command.retention if old is None else max(command.retention, old.retention),
         id_retention=command.id_retention,
+        kept_until=runs.NEVER if old is None else old.kept_until,
         encrypted=may_be_sealed(command.input)
         and bool(history.sealed_in(unpack_value(command.input))),
         restored=command.restored,

@@ -105,6 +105,10 @@ class GroupPort:
             f"{run.meaning_hash[:12]} that the run is pinned to"
         )
 
+    def retention(self, definition: Definition) -> tuple[Millis, Millis]:
+        """Return the retention periods of the history and the id of a run of ``definition``."""
+        return self._engine.services.starts.retention(definition)
+
     def newest(self, run: Run) -> tuple[Definition | None, Index]:
         """Return the definition that a new run would use, and the applied index of group 0."""
         group_zero = self._host.groups[MANAGEMENT]

@@ -619,8 +619,9 @@ class World:
         except InvalidInput:
             chosen = self._definition(run.name, run.version)
         version = Version(chosen.version)
+        settings = self._loader.search(chosen), run.retention, run.id_retention
         return commands.Migrate(
-            run.id, run.epoch, run.chain, version, chosen.meaning_hash, Index(0)
+            run.id, run.epoch, run.chain, version, chosen.meaning_hash, Index(0), *settings
         )
 
     def _open(self, run: Run) -> None:

@@ -25,7 +25,15 @@ from raftoral.errors import (
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import runs
-from raftoral.machines.commands import OwnSlots, Publish, Signal, StartRun, TakeOver
+from raftoral.machines.commands import (
+    ID_RETENTION_MS,
+    RETENTION_MS,
+    OwnSlots,
+    Publish,
+    Signal,
+    StartRun,
+    TakeOver,
+)
 from raftoral.machines.execution import Execution
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition
@@ -122,6 +130,10 @@ class Port:
         return self.definition(run), Index(0)
 
     last_revision = newest
+
+    def retention(self, _definition: Definition) -> tuple[Millis, Millis]:
+        """Return the default retention periods."""
+        return RETENTION_MS, ID_RETENTION_MS
 
     def definition(self, run: runs.Run) -> Definition | None:
         """Return a definition in name only."""

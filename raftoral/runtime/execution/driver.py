@@ -543,6 +543,10 @@ class Driver:
 
         version = Version(definition.version)
         command = Migrate(run.id, run.epoch, run.chain, version, definition.meaning_hash, index)
+        if self._port.supports("migrate.retention"):
+            history, id_ = self._port.retention(definition)
+            search = self._loader.search(definition)
+            command = replace(command, search=search, retention=history, id_retention=id_)
         self._port.submit(command.encode(), on_result)
         return done
 

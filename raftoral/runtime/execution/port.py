@@ -75,6 +75,10 @@ class Port(Protocol):
         """
         ...
 
+    def retention(self, definition: Definition) -> tuple[Millis, Millis]:
+        """Return the retention periods of the history and the id of a run of ``definition``."""
+        ...
+
     def newest(self, run: Run) -> tuple[Definition | None, Index]:
         """Return the definition that a new run would use, or None, and the index of group 0 that it was read at."""
         ...
