@@ -187,7 +187,8 @@ class Histories:
     async def next_steps(self, run_id: str, generation: int, position: int) -> Steps:
         """Wait until a run has events from ``position`` onwards or has ended, and return the next page.
 
-        ``position`` refers to ``generation``; if the run is in a later generation, the page starts at 0.
+        ``position`` refers to ``generation``. If that is over and has no more events, or was deleted, the page
+        starts at 0 in the next generation that is still stored.
         """
         checked_id = runs.check_known_id(run_id)
         topic = Topic(self._routing.group_of(checked_id), checked_id, STEPS)
@@ -216,11 +217,10 @@ class Histories:
             )
             return read_response(Steps, response)
         run = await self._lookup.find(group, run_id)
-        start = position if run.generation == generation else 0
-        events, times = runs.page(self._routing.state(group), run, start, PAGE_EVENTS_MAX)
-        events = _first_page(events)
-        complete = not run.live and start + len(events) >= run.length
-        return Steps(run.generation, start, events, times[: len(events)], complete)
+        if run.generation < generation:
+            # This replica may lag behind the one that the reader used before.
+            run = await self._lookup.find_latest(group, run_id)
+        return _page_from(self._routing.state(group), run, generation, position)
 
     async def _serve_steps(self, run_id: str, generation: int, position: int) -> Value:
         checked_id = runs.check_known_id(run_id)
@@ -228,6 +228,21 @@ class Histories:
         await self._lookup.find_latest(group, checked_id)
         steps = await self._steps(group, checked_id, generation, position)
         return to_row(steps, management.cluster_format(self._routing.topology))
+
+
+def _page_from(state: Reader, run: Run, generation: int, position: int) -> Steps:
+    """Return the next stored events at or after ``position`` of ``generation``. A page has one generation."""
+    if generation > run.generation:  # The id was purged and used again.
+        generation, position = 0, 0
+    while True:
+        earlier = run._replace(generation=generation)
+        events, times = runs.page(state, earlier, position, PAGE_EVENTS_MAX)
+        if events or generation == run.generation:
+            break
+        generation, position = max(generation + 1, runs.oldest_generation(state, run)), 0
+    events = _first_page(events)
+    is_last = generation == run.generation and position + len(events) >= run.length
+    return Steps(generation, position, events, times[: len(events)], is_last and not run.live)
 
 
 def _events(state: Reader, run: Run, generation: int | None) -> list[bytes]:
