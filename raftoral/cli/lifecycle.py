@@ -119,11 +119,17 @@ def retry(
     Steps that were compensated are repeated with new keys. If a compensation failed, the run continues with that
     compensation.
     """
+    from raftoral.errors import Forbidden
+
     with client(node) as http:
-        view = http.show(run_id)
-        generation = http.retry(run_id, generation=view.generation, new_keys=new_key)
+        try:
+            view = http.show(run_id)
+        except Forbidden:  # A retry needs only the scope `act`.
+            view = None
+        ended = None if view is None else view.generation
+        generation = http.retry(run_id, generation=ended, new_keys=new_key)
     # A run that was cancelled or terminated, or that failed outside a step, has no failed step.
-    start = f" from step `{visible(view.standing[0].path)}`" if view.standing else ""
+    start = f" from step `{visible(view.standing[0].path)}`" if view and view.standing else ""
     report_success(
         f"retrying {run_id}{start} (generation {generation})", as_json, {"generation": generation}
     )
@@ -154,7 +160,7 @@ def fork(
 ) -> None:
     """Start a new run with the first events of another one.
 
-    Prints the id of the new run.
+    Prints the id of the new run. A fork cannot keep a step that the other run compensated afterwards.
     """
     with client(node) as http:
         forked = http.fork(run_id, at, new_id=new_id, version=version)

@@ -438,7 +438,10 @@ class Retry(
     async def repeatable(self, perform: Perform) -> Self:
         if self.generation is not None:
             return self
-        return self.replace(generation=(await perform(Show(self.id))).generation)
+        try:
+            return self.replace(generation=(await perform(Show(self.id))).generation)
+        except Forbidden:
+            return self  # Without the scope `read`, the node picks the generation.
 
 
 class Fork(Operation[str], route="POST /v1/runs/{id}/fork", scope="operate", response=RunView):
