@@ -100,6 +100,7 @@ FEATURES: Final = {
     "idle_frames": 3,  # See `raftoral.groups.sleep`.
     "tolerant_peers": 4,  # Nodes ignore unknown fields in the responses of peers.
     "rules_2": 4,  # `raftoral.replay.rules.CURRENT`.
+    "fork_origins": 4,  # The peer method `run.copied`.
     "rwf:after until": 2,
     "rwf:compute ... limit": 2,
     "rwf:on newest": 2,

@@ -365,10 +365,11 @@ def _next_commands(view: RunView) -> list[str]:
     """Return suggested commands for a run that is failed, parked or paused."""
     run_id = shlex.quote(view.id)
     if view.status == "failed":
+        retry = f"`raftoral retry {run_id}` continues it from the failure"
         return [
             f"`raftoral history {run_id}` lists its steps",
             f"`raftoral repl {run_id}` opens it in the debugger",
-            f"`raftoral retry {run_id}` continues it from the failure",
+            *([] if view.retry_refusal else [retry]),
         ]
     if view.status == "parked" and view.owner:
         return [

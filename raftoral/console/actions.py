@@ -75,7 +75,7 @@ def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
 
 def recovery_action(run: RunView) -> Action | None:
     """Return the action that continues a stopped run (retry or resume), or None."""
-    if run.ended and run.status != "completed":
+    if run.ended and run.status != "completed" and not run.retry_refusal:
         return _verb(run.id, "retry", "act", f"The run {_RETRY}")._replace(
             body={"generation": run.generation}
         )

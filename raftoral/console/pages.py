@@ -18,7 +18,14 @@ from raftoral.values import instant_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftoral.runtime.views import ClusterView, DefinitionView, GroupView, ReplayView, RunView
+    from raftoral.runtime.views import (
+        AttentionView,
+        ClusterView,
+        DefinitionView,
+        GroupView,
+        ReplayView,
+        RunView,
+    )
 
 PAGE: Final = 50
 NEW_MAX: Final = 10
@@ -54,11 +61,13 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
         "new": 0,
         "problem": "",
         "attention": None,
+        "refused": set(),
         "totals": Counter(),
         "workflows": [],
     }
     try:
         page["attention"] = await read("attention", max_age_s=3)
+        page["refused"] = await _refused_examples(read, page["attention"])
         counts = await read("count", "workflow", "version", "status", max_age_s=3)
         page["workflows"] = sorted({each.workflow for each in counts})
         for each in counts:
@@ -83,6 +92,16 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
     except (UsageError, Forbidden) as error:
         page["problem"] = str(error)
     return page | {"top": top or max((each.started_at + 1 for each in page["rows"]), default=0)}
+
+
+async def _refused_examples(read: Read, attention: AttentionView) -> set[str]:
+    """Return those of the first examples of the failure causes for which a retry would be refused."""
+    refused = set()
+    for run_id in (each.examples[0] for each in attention.causes if each.kind == "failed"):
+        with suppress(RaftoralError):  # The page must load even if one run cannot be read.
+            if (await read("show", run_id, max_age_s=10)).retry_refusal:
+                refused.add(run_id)
+    return refused
 
 
 async def run(read: Read, name: str, query: Query) -> Variables:

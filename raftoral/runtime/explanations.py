@@ -84,6 +84,10 @@ def _explain_ended(run: RunView, ago: str) -> Why:
     for step in run.standing:
         title = f"{step.name} failed" + (f" {step.attempt:,} times" if step.attempt > 1 else "")
     then = f"It failed {ago}, and stays failed until you retry it."
+    if run.retry_refusal:
+        then = (
+            f"It failed {ago}. A retry cannot continue it: {run.retry_refusal.removesuffix('.')}."
+        )
     return Why("failed", title, _joined(name, message), then)
 
 

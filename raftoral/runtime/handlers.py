@@ -164,10 +164,13 @@ async def _start(e: Engine, op: runs.Start) -> str:
         raise
 
 
-def _show(e: Engine, op: runs.Show) -> Awaitable[RunView]:
+async def _show(e: Engine, op: runs.Show) -> RunView:
     if op.timeout:
-        return e.services.lookup.wait(op.id, _timeout_or_none(op.timeout), or_parked=op.or_parked)
-    return e.services.lookup.show(op.id, local=op.local, or_copy=True)
+        return await e.services.lookup.wait(
+            op.id, _timeout_or_none(op.timeout), or_parked=op.or_parked
+        )
+    view = await e.services.lookup.show(op.id, local=op.local, or_copy=True)
+    return view if op.local else await e.services.forks.with_refusal(view)
 
 
 def _list(e: Engine, op: runs.List) -> Awaitable[list[RunView]]:

@@ -143,6 +143,9 @@ class RunView:
     may be empty for a run that has just started. ``declared`` means that the workflow lists the run's error under
     ``raises``. A run that waits in a ``queue`` has the status paused. Only `show` fills in ``owners`` and
     ``actions``, with the last 32 of each. An ``unassigned`` run is parked only until a member of its group is up.
+
+    ``retry_refusal`` says why `retry` would be refused for a run that did not complete, and what to do instead.
+    Only `show` fills it in.
     """
 
     id: Public[str]
@@ -171,6 +174,7 @@ class RunView:
     owners: Public[list[OwnerView]] = field(default_factory=list)
     actions: Public[list[ActionView]] = field(default_factory=list)
     unassigned: Public[bool] = False
+    retry_refusal: Public[str] = field(default="", compare=False)
 
     @property
     def blocked(self) -> bool:

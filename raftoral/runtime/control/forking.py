@@ -5,25 +5,29 @@ The state machine decides which events are kept; see `raftoral.machines.generati
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from shlex import quote
-from typing import TYPE_CHECKING
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, cast
 
-from raftoral.errors import ResultExpired, UnknownRun, UsageError
-from raftoral.ids import MANAGEMENT, Index, Position, RunId, Version
-from raftoral.machines import runs
+from raftoral.errors import NonDeterminismError, ResultExpired, Unavailable, UnknownRun, UsageError
+from raftoral.ids import MANAGEMENT, GroupId, Index, Position, RunId, Version
+from raftoral.machines import mail, runs
 from raftoral.machines.commands import Adopt, RetryRun
-from raftoral.machines.retry import causes, truncation
+from raftoral.machines.retry import truncation
 from raftoral.registry import catalog
-from raftoral.replay.history import ChildEnded, ChildRequested, decode
+from raftoral.replay.history import ChildEnded, ChildRequested, MailReceived, SignalReceived, decode
+from raftoral.replay.interpreter import Replay
+from raftoral.runtime.base.sealing import is_encrypted
+from raftoral.runtime.control import refusals
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from raftoral.kv import Reader
     from raftoral.replay.history import Event
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
-    from raftoral.runtime.views import RunView
+    from raftoral.runtime.views import HistoryView, RunView
     from raftoral.runtime.visibility.lookup import Lookup
 
 
@@ -35,6 +39,9 @@ class ForkService:
     histories: Histories
     starts: Starts
 
+    def __post_init__(self) -> None:
+        self.starts.routing.serve("run.copied", self._serve_copied)
+
     async def retry(self, run_id: str, generation: int | None, new_keys: bool, by: str = "") -> int:
         """Retry a run that ended without completing, and return its new generation.
 
@@ -45,8 +52,8 @@ class ForkService:
         checked_id = runs.check_known_id(run_id)
         run = await self.lookup.show(checked_id)
         generation = run.generation if generation is None else generation
-        if generation == run.generation and (reason := await self._futile_reason(run)):
-            raise UsageError(f"a retry would end run {run.id} the same way: {reason}")
+        if generation == run.generation and (reason := await self._refusal(run)):
+            raise UsageError(f"a retry cannot continue run {run.id}: {reason}")
         routing = self.starts.routing
         routing.check_room(routing.group_of(checked_id))
         command = RetryRun(checked_id, generation, new_keys, self._is_thorough()).encode()
@@ -56,46 +63,117 @@ class ForkService:
     def _is_thorough(self) -> bool:
         return self.starts.routing.supports("retry.thorough")
 
-    async def _futile_reason(self, run: RunView) -> str:
-        """Explain why a retry cannot change the outcome, and what to do instead. Return "" if a retry may help."""
-        if run.status != runs.FAILED:
+    async def with_refusal(self, run: RunView) -> RunView:
+        """Add `RunView.retry_refusal` to a view. It stays empty if that cannot be determined now."""
+        if run.ended and not run.unconfirmed:
+            with suppress(Unavailable, UnknownRun, ResultExpired):
+                return replace(run, retry_refusal=await self._refusal(run))
+        return run
+
+    async def _refusal(self, run: RunView) -> str:
+        """Explain why a retry cannot help, and what to do instead. Return "" if it may help."""
+        if not run.ended or run.status == runs.COMPLETED:
             return ""
+        topology = self.starts.routing.topology
+        if catalog.state_of(topology, run.name, run.version).state == catalog.REMOVED:
+            return (
+                f"version {run.version} of {run.name} was removed. Deploy it again first; or "
+                f"{refusals.RESTART}, on the current version"
+            )
         view = await self.histories.stored(run.id, local=False, generation=run.generation)
-        deployed = catalog.find(self.starts.routing.topology, view.name, view.version)
-        if deployed is not None and deployed.meaning_hash != view.meaning_hash:
-            return ""  # Its code was amended.
         events = [*map(decode, view.events)]
-        cut = truncation.for_retry(events, thorough=self._is_thorough())
-        if cut.retries_compensations or cut.undone:
+        try:
+            cut = truncation.for_retry(events, thorough=self._is_thorough())
+        except UsageError:
+            return refusals.of_cut(run.id, events)
+        if (inherited := await self._first_inherited(run, events, cut)) is not None:
+            return refusals.of_inherited_message(run.id, events, inherited)
+        if run.status != runs.FAILED or cut.retries_compensations or cut.undone:
+            return ""
+        if self._continues_amended(view, cut):
             return ""
         if not cut.dropped:
-            return _advice(run.id, events, is_upgraded=self._is_thorough())
+            return refusals.of_own_failure(run.id, events, is_upgraded=self._is_thorough())
         children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
         reason = ""
         for event in (events[at] for at in sorted(cut.causes)):
             if not isinstance(event, ChildEnded):
                 return ""
-            if not (reason := await self._child_futile_reason(children[event.path])):
+            if not (reason := await self._child_refusal(children[event.path])):
                 return ""
         return reason
 
-    async def _child_futile_reason(self, child: str) -> str:
+    async def _child_refusal(self, child: str) -> str:
         try:
-            reason = await self._futile_reason(await self.lookup.show(child))
+            reason = await self._refusal(await self.lookup.show(child))
         except (UnknownRun, ResultExpired):
             return ""
-        except UsageError as refusal:
-            reason = str(refusal)
         return reason and f"its child {child} would fail again: {reason}"
+
+    def _continues_amended(self, view: HistoryView, cut: truncation.Cut) -> bool:
+        """Return whether a run's code was amended, and the retried run may move to the new code.
+
+        Only plain `.rwf` histories are checked here. Python code is not run outside an executor's watchdog.
+        """
+        deployed = catalog.find(self.starts.routing.topology, view.name, view.version)
+        if deployed is None or deployed.meaning_hash == view.meaning_hash:
+            return False
+        if deployed.kind == "python" or is_encrypted(view.events):
+            return True
+        kept = [view.events[at] for at in cut.kept]
+        replay = Replay(RunId(view.run_id), self.starts.loader.start(deployed), known=kept)
+        with closing(replay):
+            try:
+                replay.feed_all(kept)
+            except NonDeterminismError:
+                return False
+        return True
+
+    async def _first_inherited(
+        self, run: RunView, events: Sequence[Event], cut: truncation.Cut
+    ) -> int | None:
+        """Return the position of the first dropped message that came with a fork; None if there is none."""
+        received = [at for at in cut.dropped if isinstance(events[at], MailReceived)]
+        routing, group = self.starts.routing, GroupId(run.group)
+        if not received:
+            return None
+        if routing.is_here(group):
+            copied = await self._serve_copied(run.id)
+        elif routing.supports("fork_origins"):
+            copied = cast("bool", await routing.call_group(group, "run.copied", [run.id]))
+        else:
+            return None  # The group refuses the retry itself.
+        return received[0] if copied else None
+
+    async def _serve_copied(self, run_id: str) -> bool:
+        """Return whether a retry of a run in a local group would drop a message that came with a fork."""
+        checked_id, routing = runs.check_known_id(run_id), self.starts.routing
+        group = routing.group_of(checked_id)
+        routing.check_here([group])
+        run = await self.lookup.find_latest(group, checked_id)
+        if run.live or not run.source:
+            return False
+        state = routing.state(group)
+        events = [*map(decode, runs.history(state, run.id))]
+        dropped = truncation.for_retry(events, thorough=self._is_thorough()).dropped
+        return any(
+            isinstance(event := events[at], MailReceived) and not _was_sent_to(state, run.id, event)
+            for at in dropped
+        )
 
     async def fork(self, source_id: str, position: int, run_id: str, version: int | None) -> RunId:
         """Start a run from the first ``position`` events of another run, and return its id.
 
         The new run uses the same version, or another ``version`` that is compatible with those events.
+        Raises `UsageError` if the source later compensated a step whose result the fork would keep.
         """
         source, events, times = await self.histories.prefix(source_id, position)
         definition = await self.starts.definitions.find(source.name, version or source.version)
         checked_id = runs.check_run_id(run_id)
+        whole = await self.histories.stored(source.id, local=False, generation=source.generation)
+        reason = refusals.of_fork(source.id, [*map(decode, whole.events)], position)
+        if reason and not await self._exists(checked_id):  # A duplicate request joins its fork.
+            raise UsageError(reason)
         routing = self.starts.routing
         routing.check_room(routing.group_of(checked_id))
         command = Adopt(
@@ -116,22 +194,14 @@ class ForkService:
         await routing.propose(routing.group_of(checked_id), command.encode())
         return checked_id
 
+    async def _exists(self, run_id: RunId) -> bool:
+        try:
+            await self.lookup.show(run_id)
+        except (UnknownRun, ResultExpired):
+            return False
+        return True
 
-def _advice(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
-    """Return advice for a run that was failed by its own code instead of by a step."""
-    failures = [(at, each) for at, each in enumerate(events) if causes.is_failure(each)]
-    restart_hint = "the policy `retry_failed` starts it from the beginning"
-    if not failures:
-        return (
-            "the workflow itself failed it, not a step. `raftoral fork` continues from an earlier "
-            f"event, optionally on another version; {restart_hint}"
-        )
-    path = failures[-1][1].path
-    first = next(at for at, each in enumerate(events) if getattr(each, "path", None) == path)
-    upgrade = (
-        "" if is_upgraded else " After `raftoral upgrade --finish`, `retry` may attempt it too."
-    )
-    return (
-        f"the workflow caught the failure of `{path}` and continued. `raftoral fork {quote(run_id)} --at "
-        f"{first}` starts another run that attempts this step again; {restart_hint}.{upgrade}"
-    )
+
+def _was_sent_to(state: Reader, run_id: RunId, event: MailReceived) -> bool:
+    kind = mail.SIGNAL if isinstance(event, SignalReceived) else mail.UPDATE
+    return state.get(kind.seen_key(run_id, event[1])) is not None

@@ -1,0 +1,118 @@
+"""Explains why a retry or a fork is refused, and what to do instead. Pure functions of events.
+
+Invariant: a suggested `raftoral fork` command is one that will be accepted.
+"""
+
+from __future__ import annotations
+
+from shlex import quote
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines.retry import causes, truncation
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.history import ActivityEnded, ExternalOpened, RunEnded, StepSkipped
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.replay.history import Event
+
+RESTART: Final = "the policy `retry_failed` starts it from the beginning"
+
+
+def of_cut(run_id: str, events: Sequence[Event]) -> str:
+    """Explain why `truncation.for_retry` refused a history. Its own messages are a stored format."""
+    last = events[-1]
+    assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
+    if truncation.has_unknown(last.value):
+        return (
+            "the outcome of a step is unknown, so it could not be compensated; the run's error names the "
+            f"step. Check it and undo it by hand; after that, {RESTART}"
+        )
+    path, (done, _) = next(iter(_compensated(events).items()))
+    return (
+        f"the workflow itself failed it, after it had compensated `{path}` and continued. "
+        f"{_fork_command(run_id, events, done)} starts another run from before that step; "
+        f"{RESTART}"
+    )
+
+
+def of_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
+    """Explain that a run was failed by its own code instead of by a step."""
+    failures = [each for each in events if causes.is_failure(each)]
+    if not failures:
+        return (
+            "the workflow itself failed it, not a step. If that is a bug, correct it with `raftoral amend` "
+            "and retry then. `raftoral fork` continues from an earlier event, optionally on another "
+            f"version; {RESTART}"
+        )
+    path = failures[-1].path
+    first = next(at for at, each in enumerate(events) if getattr(each, "path", None) == path)
+    upgrade = (
+        "" if is_upgraded else " After `raftoral upgrade --finish`, `retry` may attempt it too."
+    )
+    return (
+        f"the workflow caught the failure of `{path}` and continued. "
+        f"{_fork_command(run_id, events, first)} starts another run that attempts this step again; "
+        f"{RESTART}.{upgrade}"
+    )
+
+
+def of_inherited_message(run_id: str, events: Sequence[Event], position: int) -> str:
+    """Explain that a retry would drop the event at ``position``, whose message was sent to a fork's source."""
+    return (
+        f"it would have to receive the message of step `{getattr(events[position], 'path', '')}` again, "
+        f"which was sent to the run that it was forked from. {_fork_command(run_id, events, position)} "
+        "starts another run that waits for a new message"
+    )
+
+
+def of_fork(run_id: str, events: Sequence[Event], position: int) -> str:
+    """Return why a fork may not keep the first ``position`` of a run's events; "" if it may."""
+    stale = [
+        path for path, (done, undone) in _compensated(events).items() if done < position <= undone
+    ]
+    if not stale:
+        return ""
+    others = f" and {len(stale) - 1:,} more" if len(stale) > 1 else ""
+    return (
+        f"run {run_id} compensated `{stale[0]}`{others} after event {position:,}, so a fork would continue "
+        f"with a result that no longer holds. {_fork_command(run_id, events, position)} executes "
+        f"{'these steps' if others else 'the step'} again"
+    )
+
+
+def _fork_command(run_id: str, events: Sequence[Event], latest: int) -> str:
+    """Return the command for the longest acceptable fork of at most ``latest`` events."""
+    return f"`raftoral fork {quote(run_id)} --at {_fork_position(events, latest)}`"
+
+
+def _fork_position(events: Sequence[Event], latest: int) -> int:
+    """Move ``latest`` back until the prefix has no open child or callback and no result that was compensated."""
+    spans = [*_compensated(events).values()]
+    opened = {each.path: at for at, each in enumerate(events) if isinstance(each, ExternalOpened)}
+    while conflicts := [
+        *(done for done, undone in spans if done < latest <= undone),
+        *(opened[path] for path in truncation.open_steps(events[:latest])),
+    ]:
+        latest = min(conflicts)
+    return latest
+
+
+def _compensated(events: Sequence[Event]) -> dict[str, tuple[int, int]]:
+    """Map each step whose compensation has started to the positions of its end and of its compensation's end.
+
+    A compensation that has not ended may have taken effect already; its position is the end of the history.
+    """
+    ended: dict[str, int] = {}
+    found: dict[str, tuple[int, int]] = {}
+    for at, event in enumerate(events):
+        path: str = getattr(event, "path", "")
+        step = path.removeprefix(UNDO)
+        if path == step:
+            if isinstance(event, ActivityEnded):
+                ended[path] = at
+        elif step in ended and not path.endswith(OUTCOME):
+            is_over = isinstance(event, ActivityEnded | StepSkipped)
+            found[step] = ended[step], at if is_over else len(events)
+    return dict(sorted(found.items(), key=lambda item: item[1]))
