@@ -63,12 +63,15 @@ def check_live(run: Run) -> None:
 
 
 def cancel(context: CommandContext, command: commands.Cancel) -> Result:
-    """Request that a run stop: `Cancelled` is raised in its code at the next effect. Idempotent."""
+    """Request that a run stop: `Cancelled` is raised in its code at the next effect.
+
+    A repeated request has no effect, unless the run has parked in the meantime.
+    """
     return _apply_once(context, command, _cancel)
 
 
 def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Result:
-    if run.cancel_asked:
+    if run.cancel_asked and not _is_cancellable_again(context, run):
         return ["ok", "asked"]
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
@@ -77,6 +80,11 @@ def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Resu
         run = get_run(context, run.id)
     append_arrival(context, run, without_fault(context, run)._replace(cancel_asked=True), event)
     return ["ok", "cancelling"]
+
+
+def _is_cancellable_again(context: CommandContext, run: Run) -> bool:
+    """Return whether a run has parked since it was cancelled, so that it needs another cancellation to end."""
+    return run.live and bool(run.fault) and runs.rules_of(context.txn, run).cancels_every_bug
 
 
 def without_fault(context: CommandContext, run: Run) -> Run:

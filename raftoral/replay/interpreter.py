@@ -264,6 +264,8 @@ class Replay(Scheduler):
             self._cancel_restart(event.reason)
         else:
             self._cancel(self.root, event.reason)
+        if self.rules.cancels_every_bug:
+            self._cancel_bugs(event.reason)
         self._run_ready()
 
     def _on_full(self, _event: HistoryFull, data: bytes) -> None:

@@ -41,6 +41,10 @@ class Rules:
     """Whether `.rwf` accepts the same idempotency keys and queue keys as Python, rather than only step names."""
     counts_from_end: bool = True
     """Whether `xs[-1]` in `.rwf` is the last item. Otherwise it is out of range."""
+    finishes_cleanup: bool = True
+    """Whether a cancellation is deferred while clean-up code runs. Otherwise it interrupts that code."""
+    cancels_every_bug: bool = True
+    """Whether cancelling a run also ends the branches that were cancelled before and then stopped at a bug."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -48,6 +52,8 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    finishes_cleanup=False,
+    cancels_every_bug=False,
 )
 """The rules of release 0.4, and of runs that start before the upgrade from it is finished."""
 

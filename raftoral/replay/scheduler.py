@@ -21,6 +21,7 @@ from raftoral.errors import (
     UsageError,
     WorkflowFailed,
 )
+from raftoral.replay.cleanup import in_cleanup, in_try_except
 from raftoral.replay.effects import (
     AwaitCallback,
     Callback,
@@ -49,6 +50,7 @@ from raftoral.replay.effects.sagas import (
     UNDO,
     AwaitCompensations,
     Broken,
+    CancellationPoint,
     Compensate,
     CompensationFailed,
     final_error,
@@ -195,6 +197,8 @@ class Scheduler:
         """The steps whose compensation failed, by path."""
         self._ended_with: tuple[object, BaseException | None] = None, None
         """The workflow's return value and its exception."""
+        self._may_catch_cancel = False
+        """Whether a `try` with an `except` encloses the workflow's clean-up that last deferred a cancellation."""
         self._deferred_end: Callable[[], None] | None = None
         """The continuation that ends the run or its generation once all compensations have finished."""
 
@@ -297,6 +301,9 @@ class Scheduler:
         if branch.compensation is not None:
             self._compensation_ended(branch.compensation, branch.caller, error)
             return
+        if error is None and branch.scopes.cancel_deferred and not self._may_catch_cancel:
+            # With an enclosing `except`, the run would end as cancelled although that handler never ran.
+            error = branch.cancel_due if isinstance(branch.cancel_due, Cancelled) else None
         self._ended_with = value, error
         if self._compensating:
             self._deferred_end = partial(self._finish, branch, value, error)
@@ -349,7 +356,11 @@ class Scheduler:
         """Handle a yielded effect: return its result if that is known, and otherwise block the branch."""
         if type(effect) is Compute:  # The most common effect first.
             return self._block(branch, effect)
+        if branch.scopes.cancel_deferred and not isinstance(effect, Broken):
+            self._raise_if_cancelled(branch)
         match effect:
+            case CancellationPoint():
+                return None
             case Checkpoint():
                 return self._open_cell(branch, effect)
             case SetCell(cell, value):
@@ -369,7 +380,11 @@ class Scheduler:
 
     def _block(self, branch: Branch, effect: object) -> object:
         """Handle an effect that has to wait. A pending cancellation of the branch is raised here."""
-        self._raise_if_cancelled(branch)
+        if branch.cancel_due is not None:
+            if not isinstance(effect, Broken):
+                self._raise_if_cancelled(branch)
+            elif not branch.scopes.cancel_deferred:  # A bug in clean-up code is reported.
+                self._raise_if_cancelled(branch, during_cleanup=True)
         match effect:
             case Compute():
                 if effect.options.undo is not None and branch.scopes.undo is None:
@@ -426,11 +441,6 @@ class Scheduler:
                 )
         self._wait(branch, wait)
         return None
-
-    def _raise_if_cancelled(self, branch: Branch) -> None:
-        if branch.cancel_due is not None and not branch.scopes.shield:
-            due, branch.cancel_due = branch.cancel_due, None
-            raise due
 
     def _wait(self, branch: Branch, wait: Wait) -> None:
         branch.blocked, branch.blocked_since = wait, self._pending.last_input
@@ -534,7 +544,7 @@ class Scheduler:
             raise UsageError(
                 "`ContinueAsNew` belongs to the workflow itself, not to one of its branches"
             )
-        self._raise_if_cancelled(branch)
+        self._raise_if_cancelled(branch, during_cleanup=True)  # The next generation would not know.
         if self._compensating:
             self._deferred_end = partial(self._resume, branch, effect)
             return _LATER
@@ -650,9 +660,7 @@ class Scheduler:
 
     def _leave_group(self, join: Join) -> None:
         parent = join.parent
-        due = None
-        if not parent.scopes.shield:
-            due, parent.cancel_due = parent.cancel_due, None
+        due = self._take_cancellation(parent)
         try:
             result = join.result(due)
         except (Exception, Cancelled, SystemExit, GeneratorExit) as error:
@@ -705,6 +713,8 @@ class Scheduler:
     def _cancel(self, branch: Branch, reason: str, error: WorkflowFailed | None = None) -> None:
         """Cancel a branch, at most once: at its current wait, or else at its next blocking effect.
 
+        Compensations and clean-up code are not interrupted; the cancellation is raised after them.
+
         With ``error``, raise that instead of `Cancelled`. The current wait is then interrupted, but the branch
         does not count as cancelled.
         """
@@ -715,7 +725,11 @@ class Scheduler:
         if branch.cancelling and isinstance(branch.blocked, AwaitCompensations):
             _detach(branch.blocked)
             self._resume(branch, None)
-        blocked = None if branch.scopes.shield else branch.blocked
+        blocked = branch.blocked
+        if branch.scopes.shield or (
+            isinstance(blocked, Wait | Join) and self._defer_for_cleanup(branch)
+        ):
+            blocked = None
         match blocked:
             case None | Compensate() | AwaitCompensations():
                 branch.cancel_due = cancelled
@@ -742,6 +756,47 @@ class Scheduler:
                 self._throw(branch, cancelled)
             case _:
                 self._abandon_wait(branch, blocked.path, cancelled)
+
+    def _cancel_bugs(self, reason: str) -> None:
+        """End the wait of every branch that a bug has stopped, even if it was cancelled before or is clean-up."""
+        while self.bugs:
+            branch = next(iter(self.bugs))
+            _, bug = self.bugs.pop(branch)
+            if branch.compensation is not None:
+                self._finish(branch, None, bug)  # The step is reported as not compensated.
+                continue
+            branch.cancel_due, branch.scopes.cancel_deferred = None, False
+            self._throw(branch, Cancelled(reason))
+
+    def _raise_if_cancelled(self, branch: Branch, *, during_cleanup: bool = False) -> None:
+        due = self._take_cancellation(branch, during_cleanup=during_cleanup)
+        if due is not None:
+            raise due
+
+    def _take_cancellation(
+        self, branch: Branch, *, during_cleanup: bool = False
+    ) -> Cancelled | WorkflowFailed | None:
+        """Remove and return a branch's pending cancellation; None if it has none, or if that must be deferred."""
+        if branch.cancel_due is None or branch.scopes.shield:
+            return None
+        if not during_cleanup and self._defer_for_cleanup(branch):
+            return None
+        due, branch.cancel_due, branch.scopes.cancel_deferred = branch.cancel_due, None, False
+        return due
+
+    def _defer_for_cleanup(self, branch: Branch) -> bool:
+        """Defer a branch's cancellation if it is running clean-up code, and return whether it is."""
+        if not (self.rules.finishes_cleanup and self._is_cleaning_up(branch)):
+            return False
+        branch.scopes.cancel_deferred = True
+        if branch is self.root and self.body is not None and self.body.is_python:
+            self._may_catch_cancel = in_try_except(branch.generator)
+        return True
+
+    def _is_cleaning_up(self, branch: Branch) -> bool:
+        """Return whether a branch's own code is suspended in clean-up, whatever its parent's code is doing."""
+        assert self.body is not None
+        return in_cleanup(branch.generator) if self.body.is_python else branch.scopes.cleanup > 0
 
     def _abandon_wait(
         self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed

@@ -21,8 +21,9 @@ from raftoral.lang.evaluate.frames import (
     is_uncatchable,
 )
 from raftoral.lang.evaluate.pure import loop_limit_error
-from raftoral.replay.effects import scope
+from raftoral.replay.effects import current_scopes, scope
 from raftoral.replay.effects.base import KEY_LENGTH_MAX
+from raftoral.replay.effects.sagas import CancellationPoint
 from raftoral.replay.failures import WHERE_MAX
 
 if TYPE_CHECKING:
@@ -233,8 +234,23 @@ def catching(
     return run
 
 
+def cleanup(block: Flow) -> Flow:
+    """Return the generator function of a block that a cancellation does not interrupt."""
+
+    def run(f: Frame) -> Steps:
+        scopes = current_scopes.get()
+        scopes.cleanup += 1
+        try:
+            return (yield from block(f))
+        finally:
+            scopes.cleanup -= 1
+
+    return run
+
+
 def finally_(body: Flow, final: Flow) -> Flow:
     """Return the generator function of a block with a `finally`."""
+    final = cleanup(final)
 
     def run(f: Frame) -> Steps:
         meter = f[0]
@@ -246,6 +262,8 @@ def finally_(body: Flow, final: Flow) -> Flow:
         else:
             result = meter.result
             yield from final(f)
+            if current_scopes.get().cancel_deferred:
+                yield CancellationPoint()
             meter.result = result
             return signal
         if is_uncatchable(failure):

@@ -205,9 +205,58 @@ class Compiler:
         handlers = []
         for way, (names, slot, block) in enumerate(catches, 1):
             handler = flows.as_flow(*self.block(block, count=count))
+            if _always_fails(block):
+                handler = flows.cleanup(handler)
             handlers.append((frozenset(names), slot, instrument.way(way, handler)))
         if handlers:
             flow = flows.catching(instrument.passed(0, flow), tuple(handlers), self.errors)
         if final is not None:
             flow = flows.finally_(flow, flows.as_flow(*self.block(final, count=count)))
         return FLOW, flow, None
+
+
+def _always_fails(block: Node) -> bool:
+    """Return whether a failure is the only way out of a block."""
+    return _ends_in_failure(block) and not _jumps_out(block, in_loop=False)
+
+
+def _ends_in_failure(block: Node) -> bool:
+    match block[-1:]:
+        case [["fail", _]]:
+            return True
+        case [["if" | "match" | "try", *_] as last]:
+            final = last[3] if last[0] == "try" else None
+            ways = [each for each in _blocks_of(last) if each is not final]
+            return all(map(_ends_in_failure, ways))
+        case _:
+            return False
+
+
+def _jumps_out(block: Node, *, in_loop: bool) -> bool:
+    """Return whether a block contains a jump to somewhere outside it."""
+    jumps = ("return", "give") if in_loop else ("return", "give", "break", "continue")
+    return any(
+        statement[0] in jumps
+        or any(
+            _jumps_out(inner, in_loop=in_loop or statement[0] in ("for", "while"))
+            for inner in _blocks_of(statement)
+        )
+        for statement in block
+    )
+
+
+def _blocks_of(statement: Node) -> list[Node]:
+    """Return the blocks of a statement that run in the statement's own branch."""
+    match statement:
+        case ["if", arms, otherwise]:
+            return [*(arm[-1] for arm in arms), otherwise or []]
+        case ["match", _, _, cases]:
+            return [case[-1] for case in cases]
+        case ["try", body, catches, final]:
+            return [body, *(catch[-1] for catch in catches), *([final] if final else [])]
+        case ["race", _, _, arms]:
+            return [arm[-1] for arm in arms if arm[0] != "branch"]
+        case ["for" | "while" | "saga", *_, body]:
+            return [body]
+        case _:
+            return []

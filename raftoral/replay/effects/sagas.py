@@ -239,6 +239,12 @@ class Broken(Effect[None]):
         self.error = error
 
 
+class CancellationPoint(Effect[None]):
+    """Raises the cancellation that clean-up code has deferred, unless clean-up is still running."""
+
+    __slots__ = ()
+
+
 class Saga(Effect[T], Generic[T]):
     """Run ``body``. If it fails or is cancelled, run the compensations of its completed steps.
 
@@ -263,6 +269,8 @@ class Saga(Effect[T], Generic[T]):
         inner_saga = scopes.undo = Undo(outer)
         try:
             result = yield from self._body
+            if scopes.cancel_deferred:
+                yield CancellationPoint()
         except (Exception, Cancelled) as error:
             cause: BaseException = error
             if scopes.is_bug(error):

@@ -18,7 +18,16 @@ if TYPE_CHECKING:
 class Scopes:
     """The open scopes of one branch of a run, and the counters for its unnamed steps."""
 
-    __slots__ = ("_counters", "_open", "is_bug", "run_id", "shield", "undo")
+    __slots__ = (
+        "_counters",
+        "_open",
+        "cancel_deferred",
+        "cleanup",
+        "is_bug",
+        "run_id",
+        "shield",
+        "undo",
+    )
 
     def __init__(self, inside: Sequence[str] = (), undo: Undo | None = None) -> None:
         self._open: list[str] = list(inside)
@@ -29,6 +38,10 @@ class Scopes:
         """The id of the run. Set on the root scopes, for front ends that expose it to the code."""
         self.shield = 0
         """The number of sagas that are compensating. Cancellation is deferred while this is positive."""
+        self.cleanup = 0
+        """The number of `.rwf` clean-up blocks that are running. For Python, see `raftoral.replay.cleanup`."""
+        self.cancel_deferred = False
+        """Whether clean-up code has deferred a cancellation that is still to be raised."""
         self.is_bug: Callable[[BaseException], bool] = lambda _error: False
         """Returns whether an exception is a bug rather than a deliberate failure. Set by the interpreter."""
 

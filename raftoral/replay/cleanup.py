@@ -1,0 +1,134 @@
+"""Determine from its bytecode whether a suspended generator is running clean-up code.
+
+Clean-up is a `finally` block, or a part of an `except` block that can only end by raising. Replay depends on the
+result, so it must be the same on every node. It therefore needs neither source files nor column positions, and
+relies only on what all supported versions of Python compile alike:
+
+- A handler starts with ``PUSH_EXC_INFO``, and the exception table maps its whole body to one *exit* block.
+- A `finally` block is compiled once as a handler, and again for each normal way out of its `try`. All copies have
+  the same line numbers, and no other statement can share those lines.
+"""
+
+from __future__ import annotations
+
+import dis
+from functools import lru_cache
+from inspect import isgenerator
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from types import CodeType, FrameType
+
+_NO_FALL_THROUGH: Final = frozenset(
+    {"RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
+)
+
+
+def in_cleanup(generator: object) -> bool:
+    """Return whether a generator, or one that it delegates to, is suspended in clean-up code."""
+    return any(frame.f_lineno in _handlers(frame.f_code).cleanup for frame in _frames(generator))
+
+
+def in_try_except(generator: object) -> bool:
+    """Return whether the clean-up code in which a generator is suspended lies in a `try` that has an `except`."""
+    for frame in _frames(generator):
+        handlers = _handlers(frame.f_code)
+        if frame.f_lineno in handlers.guarded:
+            return True
+        if frame.f_lineno in handlers.cleanup:
+            break
+    return False
+
+
+def _frames(generator: Any) -> Iterator[FrameType]:
+    while isgenerator(generator) and generator.gi_frame is not None:
+        yield generator.gi_frame
+        generator = generator.gi_yieldfrom
+
+
+@lru_cache(maxsize=1024)
+def _handlers(code: CodeType) -> Handlers:
+    return Handlers(code)
+
+
+class Handlers:
+    """The lines at which a function yields: ``cleanup`` in clean-up code, ``guarded`` in a `try` with an `except`."""
+
+    def __init__(self, code: CodeType) -> None:
+        self._code = list(dis.get_instructions(code))
+        self._index = {each.offset: n for n, each in enumerate(self._code)}
+        self._target: dict[int, int] = {
+            self._index[offset]: self._index[entry.target]
+            for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
+            for offset in range(entry.start, entry.end, 2)
+            if offset in self._index
+        }
+        """Where an exception in each instruction leads. Instructions are identified by their index."""
+        self._exits: set[int] = set()
+        self._except_exits: set[int] = set()
+        for n, each in enumerate(self._code):
+            if each.opname == "PUSH_EXC_INFO":
+                self._exits.add(self._target[n])
+                if self._code[n + 1].opname == "POP_TOP":  # A bare `except`.
+                    self._except_exits.add(self._target[n])
+            elif each.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"):
+                self._except_exits.add(self._target[n])
+        yields = [
+            (n, each.positions.lineno)
+            for n, each in enumerate(self._code)
+            if each.opname == "YIELD_VALUE" and each.positions is not None
+        ]
+        self.cleanup = {line for n, line in yields if self._cleanup_exit(n) is not None}
+        unguarded = {line for n, line in yields if not self._is_guarded(n)}
+        self.guarded = {line for _, line in yields} - unguarded
+
+    def _unwinding(self, n: int) -> Iterator[int]:
+        """Yield the blocks that an uncaught exception in an instruction passes through, innermost first."""
+        while n in self._target:
+            n = self._target[n]
+            yield n
+
+    def _is_guarded(self, n: int) -> bool:
+        """Return whether a `try` with an `except` encloses an instruction, and all the clean-up that it is in."""
+        return any(
+            self._code[block].opname == "PUSH_EXC_INFO"
+            and self._target[block] in self._except_exits
+            for block in self._unwinding(self._cleanup_exit(n) or n)
+        )
+
+    def _cleanup_exit(self, n: int) -> int | None:
+        """Return the exit of the outermost handler that makes an instruction clean-up; None if none does."""
+        found = None
+        for depth, block in enumerate(self._enclosing(n)):
+            if block not in self._except_exits or self._only_raises(n, block, depth):
+                found = block
+        return found
+
+    def _enclosing(self, n: int) -> Iterator[int]:
+        """Yield the exit of each handler whose body contains an instruction, innermost first."""
+        for block in self._unwinding(n):
+            if block in self._exits and self._code[n].opname != "PUSH_EXC_INFO":
+                yield block
+            n = block
+
+    def _only_raises(self, start: int, exit_block: int, depth: int) -> bool:
+        """Return whether `raise` is the only way out of a handler, from an instruction ``depth`` handlers inside it."""
+        todo, seen, raises = [(start, depth)], {exit_block}, False
+        while todo:
+            n, depth = todo.pop()
+            if n in seen:
+                continue
+            seen.add(n)
+            each = self._code[n]
+            depth += (each.opname == "PUSH_EXC_INFO") - (each.opname == "POP_EXCEPT")
+            if depth < 0:
+                return False
+            raises = raises or each.opname == "RAISE_VARARGS"
+            if n in self._target:
+                todo.append((self._target[n], depth))
+            if each.opcode in dis.hasjrel:
+                todo.append((self._index[each.argval], depth))
+            if each.opname not in _NO_FALL_THROUGH:
+                todo.append((n + 1, depth))
+        return raises
