@@ -22,7 +22,7 @@ from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
-from raftoral.replay.failures import thrown
+from raftoral.replay.failures import failure_of, thrown
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
 from raftoral.runtime.history.rhx import exported, write_rhx
 from raftoral.testing.failed import RECENT
@@ -323,7 +323,8 @@ def _with_context(what: str, after: Span, action: Callable[[], object]) -> Calla
 
 def _complete(world: World, token: str, value: Any) -> None:
     if isinstance(value, BaseException):
-        world.fail(token, type(value).__name__, str(value))
+        failure: Any = failure_of(value)
+        world.fail(token, *failure)
     else:
         world.complete(token, value)
 

@@ -25,9 +25,11 @@ from raftoral.codec import pack, unpack
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, result_as
 from raftoral.deprecated import start_arguments
 from raftoral.errors import (
+    Cancelled,
     InvalidInput,
     RaftoralError,
     UnknownDefinition,
+    UpdateRefused,
     UsageError,
     WorkflowFailed,
 )
@@ -281,19 +283,19 @@ class World:
             definition = self._definition(run.name, run.version)
             if definition.kind == "rwf":
                 stored = PLAIN_VALUES.data(stored)
-            else:
-                with suppress(InvalidInput) if kind != "callback" else nullcontext():
-                    stored = self._loader.checked_mail(definition, kind, name, stored)
+            with suppress(InvalidInput) if kind != "callback" else nullcontext():
+                stored = self._loader.checked_mail(definition, kind, name, stored)
         return pack(stored, floats=True)
 
     def answer(self, run_id: str, update_id: str, returns: Any = Any) -> Any:
-        """Return the response to an update. Raises `WorkflowFailed` if the update was rejected."""
+        """Return the response to an update. Raises `UpdateRefused` if the update was rejected."""
         response = mail.answer_of(self._store, RunId(run_id), update_id)
         if response is None:
             raise UsageError(f"run {run_id} has not responded to update {update_id}")
         ok, value = response
         if not ok:
-            raise as_error(value)
+            failure = as_error(value)
+            raise UpdateRefused(failure.name, failure.message, failure.details)
         return result_as(value, returns)
 
     def cancel(self, run_id: str, reason: str = "") -> None:
@@ -453,7 +455,7 @@ class World:
         self.attempts_made.append((wait.effect.call.activity, wait.effect.call.args))
         try:
             outcome = self._call(wait, context)
-        except Exception as error:
+        except (Exception, SystemExit, Cancelled, asyncio.CancelledError) as error:
             outcome = error
         except _Crash:
             if self._pending_crash is None:
@@ -571,7 +573,7 @@ class World:
             definition = self._definition(message.name, message.version)
             input_value = self._loader.checked_input(definition, unpack(message.input))
         except RaftoralError as error:
-            refused = children.start_rejected(message, [type(error).__name__, str(error), {}])
+            refused = children.start_rejected(message, failure_of(error))
             return None if refused is None else refused.encode()
         return self._start_command(
             definition, message.run_id, input_value, message.policy, message.parent
