@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import typer
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
     from datetime import datetime
 
     from raftoral.client.clients import Client
     from raftoral.registry.definition import Definition
+    from raftoral.replay.notation import Notation
+    from raftoral.runtime.views import RunView
 
 DEFAULT_URL = "http://127.0.0.1:7480"
 
@@ -85,8 +87,8 @@ Where = Annotated[
     typer.Option(
         "--where",
         metavar="FILTER",
-        help='Only runs that match, for example: error == "Timeout" or (age > 2h and cells.total >= 100). '
-        "cells.NAME is the searchable checkpoint NAME.",
+        help='Only runs that match, for example: error == "Timeout" or (age > 2h and checkpoints.total >= 100). '
+        "checkpoints.NAME is the searchable checkpoint NAME.",
     ),
 ]
 _KEPT_WHITESPACE = "\n\t"
@@ -106,6 +108,24 @@ def has_subcommand(context: typer.Context) -> bool:
         if source is not None and source.name == "COMMANDLINE":
             refuse(f"write {param.opts[0]} after `{context.invoked_subcommand}`")
     return True
+
+
+def notation_for(http: Client, name: str, version: int) -> Notation:
+    """Return the notation for the runs of a workflow version; Python's if its definition is unavailable."""
+    from raftoral.errors import RaftoralError
+    from raftoral.registry.notation import notation_of
+    from raftoral.replay.notation import PYTHON
+
+    try:
+        definition = http.definition(name, version)
+    except RaftoralError:
+        return PYTHON  # A run that can be read is shown, even if its version was removed.
+    return notation_of(definition.kind, definition.source, name, version)
+
+
+def notations_for(http: Client, runs: Iterable[RunView]) -> dict[tuple[str, int], Notation]:
+    """Return the notation of each workflow version that these runs have."""
+    return {key: notation_for(http, *key) for key in {(run.name, run.version) for run in runs}}
 
 
 def client(url: str) -> Client:

@@ -46,8 +46,8 @@ def line(text: str, file: TextIO | None = None) -> None:
 
 
 def timestamp(millis: int) -> str:
-    """Format a timestamp (milliseconds since 1970) in UTC, to the second."""
-    return datetime.fromtimestamp(millis // 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+    """Format a timestamp (milliseconds since 1970) in ISO 8601, in UTC and to the second."""
+    return datetime.fromtimestamp(millis // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 import time
+from base64 import b64decode
 from pathlib import Path  # noqa: TC003 - typer reads the annotations
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -20,18 +21,23 @@ from raftoral.cli.options import (
     attributes_of,
     client,
     fail,
+    notation_for,
+    notations_for,
     parse_optional_time,
     print_error,
     read_json,
     refuse,
     split_commas,
 )
-from raftoral.replay.describe import fields_text
+from raftoral.replay.describe import describe, fields_text
+from raftoral.replay.rewording import reworded
+from raftoral.replay.text import TEXT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.client.clients import Client
+    from raftoral.replay.notation import Notation
     from raftoral.runtime.views import AttemptView, HistoryView, RunView
 
 STATUSES = ("running", "paused", "parked", "completed", "failed", "cancelled", "terminated")
@@ -105,7 +111,7 @@ def run(
             priority=priority,
         )
         if wait or timeout is not None:
-            _print_result(_wait_for_end(http, started.id, timeout), as_json, timeout)
+            _print_result(http, _wait_for_end(http, started.id, timeout), as_json, timeout)
         elif as_json:
             _json(started.status())
         else:
@@ -121,26 +127,31 @@ def _wait_for_end(http: Client, run_id: str, timeout: float | None) -> RunView:
             if view.ended:
                 return view
             if view.status in ("parked", "paused"):
-                print_error(f"run {run_id} is {_status_line(view)}")
+                notation = notation_for(http, view.name, view.version)
+                print_error(f"run {run_id} is {_status_line(view, notation)}")
     except KeyboardInterrupt:
         print_error(f"stopped waiting; run {run_id} continues")
         raise typer.Exit(130) from None
     return http.show(run_id)
 
 
-def _print_result(view: RunView, as_json: bool, timeout: float | None) -> None:
+def _print_result(http: Client, view: RunView, as_json: bool, timeout: float | None) -> None:
     """Print the result; exit with 1 if the run did not complete."""
     if as_json:
         _json(view)
     elif view.status == "completed":
         _json(view.result)
-    if view.ended and view.status != "completed":
+    if view.status == "completed":
+        return
+    notation = notation_for(http, view.name, view.version)
+    if view.ended:
         assert view.error is not None
         word = "failed" if view.status == "failed" else f"was {view.status}"
-        fail(f"run {view.id} {word}: {_error_line(view, fields_text(view.error.details))}")
+        fields = fields_text(view.error.details, notation, view.error.name)
+        fail(f"run {view.id} {word}: {_error_line(view, fields)}")
     if not view.ended:
         fail(
-            f"run {view.id} has not ended after {timeout:g} s: {_status_line(view)}. "
+            f"run {view.id} has not ended after {timeout:g} s: {_status_line(view, notation)}. "
             f"It continues; `raftoral show {view.id}` shows its status"
         )
 
@@ -150,21 +161,22 @@ def _error_line(view: RunView, fields: str = "") -> str:
         return "unknown error"
     where = f" at {view.error.where}" if view.error.where else ""
     message = f": {view.error.message}" if view.error.message else ""
-    return f"{view.error.name}{message}{fields and f' {fields}'}{where}"
+    return f"{reworded(view.error.name + message)}{fields and f' {fields}'}{where}"
 
 
-def _status_line(view: RunView) -> str:
+def _status_line(view: RunView, notation: Notation) -> str:
     """Return a short description of the run's status, with the reason or what it waits for."""
-    detail = view.reason or (f"waits for {view.waiting_for}" if view.waiting_for else "")
+    from raftoral.runtime.explanations import waits_for
+
+    waits = waits_for(view, notation)
+    detail = reworded(view.reason) or (waits and f"waits for {waits}")
     if view.unconfirmed:
         detail = f"{detail or 'as seen by one node'} (may be stale: most nodes are not responding)"
     return f"{view.status}, {detail}" if detail else view.status
 
 
-def _attempt_line(view: AttemptView) -> str:
+def _attempt_line(view: AttemptView, notation: Notation) -> str:
     """Describe a step's current attempt in one line."""
-    from raftoral.replay.text import short
-
     place = (
         f" ({view.path})" if "/" in view.path else ""
     )  # Parallel branches may call the same activity.
@@ -176,7 +188,7 @@ def _attempt_line(view: AttemptView) -> str:
         if ms:
             words.append(f"{when} {-(-ms // 1000):,} s")
     if view.heartbeat is not None:
-        words.append(f"last heartbeat {short(view.heartbeat)}")
+        words.append(f"last heartbeat {notation.value(view.heartbeat)}")
     return ", ".join(words)
 
 
@@ -237,7 +249,9 @@ def list_(
             attributes=attributes_of(attribute),
             where=where,
         )
+        notations = notations_for(http, [] if as_json else [v for v in views if not v.ended])
     from raftoral.cli import render
+    from raftoral.runtime.explanations import waits_for
 
     if as_json:
         render.json(views)
@@ -252,7 +266,8 @@ def list_(
                 str(v.owner or ""),
                 str(v.events),
                 render.timestamp(v.started_at),
-                v.reason or v.waiting_for,
+                reworded(v.reason)
+                or ("" if v.ended else waits_for(v, notations[v.name, v.version])),
             )
             for v in views
         ],
@@ -267,42 +282,42 @@ def show(
     as_json: AsJson = False,
 ) -> None:
     """Show a run: its status, result or error, and next steps."""
+    from raftoral.cli import render
+
     with client(node) as http:
         view = http.show(run_id)
-        children = (
-            [] if as_json or view.unconfirmed else [*_children(http, view.id, CHILDREN_DEPTH)]
-        )
-    from raftoral.cli import render
-
-    if as_json:
-        render.json(view)
-    else:
-        render.fields([*_main_fields(view, children), *_detail_fields(view)])
+        if as_json:
+            render.json(view)
+            return
+        children = [] if view.unconfirmed else [*_children(http, view.id, CHILDREN_DEPTH)]
+        notation = notation_for(http, view.name, view.version)
+    render.fields([*_main_fields(view, children, notation), *_detail_fields(view, notation)])
 
 
-def _main_fields(view: RunView, children: list[str]) -> Iterator[tuple[str, str]]:
+def _main_fields(
+    view: RunView, children: list[str], notation: Notation
+) -> Iterator[tuple[str, str]]:
     """Yield the most important fields of a run: its status, the cause, and suggested commands."""
-    from raftoral.cli import render
     from raftoral.runtime.explanations import why
 
     yield "run", view.id
     yield "workflow", f"{view.name} version {view.version}"
-    yield "status", _status_line(view)
+    yield "status", _status_line(view, notation)
     if view.status == "completed":
-        yield "result", render.json_text(view.result)
+        yield "result", notation.value(view.result, "result", columns=TEXT_MAX)
     if view.error is not None:
         yield "error", _error_line(view)
         if view.error.details:
-            yield "details", render.json_text(view.error.details)
-    yield "why", str(why(view, time.time_ns() // 10**6))
-    yield from (("attempt", _attempt_line(each)) for each in view.attempts)
+            yield "details", notation.value(view.error.details, "error", view.error.name, TEXT_MAX)
+    yield "why", str(why(view, time.time_ns() // 10**6, notation))
+    yield from (("attempt", _attempt_line(each, notation)) for each in view.attempts)
     if children:
         yield "children", "\n".join(children)
     if commands := _next_commands(view):
         yield "next", "\n".join(commands)
 
 
-def _detail_fields(view: RunView) -> Iterator[tuple[str, str]]:
+def _detail_fields(view: RunView, notation: Notation) -> Iterator[tuple[str, str]]:
     """Yield the remaining fields of a run: timestamps, checkpoints, owners, operator actions and tracebacks."""
     from raftoral.cli import render
 
@@ -316,7 +331,11 @@ def _detail_fields(view: RunView) -> Iterator[tuple[str, str]]:
         yield "generation", str(view.generation)
     yield "history", f"{view.events:,} event{'s' * (view.events != 1)}"
     if view.attributes:
-        yield "checkpoints", render.json_text(view.attributes)
+        lines = (
+            f"{name} = {notation.value(value, 'checkpoint', name, TEXT_MAX)}"
+            for name, value in view.attributes.items()
+        )
+        yield "checkpoints", "\n".join(lines)
     if view.owner:
         yield "owner", f"node {view.owner}, in execution group {view.group}"
     if len(view.owners) > 1:
@@ -353,7 +372,8 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
         except RaftoralError as error:
             yield f"{each.id}  {each.name}  {error}"
             continue
-        reason = why(child, time.time_ns() // 10**6).line
+        notation = notation_for(http, child.name, child.version)
+        reason = why(child, time.time_ns() // 10**6, notation).line
         yield f"{child.id}  {child.name}@{child.version}  {child.status}  {reason}"
         if depth > 1 and child.status != "completed":
             yield from (f"  {line}" for line in _children(http, child.id, depth - 1))
@@ -425,6 +445,7 @@ def history(
     """Show the history of a run."""
     from raftoral.cli import render
     from raftoral.client.clients import history_json, history_of
+    from raftoral.registry.notation import notation_of
 
     if follow:
         if local or export is not None or generation is not None:
@@ -452,15 +473,30 @@ def history(
         suffix = f", with the histories of {descendants:,} descendant runs" * bool(descendants)
         print(f"{len(view.events)} events of run {view.run_id} written to {export}{suffix}")
         return
+    notation = notation_of(view.kind, view.source, view.name, view.version)
     render.table(
         ("#", "time", "event"),
-        [(str(e["position"]), render.timestamp(e["at"]), e["text"]) for e in body["events"]],
+        [
+            (str(e["position"]), render.timestamp(e["at"]), _event_text(e, notation))
+            for e in body["events"]
+        ],
     )
     number = body["events"][0]["fields"]["generation"]
     prefix = f"generation {number}, " if number else ""
     print(
         f"{view.name} version {view.version}, {prefix}{len(view.events)} events, read from node "
         f"{view.node}, sha256 {view.sha256}"
+    )
+
+
+def _event_text(event: dict[str, Any], notation: Notation) -> str:
+    """Describe an event of a history's JSON. Without the scope values, only the node's redacted text is there."""
+    from raftoral.replay.history import decode
+
+    return (
+        describe(decode(b64decode(event["bytes"])), notation)
+        if event["bytes"]
+        else str(event["text"])
     )
 
 
@@ -471,7 +507,7 @@ def _follow(node: str, run_id: str, as_json: bool) -> None:
     from raftoral.convert import to_json
 
     with client(node) as http:
-        generation = 0
+        generation, notation = 0, None
         try:
             for step in follow_json(http, run_id):
                 if as_json:
@@ -480,8 +516,13 @@ def _follow(node: str, run_id: str, as_json: bool) -> None:
                 if step["generation"] != generation:
                     generation = step["generation"]
                     print(f"-- generation {generation}")
+                if (
+                    notation is None or step["position"] == 0
+                ):  # A generation can change the version.
+                    view = http.show(run_id)
+                    notation = notation_for(http, view.name, view.version)
                 print(
-                    f"{step['position']:>5}  {render.timestamp(step['at'])}  {step['text']}",
+                    f"{step['position']:>5}  {render.timestamp(step['at'])}  {_event_text(step, notation)}",
                     flush=True,
                 )
         except KeyboardInterrupt:

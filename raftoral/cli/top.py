@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, TypeAlias
 import typer
 
 from raftoral.cli import render
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client, notations_for
 from raftoral.errors import Unavailable
 from raftoral.runtime.canary_views import rollback_line
 from raftoral.runtime.explanations import cause_line, duration_text, headline, why
@@ -68,6 +68,7 @@ def _screens(http: Client, where: str, every: float) -> Iterator[list[Table]]:
 
 def _screen(http: Client, where: str) -> list[Table]:
     cluster, runs = http.status(), http.list(limit=50, where=where)
+    notations = notations_for(http, runs)
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
     return [
         (
@@ -79,7 +80,15 @@ def _screen(http: Client, where: str) -> list[Table]:
         (
             f"Runs: {totals or 'none'}",
             ("id", "workflow", "node", "pending step"),
-            [(r.id, f"{r.name} v{r.version}", str(r.owner), why(r, _now()).line) for r in runs],
+            [
+                (
+                    r.id,
+                    f"{r.name} v{r.version}",
+                    str(r.owner),
+                    why(r, _now(), notations[r.name, r.version]).line,
+                )
+                for r in runs
+            ],
         ),
     ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress
 from difflib import unified_diff
@@ -10,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from raftoral.console import actions
 from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable, UsageError
+from raftoral.registry.notation import notation_of
+from raftoral.replay.notation import PYTHON
 from raftoral.runtime.canary_views import pinned_callers
 from raftoral.runtime.explanations import Why, awaited, main_step, plural
 from raftoral.runtime.schedules.calendars import Calendar
@@ -18,6 +21,7 @@ from raftoral.values import instant_of
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from raftoral.replay.notation import Notation
     from raftoral.runtime.views import (
         AttentionView,
         ClusterView,
@@ -91,6 +95,7 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
             page["new"] = sum(each.started_at >= top for each in newest)
     except (UsageError, Forbidden) as error:
         page["problem"] = str(error)
+    page["notations"] = await _notations(read, page["rows"])
     return page | {"top": top or max((each.started_at + 1 for each in page["rows"]), default=0)}
 
 
@@ -104,10 +109,24 @@ async def _refused_examples(read: Read, attention: AttentionView) -> set[str]:
     return refused
 
 
+async def _notations(read: Read, views: list[RunView]) -> dict[tuple[str, int], Notation]:
+    """Return the notation of each workflow version that these runs have; Python's if it has no definition."""
+    notations: dict[tuple[str, int], Notation] = {}
+    for key in {(each.name, each.version) for each in views}:
+        notations[key] = PYTHON
+        with suppress(RaftoralError):
+            definition = await read("definition", *key, max_age_s=60)
+            notations[key] = notation_of(definition.kind, definition.source, *key)
+            # The first value parses the source, which would block the loop.
+            await asyncio.to_thread(notations[key].value, None)
+    return notations
+
+
 async def run(read: Read, name: str, query: Query) -> Variables:
     """Load a run's status and history. The status is still shown if the replay fails."""
     view: RunView = await read("show", name)
     page: Variables = {"run": view, "replay": None, "line": 0}
+    page["notations"] = await _notations(read, [view])
     state, schemas = (view.started_at, view.version, view.generation, view.events), {}
     try:
         newest: ReplayView = await read("stops", name, max_age_s=60, cache_key=state)

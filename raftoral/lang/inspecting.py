@@ -10,6 +10,7 @@ from contextlib import suppress
 from copy import copy
 from datetime import datetime
 from decimal import Decimal
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftoral.errors import UsageError, WorkflowFailed
@@ -33,7 +34,7 @@ from raftoral.lang.source import Source
 from raftoral.replay.text import text_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Container, Iterator, Mapping
 
     from raftoral.lang.check.body import Body
     from raftoral.lang.check.functions import Compiled
@@ -242,38 +243,68 @@ class Inspector:
                 (n, Typed(element, item)) for n, element in value.items() if n not in fields
             )
 
-    def literal(self, whole: Typed) -> Iterator[str]:
-        """Yield a value as a `.rwf` literal, in chunks, so that the caller can stop early."""
+    def has_type(self, value: Any, kind: Type) -> bool:
+        """Return whether a value has the outer form of a type: one of an enum's cases, or a record's fields."""
+        kind = types.required(kind)
+        if isinstance(kind, types.EnumType | types.OutcomeType):
+            cases: Container[str] = (
+                self._definitions.known.enums[kind.name].cases
+                if isinstance(kind, types.EnumType)
+                else types.outcome_cases(kind.item)
+            )
+            match value:
+                case str(case) | [str(case), dict()]:
+                    return case in cases
+                case _:
+                    return False
+        if shape := self.workflow.shape(kind):
+            return isinstance(value, dict) and (
+                not value or not value.keys().isdisjoint(shape.fields)
+            )
+        if isinstance(kind, types.ListType | types.MapType):
+            return isinstance(value, list if isinstance(kind, types.ListType) else dict)
+        return True
+
+    def literal(self, whole: Typed, *, for_display: bool = False) -> Iterator[str]:
+        """Yield a value as a `.rwf` literal, in chunks, so that the caller can stop early.
+
+        With ``for_display``, a timestamp is plain ISO 8601, which is not an expression.
+        """
+        if not self.has_type(*whole):
+            whole = Typed(whole.value)
         value, kind = whole.value, types.required(whole.type)
+        bracketed = partial(self._bracketed, for_display=for_display)
         if value is None or isinstance(value, bool):
             yield str(value).lower()
         elif isinstance(value, WorkflowFailed):
-            yield from self._bracketed(f"{self.named('errors', value.name)}(", whole, ")")
+            yield from bracketed(f"{self.named('errors', value.name)}(", whole, ")")
         elif isinstance(kind, types.EnumType | types.OutcomeType):
             yield self.named("enums", getattr(kind, "name", "outcome"))
             if isinstance(value, str):
                 yield f".{value}"
             else:
-                yield from self._bracketed(f".{value[0]}(", whole, ")")
+                yield from bracketed(f".{value[0]}(", whole, ")")
         elif isinstance(kind, types.RecordType) and isinstance(value, dict):
             is_record = kind.name in self._definitions.known.records
-            yield from self._bracketed(
-                f"{self.named('records', kind.name) * is_record}(", whole, ")"
-            )
+            yield from bracketed(f"{self.named('records', kind.name) * is_record}(", whole, ")")
         elif isinstance(value, list):
-            yield from self._bracketed("[", whole, "]")
+            yield from bracketed("[", whole, "]")
         elif isinstance(value, dict | OpenCallback):
-            yield from self._bracketed("{", whole, "}")
+            yield from bracketed("{", whole, "}")
+        elif isinstance(value, datetime) and for_display:
+            yield text_of(value)
         else:
             yield _simple(value)
 
-    def _bracketed(self, opening: str, whole: Typed, closing: str) -> Iterator[str]:
+    def _bracketed(
+        self, opening: str, whole: Typed, closing: str, *, for_display: bool
+    ) -> Iterator[str]:
         yield opening
         for at, (name, part) in enumerate(self.parts(whole)):
             yield ", " if at else ""
             if closing != "]":
                 yield f"{name if closing == ')' else _simple(name)}: "
-            yield from self.literal(part)
+            yield from self.literal(part, for_display=for_display)
         yield closing
 
     def named(self, table: str, name: str) -> str:

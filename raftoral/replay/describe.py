@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError
@@ -41,7 +42,8 @@ from raftoral.replay.history import (
     UpdateAnswered,
     ValueRecorded,
 )
-from raftoral.replay.text import short, visible
+from raftoral.replay.notation import STORED
+from raftoral.replay.text import TEXT_MAX, short, visible
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
@@ -49,55 +51,58 @@ if TYPE_CHECKING:
 
     from raftoral.errors import WorkflowFailed
     from raftoral.replay.history import Event
+    from raftoral.replay.notation import Notation, Role
     from raftoral.values import Value
 
 FIELDS_SHOWN: Final = 200
 
 
-def describe(event: Event) -> str:
+def describe(event: Event, notation: Notation = STORED) -> str:
     """Return an event as one line: its kind, its path and the recorded data."""
-    return visible(_line(event))
+    return visible(_line(event, notation))
 
 
-def _line(event: Event) -> str:
+def _line(event: Event, notation: Notation) -> str:
+    text = notation.value
     match event:
         case RunStarted(name, version, _, value):
-            return f"RunStarted {name} v{version} {short(value)}"
+            return f"RunStarted {name} v{version} {text(value, 'input')}"
         case CellSet(path, value):
-            return f"CellSet {path} = {short(value)}"
+            label = "CheckpointSet" if notation.for_display else "CellSet"
+            return f"{label} {path} = {text(value, 'checkpoint', path)}"
         case AttemptFailed(path, attempt, error, _):
-            return f"AttemptFailed {path} attempt {attempt}: {_failure_text(error)}"
+            return f"AttemptFailed {path} attempt {attempt}: {_failure_text(error, notation)}"
         case HeartbeatNoted(path, details):
-            return f"HeartbeatNoted {path} {short(details)}"
+            return f"HeartbeatNoted {path} {text(details)}"
         case Remembered(path, part, _, value):
-            return f"Remembered {path} {part} = {short(value)}"
-        case ActivityEnded(path, call, ok, value, attempts):
+            return f"Remembered {path} {part} = {text(value)}"
+        case ActivityEnded(path, call, _, _, attempts):
             tries = f" ({attempts} attempts)" if attempts > 1 else ""
-            return (
-                f"ActivityEnded {path} = {describe_call(call)} -> {_outcome_text(ok, value)}{tries}"
-            )
+            outcome = outcome_text(event, notation)
+            return f"ActivityEnded {path} = {describe_call(call, notation)} -> {outcome}{tries}"
         case TimerStarted(path, due):
             return f"TimerStarted {path} due {short(instant_of(due))}"
         case TimerFired(path):
             return f"TimerFired {path}"
         case SignalReceived(path, signal_id, value):
-            return f"SignalReceived {path} {short(value)} ({signal_id})"
-        case Logged(path, text):
-            return f"Logged {path} {text!r}"
+            return f"SignalReceived {path} {text(value, 'signal', path)} ({signal_id})"
+        case Logged(path, line):
+            return f"Logged {path} {line!r}"
         case BranchesOpened(path, n):
             return f"BranchesOpened {path} with {n} branches"
         case BranchesClosed(path, order):
             return f"BranchesClosed {path} in the order {', '.join(map(str, order))}"
         case ChildRequested(path, child, name, version, arguments):
-            return f"ChildRequested {path} = {name}{f' v{version}' if version else ''} {short(arguments)} as {child}"
+            given = text(arguments, "child input", name)
+            return f"ChildRequested {path} = {name}{f' v{version}' if version else ''} {given} as {child}"
         case ChildAbandoned(path):
             return f"ChildAbandoned {path}"
-        case ChildEnded(path, ok, value):
-            return f"ChildEnded {path} -> {_outcome_text(ok, value)}"
+        case ChildEnded(path):
+            return f"ChildEnded {path} -> {outcome_text(event, notation)}"
         case CallbackOpened(path):
             return f"CallbackOpened {path}"  # The token is a secret.
-        case CallbackEnded(path, ok, value):
-            return f"CallbackEnded {path} -> {_outcome_text(ok, value)}"
+        case CallbackEnded(path):
+            return f"CallbackEnded {path} -> {outcome_text(event, notation)}"
         case CompensationsRetried():
             return "CompensationsRetried"
         case StepSkipped(path, reason):
@@ -110,49 +115,94 @@ def _line(event: Event) -> str:
             return type(event).__name__
         case AttemptClaimed(path, attempt):
             return f"AttemptClaimed {path} attempt {attempt}"
+        case ValueRecorded(path, "now", int(millis)) if notation.for_display:
+            return f"ValueRecorded {path} now {short(instant_of(millis))}"
         case ValueRecorded(path, kind, value):
-            return f"ValueRecorded {path} {kind} {short(value)}"
+            return f"ValueRecorded {path} {kind} {text(value)}"
         case UpdateAnswered(path, update_id, value, ok, answer):
-            return (
-                f"UpdateAnswered {path} {short(value)} -> {_outcome_text(ok, answer)} ({update_id})"
-            )
+            outcome = _outcome_text(ok, answer, notation, "response", path)
+            return f"UpdateAnswered {path} {text(value, 'update', path)} -> {outcome} ({update_id})"
         case ContinuedAsNew(arguments, newest):
-            return f"ContinuedAsNew {short(arguments)}{' on the newest version' * newest}"
+            return f"ContinuedAsNew {text(arguments, 'input')}{' on the newest version' * newest}"
         case RunEnded("completed", value):
-            return f"RunEnded completed {short(value)}"
+            return f"RunEnded completed {text(value, 'result')}"
         case RunEnded(status, value):
-            return f"RunEnded {status} {_failure_text(value)}"
+            return f"RunEnded {status} {_failure_text(value, notation)}"
 
 
-def _outcome_text(ok: bool, value: Value) -> str:
-    return short(value) if ok else f"failed {_failure_text(value)}"
+def field_text(event: Event, field: str, value: Any, notation: Notation) -> str:
+    """Format one field of an event in full."""
+    role: Role = "any"
+    name = getattr(event, "path", "")
+    match event, field:
+        case _, "call":
+            return describe_call(value, notation)
+        case (ValueRecorded(_, "now"), "value") | (_, "at" | "due" | "next_at") if value:
+            return short(instant_of(value))
+        case ActivityEnded() | ChildEnded() | CallbackEnded() as step, "value":
+            return outcome_text(step, notation, TEXT_MAX)
+        case ChildRequested(name=name), "input":
+            role = "child input"
+        case RunStarted() | ContinuedAsNew(), "input":
+            role = "input"
+        case RunEnded("completed"), "value":
+            role = "result"
+        case CellSet(), "value":
+            role = "checkpoint"
+        case SignalReceived(), "value":
+            role = "signal"
+        case UpdateAnswered(), "value" | "answer":
+            role = "update" if field == "value" else "response"
+        case _:
+            pass
+    return notation.value(value, role, name, TEXT_MAX)
 
 
-def _failure_text(value: Value) -> str:
+def outcome_text(
+    event: ActivityEnded | ChildEnded | CallbackEnded, notation: Notation, columns: int = 0
+) -> str:
+    """Format the result or the failure of a step."""
+    if isinstance(event, ActivityEnded):
+        return _outcome_text(event.ok, event.value, notation, "activity", step_name(event), columns)
+    role: Role = "child" if isinstance(event, ChildEnded) else "callback"
+    # A `call` with a timeout is the branch ``call`` of a race, and the race has the step's key.
+    path = re.sub(r"(?<![^/])([^/#]+)/call/[^/]+$", r"\1", event.path)
+    return _outcome_text(event.ok, event.value, notation, role, path, columns)
+
+
+def _outcome_text(
+    ok: bool, value: Value, notation: Notation, role: Role, name: str, columns: int = 0
+) -> str:
+    if ok:
+        return notation.value(value, role, name, columns)
+    return f"failed {_failure_text(value, notation)}"
+
+
+def _failure_text(value: Value, notation: Notation) -> str:
     error = as_error(value)
-    return f"{error_line(error)} at {error.where}" if error.where else error_line(error)
+    line = error_line(error, notation)
+    return f"{line} at {error.where}" if error.where else line
 
 
-def error_line(error: WorkflowFailed) -> str:
+def error_line(error: WorkflowFailed, notation: Notation = STORED) -> str:
     """Return an error with its fields. The message is not shortened, since it may name several errors."""
-    return f"{error} {fields_text(error.details)}".rstrip()
+    fields = fields_text(error.details, notation, error.name)
+    return f"{notation.failure(str(error))} {fields}".rstrip()
 
 
-def fields_text(details: Mapping[str, Value]) -> str:
+def fields_text(details: Mapping[str, Value], notation: Notation = STORED, error: str = "") -> str:
     """Format the fields of an error, except those that the engine added; empty if there are none."""
     own = {key: each for key, each in details.items() if key not in (LAST_HEARTBEAT, PARTS_TO_REDO)}
     if own.get("outcome") == "unknown":
         del own["outcome"]
-    return short(own, FIELDS_SHOWN) if own else ""
+    return notation.value(own, "error", error, FIELDS_SHOWN) if own else ""
 
 
-def describe_call(call: bytes) -> str:
+def describe_call(call: bytes, notation: Notation = STORED) -> str:
     """Format a recorded call, for example as ``charge('o-1', 30)``."""
     match unpack(call):
         case [str(activity), list(args), dict(kwargs)]:
-            parts = [short(arg, 40) for arg in args]
-            parts += [f"{name}={short(value, 40)}" for name, value in kwargs.items()]
-            return f"{activity}({', '.join(parts)})"
+            return f"{activity}({', '.join(notation.arguments(activity, args, kwargs))})"
         case [str(activity), str(digest), int(size)]:
             return f"{activity}(<{size} bytes {digest[:8]}>)"
         case _:

@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import restored_runs
 from raftoral.replay.describe import fields_text
-from raftoral.replay.text import short
+from raftoral.replay.notation import PYTHON
+from raftoral.replay.rewording import reworded
+from raftoral.replay.waiting import Awaited, limit_text, timeouts, waiting_text
 
 if TYPE_CHECKING:
+    from raftoral.replay.notation import Notation
     from raftoral.runtime.views import AttentionView, CauseView, RunView, StandingView
 
 FAILING_FROM_ATTEMPT: Final = 5
@@ -38,10 +41,10 @@ class Why(NamedTuple):
         return f"{self.line.removesuffix('.')}. {self.then}".strip()
 
 
-def why(run: RunView, now: int) -> Why:
+def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
     """Explain the state of a run. ``now`` is in milliseconds since the Unix epoch."""
     if run.ended:
-        return _explain_ended(run, f"{duration_text(now - (run.ended_at or now))} ago")
+        return _explain_ended(run, f"{duration_text(now - (run.ended_at or now))} ago", notation)
     if run.status == "parked" and not run.owner:
         return Why(
             "parked",
@@ -54,7 +57,7 @@ def why(run: RunView, now: int) -> Why:
         return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":
         then = "Nothing is compensated. It stays parked until you fix its code, resume it or cancel it."
-        return Why("parked", "It is parked", run.reason, then)
+        return Why("parked", "It is parked", reworded(run.reason), then)
     if run.queue:
         return Why(
             "running",
@@ -66,17 +69,36 @@ def why(run: RunView, now: int) -> Why:
         return Why("paused", "It is paused", run.reason, "No step starts until you resume it.")
     if run.reason or not run.standing:
         return Why("running", "It is running", run.reason or run.waiting_for)
-    return _explain_waiting(run.standing, now)
+    return _explain_waiting(run.standing, now, notation)
 
 
-def _explain_ended(run: RunView, ago: str) -> Why:
+def waits_for(run: RunView, notation: Notation) -> str:
+    """Describe what a run waits for in the terms of its source; empty if it waits for nothing."""
+    if run.ended or not run.standing:
+        return run.waiting_for
+    text = waiting_text([*map(_awaited, run.standing)], notation)
+    # Only `waiting_for` counts the steps that `standing` has no room for.
+    more = re.search(r", and (\d+) more$", run.waiting_for)
+    is_partial = more is not None and int(more[1]) >= len(run.standing)
+    return f"{text.removesuffix('; and more')}; and more" if is_partial else text
+
+
+def _awaited(step: StandingView) -> Awaited:
+    span = max(0, step.due - step.since) if step.since else 0
+    # A timer starts slightly after the event that led to it, so round that delay away.
+    unit = 60_000 if span >= 6 * 3_600_000 else 1_000 if span >= 1_000 else 10
+    return Awaited(step.path, step.kind, step.name, step.line, round(span / unit) * unit, step.due)
+
+
+def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
     if run.error is None:
-        result = "" if run.result is None else short(run.result, 200)
+        result = "" if run.result is None else notation.value(run.result, "result", columns=200)
         return Why("completed", "It completed", result, f"It ended {ago}.")
     name, message = run.error.name, run.error.message
     if run.status != "failed":
         return Why("ended", f"It was {run.status}", message, f"It ended {ago}.")
-    message = f"{message} {fields_text(run.error.details)}".strip()
+    message = reworded(f"{name}: {message}").removeprefix(f"{name}: ")
+    message = f"{message} {fields_text(run.error.details, notation, name)}".strip()
     if run.declared:
         then = "The workflow declares this error, so it needs no attention."
         return Why("ended", f"It ended with {name}", message, then)
@@ -91,15 +113,28 @@ def _explain_ended(run: RunView, ago: str) -> Why:
     return Why("failed", title, _joined(name, message), then)
 
 
-def _explain_waiting(steps: list[StandingView], now: int) -> Why:
+def _explain_waiting(steps: list[StandingView], now: int, notation: Notation) -> Why:
+    limits = timeouts([*map(_awaited, steps)], notation)
+
+    def place(step: StandingView) -> str:
+        """Return the line of a step and its time limit, as a suffix."""
+        timers = [timer for race, timer in limits.items() if step.path.startswith(f"{race}/")]
+        timers += [_awaited(step)] * (step.kind == "signal" and step.due > 0)
+        limit = limit_text(min(timers, key=lambda each: each.due)) if timers else ""
+        return f" (line {step.line})" * bool(step.line) + limit
+
     if signals := awaited(steps):
         names = " or ".join(dict.fromkeys(each.name for each in signals))
         due = min((each.due for each in steps if each.due), default=0)
         end = f"The wait times out in {duration_text(due - now)}."
         waited = duration_text(now - signals[0].since)
         then = f"It has been waiting for {waited}. {end if due else 'There is no time limit.'}"
-        return Why("waits", f"It is waiting for the signal {names}", "", then)
-    step = max(steps, key=lambda each: (each.attempt, each.kind == "call"))
+        return Why("waits", f"It is waiting for the signal {names}{place(signals[0])}", "", then)
+    timer_paths = {each.path for each in limits.values()}
+    step = max(
+        (each for each in steps if each.path not in timer_paths),
+        key=lambda each: (each.attempt, each.kind == "call"),
+    )
     since = f"The step started {duration_text(now - step.since)} ago."
     if step.error:
         of = f" of {step.of:,}" if step.of else ""
@@ -117,7 +152,7 @@ def _explain_waiting(steps: list[StandingView], now: int) -> Why:
         sum(each.kind in ("compute", "call") for each in steps) > 1
     )
     end = f" It continues in {duration_text(step.due - now)} at the latest." * (step.due > now)
-    return Why("running", title + others, "", since + end)
+    return Why("running", title + place(step) + others, "", since + end)
 
 
 def main_step(steps: list[StandingView]) -> StandingView:
@@ -145,7 +180,7 @@ def cause_line(cause: CauseView) -> str:
     }.get(cause.kind, cause.kind.capitalize())
     # Drop the directory; the file name is enough.
     message = re.sub(r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message)
-    return _joined(title, cause.error, message)
+    return reworded(_joined(title, cause.error, message))
 
 
 def headline(view: AttentionView) -> str:

@@ -21,6 +21,7 @@ from raftoral.lang.evaluate.run import queries_of
 from raftoral.lang.ir import FUEL, INPUT, Unit
 from raftoral.lang.primitives import same, text
 from raftoral.registry.definition import Definition, rwf_definition
+from raftoral.registry.notation import notation_of
 from raftoral.replay.context import current
 from raftoral.replay.describe import error_line
 from raftoral.replay.failures import as_error
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from raftoral.lang.check.test_blocks import Expectation, Mocked, TestEvent, Trial, Wanted
     from raftoral.lang.compile import Compiled, WorkflowUnit
     from raftoral.lang.ir import Node
+    from raftoral.lang.notation import RwfNotation
     from raftoral.lang.source import Span
     from raftoral.replay.scheduler import Begin
     from raftoral.runtime.views import HistoryView
@@ -423,7 +425,7 @@ class _TrialRunner:
             return
         failure = None
         if last.status != "completed":
-            failure = error_line(as_error(last.value))
+            failure = error_line(as_error(last.value), self.notation())
             expects_failure = any(expectation.failure for expectation in self.trial.expectations)
             if not expects_failure:
                 self.wrong.append((self.trial.span, f"the run ends with {failure}"))
@@ -473,18 +475,26 @@ class _TrialRunner:
             frame = self.frame(expectation, outcome)
             if self.value(expectation.test, frame):
                 return
-            message = self.describe_mismatch(expectation.test, frame)
+            message = self.describe_mismatch(expectation, frame)
         except (WorkflowFailed, InvalidInput, TypeError, LookupError, AttributeError) as error:
             # A failed run has no result to inspect, so report its failure instead.
             message = failure or f"{type(error).__name__}: {error}"
         self.wrong.append((expectation.span, message))
 
-    def describe_mismatch(self, test: Node, frame: list[Any]) -> str:
+    def describe_mismatch(self, expectation: Expectation, frame: list[Any]) -> str:
         """Describe a failed expectation, showing both operands if it is a comparison."""
-        if test[0] == "do" and len(test[2]) == 2:
-            left, right = (text(self.value(side, frame)) for side in test[2])
-            return f"left is {left:.200}, right is {right:.200}"
+        if expectation.test is not None and len(expectation.operands) == 2:
+            left, right = (
+                self.notation().typed(self.value(side, frame), kind, 200)
+                for side, kind in zip(expectation.test[2], expectation.operands, strict=True)
+            )
+            return f"left is {left}, right is {right}"
         return "the expectation is false"
+
+    def notation(self) -> RwfNotation:
+        """Return the notation of the workflow under test."""
+        tested = self.world.definition_of(_RUN)
+        return cast("RwfNotation", notation_of("rwf", tested.source, tested.name, tested.version))
 
 
 def _as_failure(value: Any) -> WorkflowFailed:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftoral.lang.inspecting import Typed
     from raftoral.registry.definition import Definition
     from raftoral.replay.history import Event, RunStarted
+    from raftoral.replay.notation import Notation
     from raftoral.replay.scheduler import Begin
     from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait, Wait
     from raftoral.values import Value
@@ -73,6 +74,8 @@ class Code(ABC):
     """
 
     definition: Definition
+    notation: Notation
+    """Formats the stored values of its runs."""
     file: str
     line: int
     test_id: str

@@ -26,6 +26,7 @@ from raftoral.registry.apps import INSTALLED
 from raftoral.registry.definition import python_definition
 from raftoral.registry.python import caller_input, check_started
 from raftoral.replay.effects import Activity, Cell, Compute, Workflow, workflow
+from raftoral.replay.notation import PYTHON
 from raftoral.replay.packing import pack_result
 from raftoral.replay.text import text_of
 from raftoral.replay.waits import CallbackWait, ChildWait, ComputeWait, SignalWait, UpdateWait
@@ -88,6 +89,7 @@ class PythonCode(Code):
     def __init__(self, workflow: Workflow[Any, Any], project: Project | None = None) -> None:
         self.workflow = workflow
         self.definition = python_definition(workflow)
+        self.notation = PYTHON
         code = workflow.function.__code__
         self.file, self.line = code.co_filename, code.co_firstlineno
         self._package = workflow.function.__module__.partition(".")[0]

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftoral.errors import RaftoralError
-from raftoral.replay.describe import describe
 from raftoral_repl import words
 from raftoral_repl.breakpoints import matches_file, parse_line
 from raftoral_repl.fork_run import initial_history
@@ -56,10 +55,8 @@ def reload(session: Session) -> Iterator[Line | str]:
     count = sum(len(each.times) for _, each in old.tree())
     summary = f"all {count:,} events replay" if count > 1 else "the input is still valid"
     if difference is not None:
-        old_event = old.at(difference[0]).trace.events[difference[1]]
-        summary = (
-            f"the new code diverges at event {difference[1]}, which was {describe(old_event):.80}"
-        )
+        old_event = old.at(difference[0]).trace.describe(difference[1])
+        summary = f"the new code diverges at event {difference[1]}, which was {old_event:.80}"
     if old.parent is None and not old.is_local and (difference or len(new.times) != len(old.times)):
         new.name, new.parent, new.change = run.next_name, old, "reload"
     else:

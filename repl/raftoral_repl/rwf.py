@@ -14,6 +14,7 @@ from raftoral.lang.evaluate.program import Program
 from raftoral.lang.evaluate.run import begin
 from raftoral.lang.imports import bundled
 from raftoral.lang.inspecting import InFunction, Typed
+from raftoral.lang.notation import RwfNotation
 from raftoral.lang.source import Source
 from raftoral.registry.definition import Definition
 from raftoral.registry.files import read_file
@@ -58,6 +59,7 @@ class RwfCode(Code):
         self, inspector: Inspector, family: list[Code] | None = None, *, functions: bool = True
     ) -> None:
         self.inspector = inspector
+        self.notation = RwfNotation(lambda: inspector)
         unit, source = inspector.unit, inspector.source
         bundle = bundled(source, inspector.imported)
         self.definition = Definition(
@@ -141,7 +143,8 @@ class RwfCode(Code):
 
     def example(self, wait: Wait) -> str | None:
         kind = self.result_type(wait)
-        text = self.text(Typed(sample_of_rwf(kind, self.inspector.workflow), kind))
+        sample = Typed(sample_of_rwf(kind, self.inspector.workflow), kind)
+        text = "".join(self.inspector.literal(sample))
         try:
             if isinstance(wait, SignalWait | UpdateWait):
                 text, noun = text[1:-1], "signal" if isinstance(wait, SignalWait) else "update"
@@ -235,7 +238,7 @@ class RwfCode(Code):
         return self.inspector.parts(typed)
 
     def fragments(self, typed: Typed) -> Iterator[str]:
-        return self.inspector.literal(typed)
+        return self.inspector.literal(typed, for_display=True)
 
     def type_of(self, typed: Typed) -> str:
         return types.show(typed.type)

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter, defaultdict
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RaftoralError
 from raftoral.replay import history as h
-from raftoral.replay.describe import describe, error_line, last_key, step_name
+from raftoral.replay.describe import describe, error_line, last_key, outcome_text, step_name
 from raftoral.replay.failures import as_error
-from raftoral.replay.text import short
+from raftoral.replay.notation import PYTHON
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.step_counts import kind_of
 from raftoral.runtime.explanations import duration_text
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from raftoral.ids import RunId
+    from raftoral.replay.notation import Notation
     from raftoral.runtime.views import WorkflowView
     from raftoral_repl.code import Code
 
@@ -33,6 +35,8 @@ COLUMNS: Final = 200
 LANES_MAX: Final = 60
 BRANCHES_MAX: Final = 12
 LABELS_MAX: Final = 30
+TIMEOUT: Final = "timeout"
+"""The name of a timer that limits other steps."""
 
 
 class Timeline:
@@ -48,6 +52,7 @@ class Timeline:
     ) -> None:
         """``code`` is a message if the code is unavailable."""
         self._workflow, self._run_id, self._times = workflow, run_id, times
+        self._notation = PYTHON if isinstance(code, str) else code.notation
         self._lines = range(
             workflow.first_line, workflow.first_line + workflow.source.count("\n") + 1
         )
@@ -92,7 +97,10 @@ class Timeline:
         if has_ended and self._events[-1].status == "completed":
             self._reached["end"] = len(self._events)
         for path, (at, wait) in trace.steps.items():
-            self._steps[path] = *kind_of(wait), self._place(trace, at)
+            kind, name = kind_of(wait)
+            if kind == "sleep" and self._notation.is_timeout(path):
+                name = TIMEOUT
+            self._steps[path] = kind, name, self._place(trace, at)
             until = trace.finished_at.get(path, len(self._events) + (not has_ended))
             if at >= 0 and self._steps[path][0] != "update":
                 self._pending.append((trace.requested_at[path], until, at, path))
@@ -145,7 +153,9 @@ class Timeline:
         labels, summary = {}, ["in flight" if kind == "compute" else "waiting"] * is_pending
         if kind == "checkpoint":
             labels = {
-                str(n + 1): short(self._events[n].value, 40).strip("'")
+                str(n + 1): self._notation.value(
+                    self._events[n].value, "checkpoint", name, 40
+                ).strip("'\"")
                 for n in numbers[:LABELS_MAX]
             }
         elif numbers:
@@ -195,7 +205,7 @@ class Timeline:
             for place, positions in self._outcome_positions.items()
             if any(counts := [bisect_right(each, position) for each in positions]) and place
         }
-        title, detail = _title_and_detail(event, self._step(event)[1])
+        title, detail = _title_and_detail(event, self._step(event)[1], self._notation)
         at, mark = self._times[position - 1], self._marks[position - 1]
         return StopView(position, at, title, detail[:1_000], mark, branches, steps)
 
@@ -256,32 +266,33 @@ def _mark(event: h.Event) -> str:
     return "failed" if has_failed else ""
 
 
-def _title_and_detail(event: h.Event, name: str) -> tuple[str, str]:
+def _title_and_detail(event: h.Event, name: str, notation: Notation) -> tuple[str, str]:
     """Return a title for an event and, separately, a detail that may contain the run's values."""
+    text = partial(notation.value, columns=VALUE_WIDTH)
     match event:
         case h.RunStarted():
-            return "The run started", short(event.input, VALUE_WIDTH)
+            return "The run started", text(event.input, "input")
         case h.CellSet():
-            return f"{name} was set", short(event.value, VALUE_WIDTH)
+            return f"{name} was set", text(event.value, "checkpoint", event.path)
         case h.AttemptFailed():
-            return f"Attempt {event.attempt} of {name} failed", error_line(as_error(event.error))
+            return f"Attempt {event.attempt} of {name} failed", error_line(
+                as_error(event.error), notation
+            )
         case h.ActivityEnded() | h.ChildEnded() | h.CallbackEnded():
             if event.ok:
-                return f"{name} returned", short(event.value, VALUE_WIDTH)
-            return f"{name} failed", error_line(as_error(event.value))
+                return f"{name} returned", outcome_text(event, notation, VALUE_WIDTH)
+            return f"{name} failed", error_line(as_error(event.value), notation)
         case h.TimerStarted() | h.TimerFired():
-            return (
-                f"The timer of {name} {'started' if type(event) is h.TimerStarted else 'fired'}",
-                "",
-            )
+            timer = TIMEOUT if name == TIMEOUT else f"timer of {name}"
+            return f"The {timer} {'started' if type(event) is h.TimerStarted else 'fired'}", ""
         case h.SignalReceived():
-            return f"The signal {name} was received", short(event.value, VALUE_WIDTH)
+            return f"The signal {name} was received", text(event.value, "signal", event.path)
         case h.RunEnded("completed"):
-            return "The run completed", short(event.value, VALUE_WIDTH)
+            return "The run completed", text(event.value, "result")
         case h.RunEnded(status):
             return f"The run {'was ' * (status != 'failed')}{status}", error_line(
-                as_error(event.value)
+                as_error(event.value), notation
             )
         case _:
-            kind, _, rest = describe(event).partition(" ")
+            kind, _, rest = describe(event, notation).partition(" ")
             return kind, rest

@@ -13,11 +13,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, UsageError
-from raftoral.replay.describe import error_line
+from raftoral.replay.describe import describe, error_line
 from raftoral.replay.divergence import explain, render
 from raftoral.replay.failures import as_error, recorded
 from raftoral.replay.history import ChildRequested, RunEnded, take
 from raftoral.replay.interpreter import Replay
+from raftoral.replay.waiting import Awaited, awaited_of
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
 from raftoral_repl.code import VALUE_WIDTH, Frame
 
@@ -128,6 +129,15 @@ class Trace:
                 f"the debugger stopped after {STOPS_MAX:,} statements; the code may have an infinite loop"
             ]
         recorder.add_marker("end", next(iter(recorder.waits), ""))
+
+    def describe(self, position: int) -> str:
+        """Return an event as one line, in the notation of the code."""
+        return describe(self.events[position], self.code.notation)
+
+    def awaited(self, wait: Wait) -> Awaited:
+        """Return a step that the run waits for, with the line of its statement."""
+        at = self.steps[wait.path][0] if wait.path in self.steps else -1
+        return awaited_of(wait, self.stops[at].line if at >= 0 else 0, self.code.notation)
 
     def name_of(self, path: str) -> str:
         """Return the name of a step's activity, workflow, signal or update; empty for other steps."""
@@ -289,7 +299,7 @@ class _Recorder(Replay):
                 stops[at]._replace(
                     kind="raise",
                     position=self.position,
-                    error=error_line(failure),
+                    error=error_line(failure, self._trace.code.notation),
                     traceback=failure.traceback,
                 )
             )

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.registry import definition
-from raftoral.replay.describe import describe
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import ContinuedAsNew, RunEnded
+from raftoral.replay.rewording import reworded
 from raftoral.replay.text import text_of, visible
-from raftoral.replay.waits import ComputeWait, describe_waiting
+from raftoral.replay.waiting import waits_in_source
 from raftoral.values import format_span, instant_of, span_of
 from raftoral_repl.hints import hint, pending_steps
 from raftoral_repl.history import NEXT, without_restarts
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.runtime.views import HistoryView
     from raftoral_repl.drafts import Draft
+    from raftoral_repl.hints import PendingStep
     from raftoral_repl.history import History
     from raftoral_repl.session import Session
     from raftoral_repl.trace import Stop, Trace
@@ -63,7 +65,7 @@ def since_start(history: History, millis: int) -> str:
 
 def event(history: History, number: int) -> str:
     """Format an event with its number and time."""
-    return f"{number:>3} {since_start(history, history.times[number]):>9}  {describe(history.trace.events[number])}"
+    return f"{number:>3} {since_start(history, history.times[number]):>9}  {history.trace.describe(number)}"
 
 
 def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Line]:
@@ -123,7 +125,7 @@ def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str
         yield from changes(before.variables, stop.variables)
     yield from (f"  {name}: {text}" for name, text in session.displayed().items())
     if stop.kind == "event":
-        yield f"  event {stop.position}: {describe(trace.events[stop.position])}"
+        yield f"  event {stop.position}: {trace.describe(stop.position)}"
     elif stop.kind == "raise":
         yield Line(f"  raises {stop.error}", "error")
         yield from _traceback(stop.traceback)
@@ -147,34 +149,42 @@ def ending(history: History) -> Iterator[Line]:
         return
     for route, each in history.tree():
         yield from (
-            Line(f"{_run_label(route)} is parked by a bug: {bug}", "error")
+            Line(f"{_run_label(route)} is parked by a bug: {reworded(bug)}", "error")
             for bug in each.trace.bugs
         )
-    steps, hinted = [*pending_steps(history)], set()
-    first = next((each for each in steps if each.needs_result), None)
-    for step in steps[:10]:
-        wait = step.wait
-        attempt = (
-            f", attempt {wait.attempt}"
-            if isinstance(wait, ComputeWait) and wait.attempt > 1
-            else ""
-        )
-        yield Line(f"{_run_label(step.route)} waits for {describe_waiting(wait)}{attempt}", "note")
-        if (step.name or wait.path) not in hinted and (
-            advice := hint(step, is_first=step is first)
-        ):
-            hinted.add(step.name or wait.path)
-            yield Line(f"  {advice}")
-    if len(steps) > 10:
-        yield Line(f"and for {len(steps) - 10} more steps", "note")
+    yield from _waits(history)
     trace = history.newest.trace
     if not trace.waits and not trace.bugs:
         elapsed = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
-        yield Line(f"the end{elapsed}: {describe(trace.events[-1])}", "note")
+        yield Line(f"the end{elapsed}: {trace.describe(-1)}", "note")
         if isinstance(trace.events[-1], ContinuedAsNew) and history.is_local:
             yield Line("the debugger has reached its limit on generations", "note")
         if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
             yield from _traceback(as_error(last.value).traceback)
+
+
+def _waits(history: History) -> Iterator[Line]:
+    """Yield what a run and its descendants wait for, with the commands that end each wait."""
+    steps, hinted = [*pending_steps(history)], set()
+    first = next((each for each in steps if each.needs_result), None)
+    waits: list[tuple[str, list[PendingStep]]] = []
+    for route, group in groupby(steps, lambda step: step.route):
+        by_path = {step.wait.path: step for step in group}
+        trace = next(iter(by_path.values())).history.trace
+        awaited = [trace.awaited(step.wait) for step in by_path.values()]
+        waits += [
+            (f"{_run_label(route)} waits for {text}", [by_path[path] for path in paths])
+            for text, paths in waits_in_source(awaited, trace.code.notation)
+        ]
+    for text, members in waits[:10]:
+        yield Line(text, "note")
+        for step in members[:10]:
+            name = step.name or step.wait.path
+            if name not in hinted and (advice := hint(step, is_first=step is first)):
+                hinted.add(name)
+                yield Line(f"  {advice}")
+    if len(waits) > 10:
+        yield Line(f"and for {len(waits) - 10} more steps", "note")
 
 
 def _run_label(route: tuple[str, ...]) -> str:

@@ -20,6 +20,7 @@ from raftoral.lang.types import (
     BOOL,
     DURATION,
     INT,
+    JSON,
     NOTHING,
     STRING,
     UNKNOWN,
@@ -85,6 +86,7 @@ class Expectation:
     """A check at time ``when`` or at the end: an expression, or the run's failure and some of its fields.
 
     ``counted`` and ``queries`` (slot and name) are the values that the expression reads besides the run's outcome.
+    If the expression is a single operation, ``operands`` holds the types of its operands, for display.
     """
 
     span: Span
@@ -94,6 +96,7 @@ class Expectation:
     when: Node | None = None
     counted: tuple[Counted, ...] = ()
     queries: tuple[tuple[int, str], ...] = ()
+    operands: tuple[Type, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,14 +373,24 @@ class _Outcome(Expressions):
         self.kinds = {name: kind for name, kind, _, _ in test.workflow.queries}
         self.is_early = False
         self.counted: list[Counted] = []
+        self.checked: list[Typed] = []
         self.queries: list[tuple[int, str]] = []
 
     def expectation(self, span: Span, node: ast.Expect, when: Node | None) -> Expectation:
         self.is_early, self.counted, self.queries = when is not None, [], []
+        self.checked = []
         ir = self.value(node.value, BOOL, "an expectation")
-        return Expectation(span, ir, "", (), when, tuple(self.counted), tuple(self.queries))
+        types = {id(part): kind for kind, part in self.checked}
+        operands = tuple(types.get(id(part), JSON) for part in ir[2]) if ir[0] == "do" else ()
+        counted, queries = tuple(self.counted), tuple(self.queries)
+        return Expectation(span, ir, "", (), when, counted, queries, operands)
 
     def _expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
+        typed = self._test_expr(node, wanted)
+        self.checked.append(typed)
+        return typed
+
+    def _test_expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
         match node:
             case ast.Call(span, ast.Name(_, "calls"), args):
                 return INT, self.counter(span, args)

@@ -6,6 +6,7 @@ sentence starting with the argument's name. Checks that depend on the cluster's 
 
 import math
 import operator
+import re
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -254,6 +255,12 @@ def _attributes(value: object) -> dict[str, Any]:
     return cells
 
 
+def _filter(value: Any) -> str:
+    """Validate a filter, and write ``checkpoints.NAME`` as ``cells.NAME``, which nodes of every release accept."""
+    string_or_alias = r"""("(?:\\.|[^"\\])*")|(?<![\w.])checkpoints(?=\s*\.)"""
+    return re.sub(string_or_alias, lambda found: found[1] or "cells", short(2_000)(value))
+
+
 def _write_attributes(cells: dict[str, Any]) -> str:
     """Encode as JSON, which every release reads; if that is lossy or long, as packed bytes in base64."""
     packed, json = pack_message(cells, INT_MAX), to_json(cells)
@@ -282,7 +289,7 @@ ACTOR: Final = Kind(lambda value: text(value))
 """The caller who makes a change. A server prefixes it with the authenticated caller's name."""
 AUTHOR: Final = Kind(lambda value: text(value))
 """Like `ACTOR`, but the authenticated caller's name replaces it."""
-FILTER: Final = Kind(short(2_000))
+FILTER: Final = Kind(_filter)
 ATTRIBUTES: Final = Kind(_attributes, str, _write_attributes, _read_attributes)
 """These two require the scope ``values`` if they refer to a checkpoint."""
 

@@ -117,7 +117,7 @@ class Where:
 
     def _comparison(self, op: str, left: ast.Expr, right: ast.Expr) -> Predicate:
         match left:
-            case ast.Member(base=ast.Name(_, "cells"), name=cell):
+            case ast.Member(base=ast.Name(_, "checkpoints" | "cells"), name=cell):
                 name, expected = CELL + cell.text, _literal(right)
                 self.cells.add(cell.text)
                 if op != "==":
@@ -127,7 +127,7 @@ class Where:
                 expected, read = _typed(name, _literal(right)), _FIELDS[name][1]
                 self.reads_step |= name == "step"
             case _:
-                raise _invalid(f"the fields are {', '.join(_FIELDS)} and cells.NAME")
+                raise _invalid(f"the fields are {', '.join(_FIELDS)} and checkpoints.NAME")
         return lambda run, now: _compare(op, read(run, now), expected)
 
 
@@ -175,7 +175,7 @@ def _cell(name: str, run: RunView, _now: int) -> object:
 
 def _invalid(problem: str) -> InvalidInput:
     return InvalidInput(
-        f'invalid filter: {problem}. Example: status == "failed" and cells.total > 100'
+        f'invalid filter: {problem}. Example: status == "failed" and checkpoints.total > 100'
     )
 
 

@@ -11,7 +11,6 @@ from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay import history as h
 from raftoral.replay.describe import describe_call, error_line
 from raftoral.replay.failures import as_error
-from raftoral.replay.text import short
 from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, UpdateWait
 from raftoral.values import millis_of, parse_span
 from raftoral_repl import words
@@ -250,13 +249,15 @@ def _send(session: Session, kind: str, rest: str) -> Output:
     if (name, payload) in (*target.newest.signals, *target.newest.updates):
         yield Line(f"the code has not received the {kind}; see `mailbox`", "note")
     elif kind == "update":
+        notation = target.trace.code.notation
         for event in target.trace.events[cut:]:
             if isinstance(event, h.UpdateAnswered) and event.value == payload:
                 yield (
-                    f"the update returned {short(event.answer, 200)}"
+                    f"the update returned {notation.value(event.answer, 'response', name, 200)}"
                     if event.ok
                     else Line(
-                        f"the update was rejected: {error_line(as_error(event.answer))}", "error"
+                        f"the update was rejected: {error_line(as_error(event.answer), notation)}",
+                        "error",
                     )
                 )
                 break
@@ -448,7 +449,7 @@ def _real(session: Session, which: str) -> Output:
         )
 
     session.pending_action = confirmed
-    called = describe_call(step.wait.call)
+    called = describe_call(step.wait.call, step.history.trace.code.notation)
     yield Line(f"this calls {called} with its real side effects; type `yes` to confirm", "note")
 
 

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftoral.convert import from_json
 from raftoral.errors import InvalidInput, UsageError
+from raftoral.replay.notation import PYTHON
+from raftoral.replay.rewording import reworded
+from raftoral.runtime.explanations import waits_for
 from raftoral.runtime.views import Status
 from raftoral_repl import words
 from raftoral_repl.commands.table import command, number
@@ -86,7 +89,7 @@ def _runs(session: Session, rest: str) -> Output:
                 filters["attributes"][name] = value
     runs = session.sources.cluster.runs(**filters)
     for run in runs:
-        reason = run.error.name if run.error else run.reason or run.waiting_for
+        reason = run.error.name if run.error else reworded(run.reason) or waits_for(run, PYTHON)
         yield f"{run.id}  {run.name}@{run.version}  {run.status}  {reason}"
     if not runs:
         yield "no matching runs"

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UsageError
 from raftoral.replay import history as h
-from raftoral.replay.describe import describe, describe_call
+from raftoral.replay.describe import field_text
 from raftoral.replay.failures import as_error
-from raftoral.replay.text import short, text_of
-from raftoral.replay.waits import describe_waiting
+from raftoral.replay.text import TEXT_MAX
+from raftoral.replay.waiting import waits_in_source
 from raftoral.values import format_span, span_of
 from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.lang.inspecting import Typed
+    from raftoral.replay.notation import Role
     from raftoral_repl.code import Code
     from raftoral_repl.commands.table import Output
     from raftoral_repl.history import History, Route
@@ -123,8 +124,9 @@ def _children(session: Session, _: str) -> Output:
     run = session.run
 
     def subtree(route: Route, history: History, label: str, indent: str) -> Output:
-        last = history.trace.events[-1]
-        state = describe(last).removeprefix("RunEnded ") if history.has_ended else "running"
+        state = (
+            history.trace.describe(-1).removeprefix("RunEnded ") if history.has_ended else "running"
+        )
         yield f"{'>' if route == run.route else ' '} {indent}{label}  {history.trace.code.definition}  {state}"
         for path, at in history.trace.child_stops.items():
             if path in history.children:
@@ -151,7 +153,7 @@ def _history(session: Session, rest: str) -> Output:
     if not rest:
         chosen = chosen[max(0, here - CONTEXT) : here + CONTEXT]
     elif rest[0] == "/":
-        chosen = [at for at in chosen if rest[1:].lower() in describe(trace.events[at]).lower()]
+        chosen = [at for at in chosen if rest[1:].lower() in trace.describe(at).lower()]
     elif rest != "all":
         chosen = [
             trace.stops[at].position
@@ -171,8 +173,9 @@ def _show(session: Session, which: str) -> Output:
     at = number(which, "an event", len(session.trace.events))
     event = session.trace.events[at]
     yield f"{type(event).__name__} at {words.instant(session.run.current.times[at])}"
+    notation = session.trace.code.notation
     for name, value in event._asdict().items():
-        yield f"  {name}: {describe_call(value) if name == 'call' else text_of(value)}"
+        yield f"  {name}: {field_text(event, name, value, notation)}"
 
 
 @command("timeline")
@@ -212,9 +215,11 @@ def _mailbox(session: Session, _: str) -> Output:
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.MailReceived)
     ]
+    unreceived: list[tuple[Role, Any]] = [("signal", history.signals), ("update", history.updates)]
     lines += [
-        f"never received: {name} {short(payload)}"
-        for name, payload in (*history.signals, *history.updates)
+        f"never received: {name} {history.trace.code.notation.value(payload, role, name)}"
+        for role, messages in unreceived
+        for name, payload in messages
     ]
     yield from lines or ["the code receives no more signals or updates in this history"]
 
@@ -224,8 +229,11 @@ def _timers(session: Session, _: str) -> Output:
     """List the active timers, deadlines and retry delays."""
     history = session.run.current
     with closing(session.trace.replay(session.stop.position)) as replay:
+        awaited = [*map(session.trace.awaited, replay.waits.values())]
+        waits = waits_in_source(awaited, session.trace.code.notation)
+        texts = {path: each.text for each in waits for path in each.paths}
         lines = [
-            f"{words.instant(due)} ({words.since_start(history, due)}) {verb} {describe_waiting(wait)}"
+            f"{words.instant(due)} ({words.since_start(history, due)}) {verb} {texts[wait.path]}"
             for wait in replay.waits.values()
             for field, verb in (("due", "ends"), ("not_before", "retries"))
             if (due := getattr(wait, field, None))
@@ -251,7 +259,8 @@ def _retries(session: Session, key: str) -> Output:
                 continue
         count += 1
         yield f"{path_of(event)}: attempt {attempt} at {words.since_start(history, history.times[at])}, {outlook}"
-        yield Line(f"  {error} {text_of(error.details) if error.details else ''}", "error")
+        details = trace.code.notation.value(error.details, "error", error.name, TEXT_MAX)
+        yield Line(f"  {error} {details if error.details else ''}", "error")
         if error.where:
             yield f"  raised at {error.where}"
         yield from (f"  {line}" for line in error.traceback.splitlines())
@@ -276,7 +285,10 @@ def _diff(session: Session, rest: str) -> Output:
         )
     if all(name in histories for name in names):
         names.append(run.root.name)
-        sides = [[describe(event) for event in histories[name].trace.events] for name in names[:2]]
+        sides = [
+            [*map(trace.describe, range(len(trace.events)))]
+            for trace in (histories[name].trace for name in names[:2])
+        ]
     elif all(re.fullmatch(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)", name) for name in names):
         codes = [session.trace.code, *(session.sources.code(run.view, name) for name in names)]
         sides = [code.definition.source.splitlines() for code in codes[-2:]]

@@ -1,0 +1,127 @@
+"""Format a run's stored values as `.rwf` literals.
+
+A history stores an enum case as a string or a list, and a record as a map. The declared types in the workflow's
+source restore their names.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from itertools import chain, repeat
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import UsageError
+from raftoral.lang import types
+from raftoral.replay.describe import last_key
+from raftoral.replay.notation import Notation, joined
+from raftoral.tagged import flat
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from raftoral.lang.definitions import Field
+    from raftoral.lang.inspecting import Inspector
+    from raftoral.lang.types import Type
+    from raftoral.replay.notation import Role
+
+
+class RwfNotation(Notation):
+    """Formats values as ``Decision.Paid(amount: 250.00EUR)``.
+
+    ``inspect`` is called on first use, because it parses the source. A value that does not have its declared type
+    is formatted as `json`, and so are all values if the source does not compile with this release.
+    """
+
+    for_display = True
+    width = 100
+
+    def __init__(self, inspect: Callable[[], Inspector]) -> None:
+        self._inspect = inspect
+
+    @cached_property
+    def _inspector(self) -> Inspector:
+        from raftoral.lang.inspecting import Inspector  # Lazy import: it loads the parser.
+        from raftoral.lang.source import Source
+
+        try:
+            return self._inspect()
+        except UsageError:
+            return Inspector(Source("", ""), None)
+
+    def value(self, value: Any, role: Role = "any", name: str = "", columns: int = 0) -> str:
+        """Format a value; see `Notation.value`."""
+        value, fields = flat(value), self._fields(role, name)
+        if fields is not None and isinstance(value, dict):
+            return joined(self._named(value, fields), columns or self.width)
+        kinds = (each for each in self._types(role, name) if self._inspector.has_type(value, each))
+        return self.typed(value, next(kinds, types.JSON), columns)
+
+    def typed(self, value: Any, kind: Type, columns: int = 0) -> str:
+        """Format a value whose type is known."""
+        return joined(self._literal(flat(value), kind), columns or self.width)
+
+    def arguments(self, activity: str, args: list[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Format each argument of a call of an activity."""
+        declared = self._inspector.workflow.activities.get(activity)
+        kinds = [each.type for each in declared.params.values()] if declared else []
+        return [
+            *map(self.typed, args, chain(kinds, repeat(types.JSON))),
+            *(f"{name}: {self.value(each)}" for name, each in kwargs.items()),
+        ]
+
+    def is_timeout(self, path: str) -> bool:
+        """Return whether a timer is an `after` arm, or implements the `timeout` of an `await` or a `call`."""
+        return path.split("/")[-2:-1] == ["after"]
+
+    def _literal(self, value: Any, kind: Type) -> Iterator[str]:
+        from raftoral.lang.inspecting import Typed
+
+        return self._inspector.literal(Typed(value, kind), for_display=True)
+
+    def _named(self, values: dict[str, Any], fields: Mapping[str, Field]) -> Iterator[str]:
+        yield "("
+        for at, name in enumerate(each for each in {**fields, **values} if each in values):
+            yield f"{', ' * bool(at)}{name}: "
+            yield from self._literal(
+                values[name], fields[name].type if name in fields else types.JSON
+            )
+        yield ")"
+
+    def _fields(self, role: Role, name: str) -> Mapping[str, Field] | None:
+        """Return the declared fields of a value that is written as named arguments; None for other roles."""
+        workflow = self._inspector.workflow
+        match role:
+            case "input":
+                return workflow.inputs
+            case "child input":
+                found = (each.params for key, each in workflow.children.items() if key[0] == name)
+                return next(found, {})
+            case "signal" | "update":
+                shape = workflow.shapes.get(f"{role} {last_key(name)}")
+                return shape.fields if shape else {}
+            case "error":
+                error = workflow.definitions.known.errors.get(name)
+                return error.fields if error else {}
+            case _:
+                return None
+
+    def _types(self, role: Role, name: str) -> list[Type]:
+        """Return the types that a value may have. Steps in different blocks can share a name."""
+        workflow, key = self._inspector.workflow, last_key(name)
+        variables = [each for each in workflow.scope.variables if each.name.text == key]
+        match role:
+            case "result":
+                return [workflow.output]
+            case "activity" if name in workflow.activities:
+                return [workflow.activities[name].result]
+            case "response" if key in workflow.updates:
+                return [workflow.updates[key]]
+            case "checkpoint":
+                return [each.type for each in variables if each.role == "checkpoint"]
+            case "callback":
+                return [v.type.item for v in variables if isinstance(v.type, types.CallbackType)]
+            case "child":
+                called = (each for (child, _), each in workflow.children.items() if child == key)
+                return [*(each.result for each in called), *(each.type for each in variables)]
+            case _:
+                return []

@@ -1,0 +1,26 @@
+"""Select the notation in which the values of a workflow's runs are displayed."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from raftoral.lang.notation import RwfNotation
+from raftoral.replay.notation import PYTHON
+
+if TYPE_CHECKING:
+    from raftoral.lang.inspecting import Inspector
+    from raftoral.replay.notation import Notation
+
+
+@lru_cache(32)
+def notation_of(kind: str, source: str, name: str, version: int) -> Notation:
+    """Return the notation of a workflow version, given the ``kind`` and ``source`` of its definition."""
+
+    def inspect() -> Inspector:
+        from raftoral.lang.inspecting import Inspector  # Lazy import: it loads the parser.
+        from raftoral.lang.source import Source
+
+        return Inspector(Source(name, source), None, name, version)
+
+    return RwfNotation(inspect) if kind == "rwf" else PYTHON

@@ -1,0 +1,137 @@
+"""Describe what a run waits for in the terms of its source: ``signal decided (line 37), at most 2d``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftoral.replay import waits as w
+from raftoral.replay.describe import describe_call, last_key
+from raftoral.replay.effects import Sleep, as_span
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.text import text_of
+from raftoral.values import instant_of, millis_of, span_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftoral.replay.notation import Notation
+
+
+class Awaited(NamedTuple):
+    """A pending step. Its timer, if any, lasts ``span_ms`` and ends at ``due``. A number is 0 if it is unknown."""
+
+    path: str
+    kind: str
+    name: str
+    line: int = 0
+    span_ms: int = 0
+    due: int = 0
+
+
+class Waiting(NamedTuple):
+    """The description of one wait in the source, and the paths of the steps that implement it."""
+
+    text: str
+    paths: list[str]
+
+
+def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
+    """Return the pending step for a wait of a replay. A call of an activity includes its arguments."""
+    path = wait.path
+    match wait:
+        case w.ComputeWait():
+            attempt = f", attempt {wait.attempt}" * (wait.attempt > 1)
+            return Awaited(path, "compute", describe_call(wait.call, notation) + attempt, line)
+        case w.SignalWait(effect=signal):
+            span = 0 if signal.within is None else millis_of(signal.within)
+            return Awaited(path, "signal", signal.name, line, span)
+        case w.TimerWait(effect=timer):
+            span = millis_of(as_span(timer.span)) if isinstance(timer, Sleep) else 0
+            return Awaited(path, "sleep", last_key(path), line, span, wait.due or 0)
+        case w.UpdateWait():
+            return Awaited(path, "update", wait.effect.name, line)
+        case w.ChildWait():
+            return Awaited(path, "call", wait.effect.name, line)
+        case w.ValueWait():
+            return Awaited(path, w.value_kind(wait.effect), last_key(path), line)
+        case _:
+            return Awaited(path, "callback", last_key(path), line)
+
+
+def timeouts(steps: Sequence[Awaited], notation: Notation) -> dict[str, Awaited]:
+    """Return the timers that only limit other pending steps, by the path of their race."""
+    timers = (each for each in steps if each.kind == "sleep" and notation.is_timeout(each.path))
+    return {
+        race: timer
+        for timer in timers
+        for race in [_group(timer.path)]
+        if any(each is not timer and each.path.startswith(f"{race}/") for each in steps)
+    }
+
+
+def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waiting]:
+    """Describe pending steps. The arms of a race form one entry, in which a timeout is a limit and not a step."""
+    limits = timeouts(steps, notation)
+    groups: dict[str, list[Awaited]] = {}
+    for step in steps:
+        # The outermost race with a timeout, since its limit applies to everything inside it.
+        race = min((each for each in limits if step.path.startswith(f"{each}/")), default="")
+        if not race and _group(step.path).rpartition("/")[2].startswith("race#"):
+            race = _group(step.path)
+        groups.setdefault(race or step.path, []).append(step)
+    return [
+        Waiting(_race_text(race, members, limits.get(race), notation), [s.path for s in members])
+        for race, members in groups.items()
+    ]
+
+
+def waiting_text(steps: Sequence[Awaited], notation: Notation, limit: int = 3) -> str:
+    """Describe pending steps in one line, which names at most ``limit`` different waits."""
+    texts = _counted(each.text for each in waits_in_source(steps, notation))
+    return "; ".join([*texts[:limit], *["and more"] * (len(texts) > limit)])
+
+
+def limit_text(step: Awaited) -> str:
+    """Describe the time limit that a step's timer sets, as a suffix; empty if it is unknown."""
+    if step.span_ms:
+        return f", at most {text_of(span_of(step.span_ms))}"
+    return f", until {text_of(instant_of(step.due))} at the latest" if step.due else ""
+
+
+def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation: Notation) -> str:
+    arms: dict[str, list[Awaited]] = {}
+    for step in steps:
+        if step is not timer:
+            arms.setdefault(step.path.removeprefix(f"{race}/").partition("/")[0], []).append(step)
+    texts = [
+        _step_text(arm[0]) if len(arm) == 1 else f"({waiting_text(arm, notation)})"
+        for arm in arms.values()
+    ]
+    # Arms in the same line name it once.
+    line = f" (line {steps[0].line})"
+    if all(text.endswith(line) for text in texts):
+        texts = [*(text.removesuffix(line) for text in texts[:-1]), texts[-1]]
+    return " or ".join(texts) + ("" if timer is None else limit_text(timer))
+
+
+def _step_text(step: Awaited) -> str:
+    line, key = f" (line {step.line})" * bool(step.line), step.path.rpartition("/")[2]
+    if step.kind == "sleep":
+        until = f" until {text_of(instant_of(step.due))}" if step.due else ""
+        return f"sleep{f' {text_of(span_of(step.span_ms))}' if step.span_ms else until}{line}"
+    if step.path.startswith(UNDO):
+        return f"compensation {step.name}{line}"
+    is_named = step.kind in ("compute", "call") and "#" not in key
+    if is_named and key != step.name.partition("(")[0]:
+        return f"{step.kind} {key} = {step.name}{line}"
+    return f"{step.kind} {step.name}{line}{limit_text(step) * (step.kind == 'signal')}"
+
+
+def _counted(texts: Iterable[str]) -> list[str]:
+    return [text + f" in {n} branches" * (n > 1) for text, n in Counter(texts).items()]
+
+
+def _group(path: str) -> str:
+    """Return the path of the group that has a step as one of its named branches; empty if there is none."""
+    return path.rsplit("/", 2)[0] if path.count("/") > 1 else ""
