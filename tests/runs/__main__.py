@@ -1,82 +1,100 @@
-"""Workflows by chance in the test world, on a real node and on simulated nodes that crash.
+"""Play random stories on one node in virtual time, and check the laws.
 
-    make fuzz LAYER=runs MINUTES=10
+    make fuzz LAYER=runs MINUTES=10 JOBS=2
     make fuzz LAYER=runs SEED=17
 
-A seed is a round of workflows: all of them run in each place. The second line runs one round again.
+The second line plays one story, shrinks it if it breaks a law, and prints what happened in it.
 """
 
 from __future__ import annotations
 
 import argparse
-import logging
+import json
 import sys
 import time
 from collections import Counter
-from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from functools import partial
 
-from tests.runs.laws import DIFFER, LEFT
-from tests.runs.places import PLACES
-from tests.runs.stories import story
+from tests.runs.checks.resources import LEFT_BOOKED
+from tests.runs.fuzzing import fuzz
+from tests.runs.generator import generate
+from tests.runs.player import play
+from tests.runs.shrinking import shrink
+from tests.runs.story import dumps
+from tests.runs.surface import effects
+from tests.runs.transcript import transcript
 
-if TYPE_CHECKING:
-    from tests.runs.stories import Story
-
-ROUND: Final = 20
-SHRINKS_S: Final = 20.0
-
-
-def law_of(trouble: str) -> str:
-    """Return the name of the law that was broken."""
-    return trouble.partition(":")[0]
+say = partial(print, flush=True)
 
 
-def shrunk(one: Story, place: str, law: str) -> Story:
-    """Return the smallest story found in a while that breaks the same law, in one of many tries."""
-    ends_at = time.monotonic() + SHRINKS_S
-    tries = iter(one.smaller())
-    while time.monotonic() < ends_at and (less := next(tries, None)) is not None:
-        copies = [replace(less, id=f"s{n}") for n in range(ROUND)]
-        found = PLACES[place](copies, 0)
-        if any(law_of(trouble) == law for each in found.values() for trouble in each):
-            one, tries = less, iter(less.smaller())
-    return one
+def _parser():
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.runs", description=__doc__.split("\n")[0]
+    )
+    add = parser.add_argument
+    add("--minutes", type=float, default=1.0)
+    add("--stories", type=int, help="play so many stories, however long that takes")
+    add("--first", type=int, help="the first seed; by default a new one")
+    add("--jobs", type=int, default=1, help="the number of processes")
+    add("--shrink", type=float, default=20.0, metavar="SECONDS", help="CPU time for each law")
+    add("--seed", type=int, help="play only this story, and print what happened")
+    add("--story", type=json.loads, metavar="JSON", help="the same for a story as it is printed")
+    add("--law", default="", help="with --seed or --story: shrink for the law that has this text")
+    return parser
 
 
-def main(arguments: list[str]) -> int:
-    """Run rounds until the time is up; return 1 if any law was broken."""
-    parser = argparse.ArgumentParser(prog="python -m tests.runs")
-    parser.add_argument("--minutes", type=float, default=1.0)
-    parser.add_argument("--seed", type=int, help="run this round only")
-    parser.add_argument("--place", choices=PLACES, help="run it here only")
-    given = parser.parse_args(arguments)
-    logging.getLogger("raftoral").setLevel(logging.CRITICAL + 1)
-    ends_at = time.monotonic() + given.minutes * 60
-    seed = time.time_ns() % 1_000_000_000 if given.seed is None else given.seed
-    rounds, broken = 0, Counter[str]()
-    while not rounds or (given.seed is None and time.monotonic() < ends_at):
-        stories = {one.id: one for one in map(story, range(seed * ROUND, (seed + 1) * ROUND))}
-        for place in [given.place] if given.place else PLACES:
-            try:
-                found = PLACES[place](list(stories.values()), seed)
-            except BaseException as error:
-                error.add_note(f"again: make fuzz LAYER=runs SEED={seed}")
-                raise
-            for run_id, troubles in found.items():
-                for law in {law_of(trouble): None for trouble in troubles}:
-                    broken[law] += 1
-                    if broken[law] > 1:
-                        continue  # One of a kind is shown.
-                    print(f"{run_id} in the {place}:", *troubles, sep="\n  ")
-                    if run_id in stories:
-                        print(f"  smallest: {shrunk(stories[run_id], place, law)}")
-                    print(f"  again: make fuzz LAYER=runs SEED={seed}", flush=True)
-        seed, rounds = seed + 1, rounds + 1
-    others = "".join(f", {n} {law}" for law, n in broken.items() if law not in (DIFFER, LEFT))
-    workflows = f"{rounds * ROUND:,} workflows"
-    print(f"{workflows}, {broken[DIFFER]} differ, {broken[LEFT]} left booked{others}")
-    return 1 if broken else 0
+def _explain(story, text, seconds):
+    """Print what happens in a story, shrunk if it breaks a law. Return the laws that it breaks."""
+    laws = play(story).laws
+    for law in [law for law in laws if text in law][:1]:
+        story = shrink(story, law, seconds)
+    say(*transcript(play(story)), sep="\n")
+    return laws
+
+
+def _table(totals):
+    """Yield in how many stories each effect succeeded, and the outcomes of each action."""
+    yield f"{'effect':20}{'stories':>9}"
+    for name in sorted(each.__name__ for each in effects()):
+        yield f"{name:20}{totals.used[name]:9,}"
+    yield f"{'action':20}{'succeeded':>9}{'refused':>9}{'unknown':>9}"
+    for do in sorted({do for do, _ in totals.outcomes}):
+        counts = [totals.outcomes[do, outcome] for outcome in ("ok", "refused", "unknown")]
+        yield f"{do:20}" + "".join(f"{count:9,}" for count in counts)
+
+
+def summary(stories, broken):
+    """Return the last line. ``broken`` has the seeds for each law; those of agreement count as differences."""
+    pairs = {
+        ("left booked" if law == LEFT_BOOKED else law.partition("/")[0], seed)
+        for law, seeds in broken.items()
+        for seed in seeds
+    }
+    counts = Counter(family for family, _ in pairs)
+    differ, left = counts.pop("agreement", 0), counts.pop("left booked", 0)
+    others = "".join(f", {count} {family}" for family, count in sorted(counts.items()))
+    return f"{stories:,} workflows, {differ} differ, {left} left booked{others}"
+
+
+def main(arguments):
+    """Return 1 if any law was broken."""
+    given = _parser().parse_args(arguments)
+    if given.story or given.seed is not None:
+        laws = _explain(given.story or generate(given.seed), given.law, given.shrink)
+        say(summary(1, {law: [given.seed] for law in laws}))
+        return int(bool(laws))
+    first = time.time_ns() % 1_000_000_000 if given.first is None else given.first
+    say(f"seeds from {first} on")
+    deadline = None if given.stories else time.time() + given.minutes * 60
+    totals = fuzz(first, given.stories, deadline, given.jobs, say)
+    say(*_table(totals), sep="\n")
+    for law, seeds in sorted(totals.broken.items()):
+        seed = min(seeds, key=lambda seed: len(dumps(generate(seed))))
+        say(f"{len(seeds)} stories break {law}\n  again: make fuzz LAYER=runs SEED={seed}")
+        if given.shrink:
+            say(f"  smallest: {dumps(shrink(generate(seed), law, given.shrink))}")
+    say(summary(totals.stories, totals.broken))
+    return int(bool(totals.broken))
 
 
 if __name__ == "__main__":

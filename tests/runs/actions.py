@@ -1,0 +1,288 @@
+"""What callers and operators do. Each action makes public calls, and checks the laws that apply at that moment."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from datetime import timedelta
+
+from raftoral import WorkflowFailed
+from raftoral.registry.definition import python_definition
+from tests.runs.checks import accounting, advice, agreement
+from tests.runs.flows import FLOW, V1, V1_AMENDED, V2
+
+ACTIONS = {}
+"""For each name, the function and the test for the runs that can take the action."""
+
+
+def performs(*names, on=None):
+    """Register an action. With ``on``, it also gets the id of a run, usually of one whose view passes that test."""
+
+    def register(function):
+        ACTIONS.update(dict.fromkeys(names, (function, on)))
+        return function
+
+    return register
+
+
+def _is_live(view):
+    return not view.ended
+
+
+def _is_stopped(view):
+    return view.status in ("paused", "parked")
+
+
+def _is_unsuccessful(view):
+    return view.ended and view.status != "completed"
+
+
+def _compensations(view):
+    return [each.path for each in view.standing if "undo/" in each.path and not view.ended]
+
+
+def _options(action, *names):
+    return {name: action[name] for name in names if name in action}
+
+
+# ------------------------------------------------------------------ messages
+@performs("signal", on=_is_live)
+async def signal(player, action, run):
+    """Send the signal ``name``."""
+    name, payload = action.get("name", "a"), player.payload()
+    call = player.node.signal(run, name, payload, **_options(action, "id", "by"))
+    await player.ask("signal", run, call, action=action, name=name, payload=payload)
+
+
+@performs("update", on=_is_live)
+async def update(player, action, run):
+    """Send the update ``name``, which the handler refuses if it is ``unwelcome``. The story does not wait."""
+
+    async def send():
+        options = _options(action, "id", "by", "timeout")
+        call = player.node.update(run, name, payload, returns=str, **options)
+        await player.ask("update", run, call, action=action, name=name, payload=payload)
+
+    name, payload = action.get("name", "u"), player.payload() + "!" * ("unwelcome" in action)
+    player.spawn(send())
+    await asyncio.sleep(0.002)
+
+
+@performs("complete", "reject", "beat")
+async def callback(player, action, token=None):
+    """Use the token of a callback; ``who`` counts from the newest one."""
+    node, tokens, do = player.node, player.services.tokens, action["do"]
+    if not tokens:
+        return
+    token, payload = token or tokens[-1 - action.get("who", 0) % len(tokens)], player.payload()
+    before = await player.history(token.run)
+    if do == "complete":
+        call = node.complete_callback(token.token, payload)
+    elif do == "reject":
+        call = node.fail_callback(token.token, WorkflowFailed("Rejected", payload))
+    else:
+        call = node.beat_callback(token.token)
+    request = await player.ask(do, token.run, call, name=token.path, payload=payload)
+    accounting.check_callback(player, request, before)
+
+
+# ------------------------------------------------------------------ controlling runs
+@performs("cancel", "terminate", "pause", on=_is_live)
+@performs("resume", on=_is_stopped)
+async def control(player, action, run):
+    """Cancel, terminate, pause or resume a run."""
+    do, before = action["do"], await player.show(run)
+    options = _options(action, "reason", "by")
+    call = getattr(player.node, do)(run, request=action.get("id"), **options)
+    request = await player.ask(do, run, call, action=action, before=before)
+    advice.check_offer(player, request)
+    accounting.check_effect(player, request, await player.show(run))
+
+
+@performs("skip", on=_compensations)
+async def skip(player, action, run):
+    """Skip the first compensation that a run waits for."""
+    before = await player.show(run)
+    for path in _compensations(before)[:1] if before else ():
+        options = _options(action, "reason", "by")
+        call = player.node.skip(run, path, request=action.get("id"), **options)
+        await player.ask("skip", run, call, action=action, before=before, name=path)
+
+
+@performs("retry", on=_is_unsuccessful)
+async def retry(player, action, run):
+    """Retry a run; ``twice`` names the generation and repeats the call."""
+    before, options = await player.show(run), _options(action, "new_keys", "by")
+    if before and action.get("twice"):
+        options["generation"] = before.generation
+    call = player.node.retry(run, **options)
+    request = await player.ask("retry", run, call, action=action, before=before)
+    advice.check_offer(player, request)
+    if "generation" in options and request.outcome == "ok":
+        again = await player.ask("retry_again", run, player.node.retry(run, **options))
+        accounting.check_repeat(player, request, again)
+
+
+@performs("fork", on=lambda _: True)
+async def fork(player, action, run):
+    """Fork a run at a ``position``, perhaps onto another ``version``."""
+    if before := await player.show(run):
+        position = 1 + action.get("position", 0) % before.events
+        new = f"f{len(player.record.requests)}"
+        call = player.node.fork(run, position, new_id=new, **_options(action, "version"))
+        await player.ask("fork", run, call, action=action, before=before, name=new)
+
+
+@performs("start_again", on=_is_unsuccessful)
+async def start_again(player, action, _run):
+    """Start ``r0`` again under a ``policy``."""
+    before = await player.show("r0")
+    call = player.start_run(0, request=action.get("id"), **_options(action, "policy"))
+    request = await player.ask("start_again", "r0", call, action=action, before=before)
+    accounting.check_policy(player, request)
+
+
+@performs("launch")
+async def launch(player, action):
+    """Start the workflow of ``r0`` under a new id, by one of the three ``call`` methods."""
+    node, run = player.node, f"n{len(player.record.requests)}"
+    generations, kept = player.input()
+    named = {"generations": generations, "kept": kept}
+    args, kwargs = ((), named) if action.get("named") else ((generations, kept), {})
+    options = {"id": run, **_options(action, "version")}
+
+    async def run_to_end():
+        call = node.run(FLOW, *args, timeout=300, **kwargs, **options)
+        await player.ask("run", run, call)
+
+    if action.get("call") == "run":
+        player.spawn(run_to_end())
+        await asyncio.sleep(0.002)
+        return
+    before = await node.definitions()
+    options |= {"request": f"start {run}", **_options(action, "policy")}
+    if action.get("call") == "start":
+        call = node.start(FLOW, *args, **kwargs, **options)
+    else:
+        call = node.start_run(FLOW, [generations, kept], **options)
+    request = await player.ask("start", run, call, action=action)
+    await agreement.check_version(player, request, before)
+
+
+# ------------------------------------------------------------------ versions and queues
+@performs("migrate", on=_is_live)
+async def migrate(player, action, run):
+    """Move a run to a ``version``, by default 2."""
+    action, before = {"version": 2, **action, "id": None}, await player.show(run)
+    call = player.node.migrate(run, action["version"], **_options(action, "other_undo"))
+    request = await player.ask("migrate", run, call, action=action, before=before)
+    accounting.check_effect(player, request, await player.show(run))
+    return request
+
+
+@performs("deploy")
+async def deploy(player, _action):
+    """Deploy version 2."""
+    player.workflows[2] = V2
+    await player.ask("deploy", "", player.node.deploy(V2))
+
+
+@performs("canary")
+async def canary(player, action):
+    """Give version 2 a ``percent`` of new runs, perhaps with a failure ``limit``, by one of three calls."""
+    node, share = player.node, {"percent": action.get("percent", 50)}
+    if action.get("limit"):
+        share |= {"max_failed": 10, "min_runs": 1}
+    if action.get("call") == "set_version":
+        await deploy(player, action)
+        call = node.set_version(FLOW, 2, "active", by="ann", note="a canary", **share)
+    elif action.get("call") == "deploy_all":
+        newest = await node.definition(FLOW)
+        share |= {"checked_against": [newest.meaning_hash], "by": "ann", "note": "a canary"}
+        call = node.deploy_all([python_definition(V2)], **share)
+    else:
+        call = node.deploy(V2, **share)
+    await player.ask("canary", "", call, action=action)
+    await deploy(player, action)
+
+
+@performs("amend")
+async def amend(player, _action):
+    """Correct the code of version 1, and restart the node with it."""
+    call = player.node.amend(python_definition(V1_AMENDED), python_definition(V1).meaning_hash)
+    request = await player.ask("amend", "", call)
+    if request.outcome == "ok" and player.workflows[1] is V1:
+        player.workflows[1] = V1_AMENDED
+        await player.restart()
+
+
+@performs("set_version")
+async def set_version(player, action):
+    """Change the ``state`` of a ``version``; activating version 1 is a rollback."""
+    call = player.node.set_version(FLOW, action.get("version", 1), action.get("state", "active"))
+    await player.ask("set_version", "", call, action=action)
+
+
+@performs("set_queue")
+async def set_queue(player, action):
+    """``hold`` a ``queue``, or give it the story's limits again."""
+    queue = player.queues[action.get("queue", "steps")]
+    limits = replace(queue, concurrency=0) if action.get("hold") else queue
+    call = player.node.set_queue(limits, request=action.get("id"))
+    request = await player.ask("set_queue", "", call, action=action)
+    await accounting.check_queue(player, request, limits)
+
+
+# ------------------------------------------------------------------ schedules
+@performs("pause_schedule", "resume_schedule")
+async def control_schedule(player, action):
+    """Pause or resume the schedule."""
+    do = action["do"]
+    call = getattr(player.node, do)("s", request=action.get("id"), **_options(action, "reason"))
+    await accounting.check_schedule(player, await player.ask(do, "", call, action=action))
+
+
+@performs("put_schedule")
+async def put_schedule(player, _action):
+    """Replace the schedule."""
+    if "schedule" in player.story:
+        await player.ask("put_schedule", "", player.put_schedule())
+
+
+@performs("trigger_schedule")
+async def trigger_schedule(player, _action):
+    """Fire the schedule now."""
+    await player.ask("trigger_schedule", "", player.node.trigger_schedule("s", at=player.now()))
+
+
+@performs("backfill_schedule")
+async def backfill_schedule(player, _action):
+    """Fire the schedule for the last five seconds."""
+    now = player.now()
+    call = player.node.backfill_schedule("s", now - timedelta(seconds=5), now)
+    await player.ask("backfill_schedule", "", call)
+
+
+# ------------------------------------------------------------------ the node, and reading
+@performs("crash", "restart")
+async def restart(player, action):
+    """Crash or stop the node, and start it after ``down`` seconds."""
+    await player.restart(crash=action["do"] == "crash", down=action.get("down", 0))
+
+
+@performs("query", on=lambda _: True)
+async def query(player, _action, run):
+    """Query a run."""
+    await agreement.check_queries(player, run)
+
+
+@performs("look")
+async def look(player, _action):
+    """Compare lists and counts with the runs."""
+    await agreement.check_listings(player)
+
+
+@performs("survey")
+async def survey(player, _action):
+    """Compare all other ways to read with each other."""
+    await agreement.check_readers(player)

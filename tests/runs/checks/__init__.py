@@ -1,0 +1,35 @@
+"""The laws, one module for each family. They name no bug: each compares the witnesses of a `Record`.
+
+A module's `LAWS` are generators that get the final record and yield pairs of law and detail. Its ``check_``
+functions get the player while the story is played, and report to it.
+"""
+
+from __future__ import annotations
+
+from tests.runs.checks import accounting, agreement, errors, limits, liveness, obedience, resources
+
+FAMILIES = ("liveness", "accounting", "resources", "limits", "agreement", "advice", "errors")
+
+
+def check_view(player, view):
+    """Check a state that `show` has returned."""
+    liveness.check_parking(player, view)
+
+
+def check_absence(player, run, error):
+    """Check the error with which `show` reports a run as absent."""
+    accounting.check_absence(player, run, error)
+
+
+async def check_end(player):
+    """Check all laws that apply after the calm."""
+    record = player.record
+    for family in (liveness, accounting, obedience, resources, limits, agreement, errors):
+        for law in family.LAWS:
+            for name, detail in law(record):
+                player.report(name, detail)
+    errors.check_disk(player)
+    if all(view.ended for view in record.views.values()):
+        await resources.check_permits(player)
+        await agreement.check_canary(player)
+        await agreement.check_replay(player)

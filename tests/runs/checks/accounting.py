@@ -1,0 +1,267 @@
+"""Accounting: what is acknowledged takes effect once, what is refused does not, and a response fits its request."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from raftoral import ResultExpired, RunConflict, UpdateRefused
+from raftoral.replay import history as h
+from tests.runs.record import NEVER
+from tests.runs.story import trees
+
+MESSAGES = h.SignalReceived | h.UpdateAnswered
+
+
+# ------------------------------------------------------------------ after each request
+def _is_repeat(record, request, *fields):
+    """Return whether the same request was accepted before, with the same id and these arguments."""
+    request.repeat = bool(request.id) and any(
+        other is not request
+        and all(other.action.get(name) == request.action.get(name) for name in ("id", *fields))
+        for other in record.accepted(request.run, request.do)
+    )
+    return request.repeat
+
+
+def check_effect(player, request, after):
+    """An acknowledged request shows in the run, unless the very same one came before."""
+    if _is_repeat(player.record, request, "reason") or request.outcome != "ok":
+        return
+    if after is None or after.ended or request.before is None:
+        return
+    match request.do:
+        case "terminate":
+            holds = False
+        case "pause":
+            holds = after.status in ("paused", "parked")
+        case "resume":
+            holds = after.status != "paused" or bool(after.queue)
+        case "migrate":
+            moved = after.version == request.action["version"]
+            holds = moved or after.generation != request.before.generation
+        case _:
+            holds = True
+    if not holds:
+        law = f"accounting/{request.do}{' with an id' * bool(request.id)} has no effect"
+        player.report(law, f"{after.id} is {after.status} on version {after.version}")
+
+
+def check_repeat(player, first, again):
+    """A repeated request gets the response of the first."""
+    expired = isinstance(again.value, ResultExpired)
+    if again.outcome != "unknown" and again.value != first.value and not expired:
+        law = f"accounting/a repeated {first.do} gets another response"
+        player.report(law, f"{first.value!r}, then {again.value!r}")
+
+
+def check_policy(player, request):
+    """A start with the id of an existing run is refused exactly under the policy ``reject``."""
+    if request.before and not request.id and request.outcome != "unknown":
+        rejects = request.action.get("policy") == "reject"
+        if request.outcome == "ok" if rejects else isinstance(request.value, RunConflict):
+            player.report("accounting/a start ignores its policy", f"{request.value!r}")
+
+
+def check_callback(player, request, before):
+    """The token of a callback whose branch is closed is refused."""
+    closed = tuple(f"{event.path}[" for event in before.of(h.BranchesClosed))
+    if request.outcome == "ok" and request.name.startswith(closed):
+        law = "accounting/a callback that nothing waits for accepts a call"
+        player.report(law, f"{request.do} {request.run} {request.name}")
+
+
+async def check_queue(player, request, limits):
+    """Acknowledged limits are those of the queue."""
+    if request.outcome == "ok" and not _is_repeat(player.record, request, "queue", "hold"):
+        (queue,) = [each for each in await player.node.queues() if each.name == limits.name]
+        if queue.concurrency != limits.concurrency:
+            player.report("accounting/set_queue has no effect", queue)
+
+
+async def check_schedule(player, request):
+    """An acknowledged pause or resume shows in the schedule."""
+    if request.outcome == "ok" and not _is_repeat(player.record, request, "reason"):
+        schedule = await player.node.schedule("s")
+        if schedule.paused != (request.do == "pause_schedule"):
+            player.report(f"accounting/{request.do} has no effect", schedule)
+
+
+def check_absence(player, run, error):
+    """A run that has started exists, until it has ended and its retention is over."""
+    record = player.record
+    started = any(each.outcome == "ok" for each in record.accepted(run, "start"))
+    if started and not (isinstance(error, ResultExpired) and "retention" in record.story):
+        player.report("accounting/a started run is unknown", f"{run} {error!r}")
+    if run == "r0" and record.watched and (last := record.watched[-1]).ended:
+        kept_until = last.ended_at + record.story.get("retention", 0) * 1000
+        if player.stage.now() + record.slack_ms < kept_until:
+            player.report("accounting/a run expires early", f"{run} {error!r}")
+
+
+# ------------------------------------------------------------------ at the end
+def _whole(record):
+    """Yield the runs whose histories are all there and belong to one start."""
+    for run, view in record.views.items():
+        complete = all(history.events for history in record.histories[run])
+        if complete and not record.inherited(run, "start_again"):
+            yield run, view
+
+
+def _sent(record, run):
+    """Return the messages to a run, without those that repeat the id and the name of an earlier one."""
+    messages, used = [], set()
+    for request in record.requests:
+        if request.run == run and request.do in ("signal", "update"):
+            key = request.do, request.name, request.id
+            # Only signals ignore the payload: an update with another one is another request.
+            if not (request.id and key in used and request.do == "signal"):
+                messages.append(request)
+            if request.outcome != "refused":
+                used.add(key)
+    return messages
+
+
+def _received(record, run):
+    return [event.value for event in record.events(run, MESSAGES)]
+
+
+def messages_arrive_once(record):
+    """A message is received at most once, and never if it was refused."""
+    for run, _ in _whole(record):
+        received = _received(record, run)
+        for payload, times in Counter(received).items():
+            if times > 1:
+                yield "accounting/a message is received twice", f"{run} {payload}"
+        accepted = [each.value for each in record.events(run, h.UpdateAnswered) if each.ok]
+        sent = _sent(record, run)
+        for request in record.requests:
+            if request.run != run or request.payload not in received:
+                continue
+            by_handler = (
+                isinstance(request.value, UpdateRefused) and request.payload not in accepted
+            )
+            if request.outcome == "refused" and not by_handler:
+                detail = f"{run} {request.payload} {request.value!r}"
+                yield f"accounting/a refused {request.do} takes effect", detail
+            twins = [each for each in sent if (each.id, each.name) == (request.id, request.name)]
+            if request not in sent and any(each.payload in received for each in twins):
+                yield "accounting/a repeated signal is received too", f"{run} {request.payload}"
+
+
+def messages_are_not_lost(record):
+    """An acknowledged message is received, in the order of its name, or is shown as unread."""
+    for run, view in _whole(record):
+        received, sent = _received(record, run), _sent(record, run)
+        for n, request in enumerate(sent):
+            if request.outcome != "ok":
+                continue
+            do, payload = request.do, request.payload
+            later = [each.payload for each in sent[n + 1 :] if each.name == request.name]
+            if do == "update" and request.value != f"re {payload}":
+                yield "accounting/an update gets the response of another", f"{run} {payload}"
+            elif payload in received:
+                if {*later} & {*received[: received.index(payload)]}:
+                    yield f"accounting/{do}s overtake each other", f"{run} {received}"
+            elif {*later} & {*received} or (do == "update" and view.status == "completed"):
+                yield f"accounting/an acknowledged {do} is lost", f"{run} {payload} {received}"
+            elif do == "signal" and view.ended and not view.set_aside:
+                yield "accounting/an unread signal is not shown", f"{run} {payload}"
+
+
+def races_take_the_older_message(record):
+    """Of two signals that wait when a race looks for them, the older one wins."""
+    for run, _ in _whole(record):
+        received = _received(record, run)
+        sent = [each for each in _sent(record, run) if each.do == "signal" and each.outcome == "ok"]
+        payloads = [each.payload for each in sent]
+        for event in record.events(run, h.SignalReceived):
+            if "either" not in event.path or event.value not in payloads:
+                continue
+            if _has_update_arm(record, event.path):
+                continue
+            taken = received[: received.index(event.value)]
+            if any(older not in taken for older in payloads[: payloads.index(event.value)]):
+                yield "accounting/a race takes the younger signal", f"{run} {received}"
+
+
+def _has_update_arm(record, path):
+    return any(
+        f"{name}[" in path
+        for kind, name, options, *_ in trees(record.story)
+        if kind == "either" and options.get("update")
+    )
+
+
+def messages_reach_the_code(record):
+    """A message that a run has consumed is seen by its code, and a handler changes state once."""
+    for run, view in _whole(record):
+        if view.status != "completed":
+            continue
+        seen = [each.value for each in record.events(run, h.CellSet)]
+        faults = [each for each in view.result if each.startswith("!")]
+        for fault in faults:
+            yield "accounting/an update handler does not take effect once", f"{run} {fault}"
+        for event in record.events(run, MESSAGES):
+            if getattr(event, "ok", True) and event.value not in seen and not faults:
+                yield "accounting/a message is consumed and dropped", f"{run} {event}"
+
+
+def callbacks_end_as_acknowledged(record):
+    """The result of a callback is in the history exactly if it was acknowledged."""
+    for run, _ in _whole(record):
+        ended = str([history.of(h.CallbackEnded) for history in record.histories[run]])
+        for request in record.requests:
+            judged = request.do in ("complete", "reject") and request.outcome != "unknown"
+            recorded = f"'{request.payload}'" in ended
+            if judged and request.run == run and recorded != (request.outcome == "ok"):
+                detail = f"{run} {request.name} {request.outcome} {request.value!r}"
+                yield "accounting/a callback's history contradicts its response", detail
+
+
+def children_exist(record):
+    """A child that its parent has started and left running exists."""
+    if "retention" in record.story:
+        return
+    for run, _ in _whole(record):
+        for event in record.events(run, h.ChildRequested):
+            own = event.id.startswith(f"{run}/")
+            if own and event.detached and event.close == "abandon" and event.id not in record.views:
+                detail = f"{event.id} {event.name}@{event.version}"
+                yield "accounting/a started child does not exist", detail
+
+
+def steps_are_settled_once(record):
+    """A step ends once in a history, and recorded work is not done again until the run continues as new."""
+    for run, _ in _whole(record):
+        histories = record.histories[run]
+        calls = [
+            call for call in record.services.calls if (call.run, call.service) == (run, "work")
+        ]
+        for n, history in enumerate(histories):
+            for path, times in Counter(each.path for each in history.of(h.ActivityEnded)).items():
+                if times > 1:
+                    yield "accounting/a step is settled twice", f"{run} {path}"
+            until = min((each.times[-1] for each in histories[n:] if each.continued), default=NEVER)
+            done = {
+                event.path: at
+                for at, event in history.timed()
+                if isinstance(event, h.ActivityEnded) and event.ok
+            }
+            for call in calls:
+                if (
+                    done.get(call.path, NEVER) + record.slack_ms
+                    < call.started
+                    < until - record.slack_ms
+                ):
+                    yield "accounting/a recorded step is done again", call.key
+
+
+LAWS = (
+    messages_arrive_once,
+    messages_are_not_lost,
+    races_take_the_older_message,
+    messages_reach_the_code,
+    callbacks_end_as_acknowledged,
+    children_exist,
+    steps_are_settled_once,
+)

@@ -1,0 +1,15 @@
+"""Advice: a command that `show` offers is accepted. The calm and the liveness laws check that it works."""
+
+from __future__ import annotations
+
+from raftoral import RunEnded
+from raftoral.cli.runs import _next_commands
+
+
+def check_offer(player, request):
+    """A command that `raftoral show` offered just before is not refused."""
+    if request.outcome != "refused" or request.before is None or request.id:
+        return
+    offered = any(f"raftoral {request.do} " in line for line in _next_commands(request.before))
+    if offered and not isinstance(request.value, RunEnded):
+        player.report(f"advice/{request.do} is offered and refused", request.value)

@@ -1,0 +1,55 @@
+"""Errors: calls raise only documented errors, the calm has no outage, and nothing leaks to the log or the disk."""
+
+from __future__ import annotations
+
+import logging
+import re
+from contextlib import contextmanager
+
+from raftoral import Unavailable
+
+SECRET = "secret-"
+"""The prefix of every payload."""
+
+_EXPECTED = re.compile("parked|attempt [0-9]+ of|KeyError")
+
+
+class _Handler(logging.Handler):
+    def __init__(self, report):
+        super().__init__(logging.WARNING)
+        self._report = report
+
+    def emit(self, record):
+        message = record.getMessage()
+        if record.levelno >= logging.ERROR and record.exc_info and not _EXPECTED.search(message):
+            self._report("errors/an exception is logged", f"{message} {record.exc_info[1]!r}")
+
+
+@contextmanager
+def logged(report):
+    """Report the unexpected exceptions that the library logs, and print nothing."""
+    logger, handler = logging.getLogger("raftoral"), _Handler(report)
+    propagate, logger.propagate = logger.propagate, False
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.propagate = propagate
+
+
+def check_disk(player):
+    """An encrypting node stores no payload in plain text."""
+    if player.story.get("encrypted") and SECRET.encode() in (stored := player.stage.stored()):
+        at = stored.index(SECRET.encode())
+        player.report("errors/a payload is stored in plain text", stored[max(at - 99, 0) : at + 99])
+
+
+def calm_is_available(record):
+    """No call is `Unavailable` while nothing is disturbed."""
+    for request in record.requests:
+        if request.started > record.calm_at and isinstance(request.value, Unavailable):
+            yield f"errors/{request.do} is unavailable in the calm", request.value
+
+
+LAWS = (calm_is_available,)

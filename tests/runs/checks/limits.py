@@ -1,0 +1,167 @@
+"""Limits: attempts, parts, queues, timeouts, timers and overlap rules hold, as the services see them."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from itertools import pairwise
+
+from raftoral.replay import history as h
+from tests.runs.record import NEVER, is_scheduled
+from tests.runs.story import trees
+
+LATE_MS = 1500
+"""How late a timer may fire in a run that nothing disturbs."""
+OVERRUN_MS = 500
+"""How long an async attempt may outlast its limit."""
+
+
+def _steps(record):
+    """Return the calls of each step."""
+    steps = defaultdict(list)
+    for call in record.services.calls:
+        steps[call.run, call.key].append(call)
+    return steps.values()
+
+
+def _revivals(record, run):
+    return len(record.inherited(run, "retry", "start_again"))
+
+
+def attempts_keep_their_policy(record):
+    """A step has one attempt at a time, no more than it may have, and none after one has returned."""
+    for calls in _steps(record):
+        first, options = calls[0], calls[0].options
+        revivals = _revivals(record, first.run)
+        # A plain function keeps running after its timeout.
+        abandoned = options.get("plain") and {"timeout", "heartbeat", "deadline"} & {*options}
+        for one, other in pairwise(calls):
+            if other.started + record.slack_ms < (one.ended or NEVER) and not abandoned:
+                yield "limits/two attempts of a step run at once", first.key
+        if options.get("once") and len(calls) > 1 + revivals:
+            yield f"limits/an at_most_once {first.service} is repeated", first.key
+        if options.get("own_key", first.key) != first.key:
+            yield "limits/a step does not get its own idempotency key", first.key
+        if first.service != "work":
+            continue  # The others are also attempted to find out an unknown outcome.
+        tries = options.get("tries", 1) + ("part" in options)
+        if len(calls) > tries * (1 + revivals) + len(record.outages):
+            yield "limits/a step has too many attempts", f"{first.key} {len(calls)}"
+        if revivals or record.outages or record.inherited(first.run, "cancel", "terminate"):
+            continue
+        for call in calls[:-1]:
+            if call.returned and call.behavior != "big" and not abandoned:
+                yield "limits/a step that returned is repeated", first.key
+            if call.behavior == "no" and ("never" in options or "only" in options):
+                yield "limits/an excluded error is retried", first.key
+
+
+def parts_run_once(record):
+    """A remembered part runs again only after an outage or a retry."""
+    calls = {(call.run, key): call for call, key in record.services.parts}
+    counts = Counter((call.run, key) for call, key in record.services.parts)
+    for (run, key), times in counts.items():
+        if times > 1 + len(record.outages) + _revivals(record, run):
+            yield f"limits/a {calls[run, key].options['part']} part is repeated", key
+
+
+def _queue(record, what, limits, spans):
+    """Check spans of (start, end, key) against the limits of their queue."""
+    spans, slack = sorted(spans), record.slack_ms
+    for n, (started, _, key) in enumerate(spans):
+        beside = [other for _, end, other in spans[:n] if end > started + slack]
+        if len(beside) >= limits.get("concurrency", NEVER):
+            yield f"limits/{what} exceed their concurrency", spans[: n + 1]
+        if beside.count(key) >= limits.get("per_key", NEVER):
+            yield f"limits/{what} exceed the limit of their key", spans[: n + 1]
+        if "rate" in limits:
+            since = started - int(limits["per"].removesuffix("s")) * 1000 + slack
+            if sum(other > since for other, _, _ in spans[:n]) >= limits["rate"]:
+                yield f"limits/{what} exceed their rate", spans[: n + 1]
+
+
+def queues_limit_steps(record):
+    """The calls of queued steps keep the limits of their queue."""
+    spans = [
+        (call.started, call.ended or call.started, call.options["queue"])
+        for call in record.services.calls
+        if "queue" in call.options
+    ]
+    yield from _queue(record, "steps", record.story.get("step_queue", {}), spans)
+
+
+def queues_limit_runs(record):
+    """Queued runs work within the concurrency of their queue, unless `resume` has started them."""
+    spans = []
+    for number, options in enumerate(record.story["runs"]):
+        run = f"r{number}"
+        jumped = any(
+            not each.before or each.before.queue for each in record.accepted(run, "resume")
+        )
+        if "queue" not in options or jumped:
+            continue
+        cuts = [each.calls_before for each in record.accepted(run, "retry", "start_again")]
+        for low, high in pairwise([0, *cuts, None]):
+            starts = [call.started for call in record.services.calls[low:high] if call.run == run]
+            if starts:
+                spans.append((starts[0], starts[-1], options["queue"]))
+    # A run's first call may come long after its admission, so the services cannot see the rate.
+    limits = {key: n for key, n in record.story.get("run_queue", {}).items() if key != "rate"}
+    yield from _queue(record, "runs", limits, spans)
+
+
+def schedules_keep_their_overlap_rule(record):
+    """Runs of a schedule overlap only if it allows that, or if an operator has started one."""
+    overlap = record.story.get("schedule", {}).get("overlap", "skip")
+    if overlap == "allow" or record.accepted(
+        None, "trigger_schedule", "backfill_schedule", "retry"
+    ):
+        return
+    views = [view for view in record.views.values() if is_scheduled(view.id)]
+    for one, other in pairwise(sorted(views, key=lambda view: view.started_at)):
+        if other.started_at + record.slack_ms < (one.ended_at or NEVER):
+            yield "limits/runs of a schedule overlap", f"{overlap} {one.id} {other.id}"
+
+
+def timers_are_on_time(record):
+    """A timer never fires early, and fires late only in a run that was stopped."""
+    stops = record.outages or record.accepted(None, "pause", "set_queue", "migrate")
+    parks = any(tree[0] == "bug" for tree in trees(record.story))
+    for run, histories in record.histories.items():
+        excused = stops or parks or run.startswith("f") or record.inherited(run, "retry")
+        for history in histories:
+            due = {}
+            for at, event in history.timed():
+                if isinstance(event, h.TimerStarted):
+                    due[event.path] = event.due
+                elif isinstance(event, h.TimerFired) and event.path in due:
+                    late = at - due[event.path]
+                    if late < -record.slack_ms:
+                        yield "limits/a timer is early", f"{run} {event.path} {late}"
+                    if late > LATE_MS and not excused:
+                        yield "limits/a timer is late", f"{run} {event.path} {late}"
+
+
+def attempts_keep_their_time(record):
+    """No async attempt outlasts its timeout, and no attempt starts after its deadline."""
+    for calls in _steps(record):
+        first, options = calls[0], calls[0].options
+        limit = min(options.get(each, NEVER) for each in ("timeout", "heartbeat")) * 1000
+        deadline = first.started + options.get("deadline", NEVER) * 1000
+        renewed = first.service != "work" or record.outages or _revivals(record, first.run)
+        for call in calls:
+            ended = call.started if options.get("plain") else call.ended or record.ended_at
+            if ended - call.started > limit + OVERRUN_MS:
+                yield f"limits/{call.service} outlasts its timeout", call.key
+            if ended > deadline + OVERRUN_MS and not renewed:
+                yield "limits/work outlasts its deadline", f"{call.key} {ended - first.started}"
+
+
+LAWS = (
+    attempts_keep_their_policy,
+    parts_run_once,
+    queues_limit_steps,
+    queues_limit_runs,
+    schedules_keep_their_overlap_rule,
+    timers_are_on_time,
+    attempts_keep_their_time,
+)

@@ -1,0 +1,57 @@
+"""Accounting over time: no work starts that an acknowledged request forbids."""
+
+from __future__ import annotations
+
+from tests.runs.record import NEVER, is_within
+
+CLEANUP = ("unbook", "close")
+
+
+def _is_cleanup(record, call):
+    """Return whether a call cleans up, or finds out whether an earlier attempt has booked."""
+    if call.service == "book":
+        return sum(other.key == call.key for other in record.services.calls) > 1
+    return call.service in CLEANUP
+
+
+def stopped_runs_start_nothing(record):
+    """No step starts after `pause` or `terminate`, and only cleanup after `cancel`."""
+    for n, request in enumerate(record.requests):
+        do, run = request.do, request.run
+        if request.outcome != "ok" or do not in ("pause", "cancel", "terminate") or request.repeat:
+            continue
+        lifting = ("retry", "start_again", *(("resume", "cancel") if do == "pause" else ()))
+        lifted = [
+            other.started
+            for other in record.requests[n + 1 :]
+            if other.do in lifting and other.outcome != "refused" and is_within(run, other.run)
+        ]
+        # A parent or a schedule may cancel a paused run.
+        may_clean = do == "cancel" or (do == "pause" and ("/" in run or "@" in run))
+        since, until = request.ended + record.slack_ms, min(lifted, default=NEVER)
+        for call in record.services.calls:
+            forbidden = call.run == run and since < call.started < until
+            if forbidden and not (may_clean and _is_cleanup(record, call)):
+                detail = f"{call.key}, {call.started - request.ended} ms later"
+                yield f"accounting/{call.service} starts after {do}", detail
+
+
+def cancellations_are_kept(record):
+    """A cancelled run may finish its last step, but it does not continue as new and complete."""
+    for run, view in record.views.items():
+        cancels = [
+            each
+            for each in record.accepted(run, "cancel")
+            if each.outcome == "ok" and not each.repeat and each.before and not each.before.ended
+        ]
+        if not cancels or view.status != "completed":
+            continue
+        last = cancels[-1]
+        revived = record.inherited(run, "retry", "start_again")
+        starts = [history.times[0] for history in record.histories[run] if history.times]
+        continued = any(at > last.ended + record.slack_ms for at in starts)
+        if continued and not any(each.started >= last.started for each in revived):
+            yield "accounting/a cancelled run continues as new", run
+
+
+LAWS = (stopped_runs_start_nothing, cancellations_are_kept)

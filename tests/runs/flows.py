@@ -1,0 +1,359 @@
+"""One workflow that executes any tree, so that every story is a valid input of the same code.
+
+Each kind of tree is a generator function in `KINDS`. It returns what the run keeps: the keys of the bookings that
+must stay, values that a replay must reproduce (``=...``), and faults that the code itself has seen (``!...``).
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+from raftoral import (
+    RESULT,
+    Callback,
+    CallWorkflow,
+    Checkpoint,
+    Compute,
+    ContinueAsNew,
+    ForEach,
+    Log,
+    Now,
+    Parallel,
+    Race,
+    Random,
+    ReceiveSignal,
+    RetryPolicy,
+    Saga,
+    Sleep,
+    SleepUntil,
+    StartWorkflow,
+    Update,
+    Uuid,
+    Workflow,
+    WorkflowFailed,
+    scope,
+    undo_now,
+)
+
+FLOW = "flow"
+FIRST_RETRY_S = 0.3
+
+
+def follow(tree, version):
+    """Execute a tree as that version of the code, and return what the run keeps."""
+    kind, name, options, *parts = tree
+    return (yield from KINDS[kind](name, options, parts, version)) or []
+
+
+def _seconds(seconds):
+    return timedelta(seconds=seconds)
+
+
+def _with_limits(effect, options, *limits):
+    for limit in limits:
+        if limit in options:
+            effect = getattr(effect, limit)(_seconds(options[limit]))
+    return effect
+
+
+def _flat(lists):
+    return [each for one in lists for each in one]
+
+
+# ------------------------------------------------------------------ steps
+def _step(name, activity, options):
+    """Return a call of a service, which gets the options too and behaves as they say."""
+    suffix = "_plain" if options.get("plain") else ""
+    step = Compute(name, f"service.{activity}{suffix}", options=options)
+    if options.get("once"):
+        step = step.at_most_once()
+    elif "tries" in options:
+        rules = {key: options[key] for key in ("never", "only") if key in options}
+        rules["first"] = _seconds(FIRST_RETRY_S)
+        if options.get("backoff"):
+            rules |= {"longest": _seconds(0.5), "factor_percent": 300, "jitter_percent": 20}
+        if options.get("policy"):
+            step = step.with_policy(RetryPolicy(options["tries"], **rules))
+        else:
+            step = step.retry(options["tries"], **rules)
+    if "queue" in options:
+        step = step.queue("steps", key=options["queue"], priority=options.get("priority", 5))
+    return _with_limits(step, options, "timeout", "deadline", "heartbeat")
+
+
+def _work(name, options, _parts, _version):
+    """A step without a compensation."""
+    if options.get("own_key"):
+        key = yield from Uuid()
+        yield from _step(name, "work", {**options, "own_key": key}).idempotency_key(key)
+    else:
+        yield from _step(name, "work", options)
+
+
+def _book(name, options, _parts, _version):
+    """A step with a compensation: one with the options ``undo``, or one that is refused ``refusals`` times."""
+    step = _step(name, "book", options)
+    if "undo" in options:
+        step = step.undone_by(lambda key: _step(None, "unbook", {**options["undo"], "of": key}))
+    else:
+        script = {"script": ["busy"] * options.get("refusals", 0)}
+        step = step.compensate("service.unbook", script, booking=RESULT)
+    return [(yield from step)]
+
+
+def _lease(name, options, parts, version):
+    """Open a resource, use it, and close it in ``finally``."""
+    try:
+        yield from _step(f"{name}-open", "open", options)
+        return (yield from _steps(name, options, parts, version))
+    finally:
+        yield from Compute(f"{name}-close", "service.close", {"takes": options.get("takes", 0)})
+
+
+# ------------------------------------------------------------------ time and values
+def _nap(name, options, _parts, _version):
+    yield from Sleep(_seconds(options.get("s", 0)), name)
+
+
+def _until(name, options, _parts, _version):
+    now = yield from Now(f"{name}-now")
+    yield from SleepUntil(now + _seconds(options.get("s", 0)), name)
+
+
+def _value(name, _options, _parts, _version):
+    return [f"={(yield from Random(1000, name))} {(yield from Uuid(f'{name}-id'))}"]
+
+
+def _log(name, _options, _parts, _version):
+    yield from Log("a line", name)
+
+
+def _cell(name, _options, _parts, _version):
+    cell = yield from Checkpoint(name, 0, int)
+    yield from cell.set(1)
+
+
+def _fail(name, options, _parts, version):
+    """Fail, in all versions or only in ``version``."""
+    if options.get("version", version) == version:
+        raise WorkflowFailed("Chosen", name)
+    yield from ()
+
+
+def _bug(name, _options, _parts, version):
+    """A bug that parks the run. Version 2 and the amended version 1 correct it."""
+    if version == 1:
+        raise KeyError(name)
+    yield from ()
+
+
+# ------------------------------------------------------------------ messages
+def respond(value):
+    """Return the response to an update, or refuse one that ends with ``!``."""
+    if value.endswith("!"):
+        raise WorkflowFailed("Unwelcome")
+    return f"re {value}"
+
+
+def _taken(name, value):
+    """Record that the code has seen a message."""
+    if value is not None:
+        yield from Checkpoint(f"{name}-taken", value)
+    return [f"={value}"]
+
+
+def _signal(name, options, _parts, _version):
+    wait = _with_limits(ReceiveSignal(options.get("name", "a"), str), options, "timeout")
+    return (yield from _taken(name, (yield from wait)))
+
+
+def _update(name, _options, _parts, _version):
+    return (yield from _taken(name, (yield from Update("u", str, respond))))
+
+
+def _tally(name, _options, _parts, _version):
+    """An update whose handler changes the workflow's state. It may be refused, so the wait has a limit."""
+    seen = []
+
+    def handler(value):
+        response = respond(value)
+        seen.append(value)
+        return response
+
+    won = yield from Race(name, Update("t", str, handler), Sleep("6s"))
+    if won.value is not None and seen != [won.value]:
+        return [f"!the handler of {won.value} left {seen}"]
+    return (yield from _taken(name, won.value))
+
+
+def _either(name, options, _parts, _version):
+    """A race of two signals, or of a signal and an ``update``."""
+    other = Update("u", str, respond) if options.get("update") else ReceiveSignal("b", str)
+    won = yield from Race(name, ReceiveSignal("a", str), other)
+    return (yield from _taken(name, won.value))
+
+
+def _callback(name, options, parts, version):
+    """Open a callback, publish its token, execute the parts, and wait for the result."""
+    pending = yield from _with_limits(Callback(name, str), options, "timeout", "heartbeat")
+    yield from Compute(f"{name}-publish", "service.publish", pending.token)
+    kept = yield from _steps(name, options, parts, version)
+    return [*kept, f"={(yield from pending.wait())}"]
+
+
+# ------------------------------------------------------------------ children
+def _child(effect, name, options, parts):
+    """Return a child with one generation for each part. ``of`` and ``at`` may name what is not deployed."""
+    generations = [["generation", "g", {}, part] for part in parts]
+    if options.get("named"):
+        child = effect(name, options.get("of", FLOW), generations=generations, kept=[])
+    else:
+        child = effect(name, options.get("of", FLOW), generations, [])
+    return child.at(options["at"]) if "at" in options else child
+
+
+def _call(name, options, parts, _version):
+    yield from _child(CallWorkflow, name, options, parts)
+
+
+def _start(name, options, parts, _version):
+    child = _child(StartWorkflow, name, options, parts)
+    yield from (child.on_close(options["close"]) if "close" in options else child)
+
+
+# ------------------------------------------------------------------ structure
+def _steps(_name, _options, parts, version):
+    kept = []
+    for part in parts:
+        kept += yield from follow(part, version)
+    return kept
+
+
+def _scope(name, options, parts, version):
+    with scope(name):
+        return (yield from _steps(name, options, parts, version))
+
+
+def _try(name, options, parts, version):
+    """Execute the first part as a saga, and the others if it fails."""
+    try:
+        return (yield from Saga(follow(parts[0], version)))
+    except WorkflowFailed as failure:
+        if failure.name == "CompensationFailed":
+            raise
+        return (yield from _steps(name, options, parts[1:], version))
+
+
+def _regret(name, options, parts, version):
+    """Execute the parts, and compensate them without failing."""
+
+    def body():
+        yield from _steps(name, options, parts, version)
+        yield from undo_now()
+
+    yield from Saga(body())
+
+
+def _group(effect, name, options, branches):
+    if options.get("named"):
+        return effect(name, **{f"b{n}": branch for n, branch in enumerate(branches)})
+    return effect(name, *branches)
+
+
+def _limited(group, options):
+    return group.limit(options["limit"]) if "limit" in options else group
+
+
+def _race(name, options, parts, version):
+    branches = [follow(part, version) for part in parts]
+    return (yield from _limited(_group(Race, name, options, branches), options)).value
+
+
+def _parallel(name, options, parts, version):
+    branches = [follow(part, version) for part in parts]
+    results = yield from _limited(_group(Parallel, name, options, branches), options)
+    return _flat(results.values() if options.get("named") else results)
+
+
+def _each(name, options, parts, version):
+    """Execute the only part for each of two items."""
+    by = (lambda item: f"i{item}") if options.get("named") else None
+    limit = options.get("limit")
+    each = ForEach(name, range(2), lambda _: follow(parts[0], version), by=by, limit=limit)
+    return _flat((yield from each))
+
+
+def _sagas(name, options, parts, version):
+    """Return a group whose branches each compensate their own steps, since their failures fail nothing else."""
+
+    def branch(part):
+        return (yield from Saga(follow(part, version)))
+
+    if options.get("each"):
+        return ForEach(name, parts, branch)
+    return _group(Parallel, name, options, [branch(part) for part in parts])
+
+
+def _tolerance(options):
+    return {key: options[key] for key in ("failures", "percent") if key in options}
+
+
+def _tolerate(name, options, parts, version):
+    group = _sagas(name, options, parts, version).tolerate(**_tolerance(options))
+    return _flat((yield from _limited(group, options)).values())
+
+
+def _enough(name, options, parts, version):
+    group = _sagas(name, options, parts, version).enough(1, **_tolerance(options))
+    return _flat((yield from _limited(group, options)).values())
+
+
+KINDS = {
+    function.__name__.removeprefix("_"): function
+    for function in (
+        *(_work, _book, _lease, _nap, _until, _value, _log, _cell, _fail, _bug),
+        *(_signal, _update, _tally, _either, _callback, _call, _start),
+        *(_steps, _scope, _try, _regret, _race, _parallel, _each, _tolerate, _enough),
+    )
+}
+
+
+# ------------------------------------------------------------------ the workflows
+def _generation(generations, kept, version):
+    """Execute the first generation as a saga, and continue as new with the others."""
+    (_, name, options, *parts), *later = generations
+    if options.get("cell"):
+        yield from Checkpoint("tag", "t")
+    kept = kept + (yield from Saga(_steps(name, options, parts, version)))
+    if later:
+        named = options.get("named")
+        again = ContinueAsNew(generations=later, kept=kept) if named else ContinueAsNew(later, kept)
+        yield from (again.on_newest() if options.get("newest") else again)
+    return kept
+
+
+def _first(generations: Any, kept: Any):
+    return (yield from _generation(generations, kept, 1))
+
+
+def _amended(generations: Any, kept: Any):
+    return (yield from _generation(generations, kept, 0))
+
+
+def _second(generations: Any, kept: Any):
+    return (yield from _generation(generations, kept, 2))
+
+
+def _cells(cells):
+    return dict(cells)
+
+
+def _tag(cells):
+    return cells["tag"]
+
+
+QUERIES = {"cells": _cells, "tag": _tag}
+V1 = Workflow(FLOW, 1, _first, queries=QUERIES)
+V1_AMENDED = Workflow(FLOW, 1, _amended, queries=QUERIES)
+V2 = Workflow(FLOW, 2, _second, queries=QUERIES, search=("tag",))

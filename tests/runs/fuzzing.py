@@ -1,0 +1,72 @@
+"""Plays many stories, in one process or several, and sums up what broke and what succeeded."""
+
+from __future__ import annotations
+
+import itertools
+import multiprocessing
+import time
+from collections import Counter, defaultdict
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, field
+
+from tests.runs.generator import generate
+from tests.runs.player import play
+from tests.runs.surface import Usage
+
+
+@dataclass
+class Totals:
+    """The sums of many stories."""
+
+    stories: int = 0
+    broken: defaultdict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
+    """The seeds that break each law."""
+    used: Counter[str] = field(default_factory=Counter)
+    """In how many stories each part of the public surface succeeded."""
+    outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The number of requests, by action and outcome."""
+
+    def add(self, other):
+        """Add the sums of other stories."""
+        self.stories += other.stories
+        self.used += other.used
+        self.outcomes += other.outcomes
+        for law, seeds in other.broken.items():
+            self.broken[law] += seeds
+
+
+def play_seeds(seeds, deadline=None, say=None):
+    """Play the stories of these seeds, or those that start before a `time.time` deadline."""
+    totals = Totals()
+    with Usage().recording() as usage:
+        for seed in seeds:
+            if deadline is not None and totals.stories and time.time() >= deadline:
+                break
+            try:
+                record = play(generate(seed))
+            except BaseException as error:
+                error.add_note(f"again: make fuzz LAYER=runs SEED={seed}")
+                raise
+            totals.stories += 1
+            totals.used.update(usage.take(record))
+            totals.outcomes.update((each.do, each.outcome) for each in record.requests)
+            for law in record.laws:
+                if say and law not in totals.broken:
+                    say(f"seed {seed}: {law}")
+                totals.broken[law].append(seed)
+    return totals
+
+
+def fuzz(first, count, deadline, jobs, say):
+    """Play the seeds from ``first`` on in ``jobs`` processes, until a count or a deadline is reached."""
+    last = first + (count or 1 << 60)
+    shares = [range(first + job, last, jobs) for job in range(jobs)]
+    if jobs == 1:
+        return play_seeds(shares[0], deadline, say)
+    totals = Totals()
+    with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
+        for share in pool.map(
+            play_seeds, shares, itertools.repeat(deadline), itertools.repeat(say)
+        ):
+            totals.add(share)
+    return totals

@@ -1,0 +1,309 @@
+"""Random stories. Each uses only a few features, so that those meet often (swarm testing)."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import get_args
+
+from raftoral.runtime.views import Overlap, Policy
+
+LEAVES = (
+    *("work", "book", "nap", "until", "value", "log", "cell", "fail", "bug"),
+    *("signal", "update", "tally", "either", "callback"),
+)
+GROUPS = (
+    *("steps", "scope", "lease", "call", "start", "try", "regret"),
+    *("race", "parallel", "each", "enough", "tolerate"),
+)
+OPTIONS = (
+    *("tries", "filter", "timeout", "deadline", "heartbeat", "once", "queue", "part", "undo"),
+    *("firm", "plain", "own_key", "generations", "newest", "absent"),
+    *("queued", "reuse", "retention", "encrypted"),
+)
+"""Options of trees, and settings of the whole story."""
+ACTIONS = (
+    *("signal", "update", "query", "complete", "reject", "beat"),
+    *("cancel", "terminate", "pause", "resume", "retry", "fork", "skip", "start_again", "launch"),
+    *("migrate", "deploy", "canary", "amend", "set_version", "set_queue", "schedule"),
+    *("crash", "restart", "look", "survey"),
+)
+SCHEDULING = (
+    *("pause_schedule", "resume_schedule", "put_schedule"),
+    *("trigger_schedule", "backfill_schedule"),
+)
+
+THEMES = (
+    "call start work book fail retry cancel terminate try absent",
+    "call start work retry start_again retention terminate fail",
+    "queued work pause resume retry cancel terminate start_again set_queue crash generations",
+    "work book queue tries set_queue pause cancel retry crash restart timeout deadline firm plain race",
+    "book try regret race enough undo firm plain cancel retry skip fork fail crash",
+    "book regret fail undo skip retry tries",
+    "lease race parallel work plain firm tries cancel retry terminate fail crash pause",
+    "signal update tally either generations race retry cancel terminate fork crash fail reuse",
+    "callback complete reject beat timeout heartbeat race generations retry terminate fail pause restart",
+    "schedule work nap retry start_again terminate retention generations restart",
+    "bug call book lease parallel race migrate amend cancel retry set_version fork pause",
+    "work part once tries timeout heartbeat firm plain pause crash restart retry migrate",
+    "canary launch fail bug newest call start set_version migrate survey",
+)
+"""Features that share state in the product. Most stories take about half of one such set."""
+
+COMPANIONS = {
+    "signal": ("signal",),
+    "update": ("update",),
+    "tally": ("update",),
+    "either": ("signal", "signal", "update"),
+    "callback": ("complete",),
+    "pause": ("resume",),
+    "canary": ("launch", "launch"),
+}
+"""The actions without which a feature does little."""
+
+SCRIPTS = (
+    *(["no"], ["busy"], ["lost"], ["hang"]),
+    *(["big"], ["busy", "lost"], ["no"] * 2, ["busy"] * 9),
+)
+QUEUE_LIMITS = (
+    {"concurrency": 1},
+    {"rate": 1, "per": "2s"},
+    {"concurrency": 2, "per_key": 1},
+    {"concurrency": 1, "rate": 2, "per": "3s"},
+)
+SPANS = (0, 0.5, 1, 1, 2, 3)
+GAPS = (0, 0, 0, 0.25, 0.25, 0.5, 0.5, 1, 1, 2)
+DEPTH_MAX = 3
+GROUPS_UNTIL = 10
+"""The number of trees in a run after which only leaves are added."""
+
+
+def generate(seed, without=()):
+    """Return the story of a seed. ``without`` names features that a place cannot play."""
+    return _Generator(Random(f"story {seed}"), {*without}).story()
+
+
+class _Generator:
+    def __init__(self, random, without):
+        self.random = random
+        self.count = 0
+        leaves = self.some(LEAVES, 1, 4) + self.some(("work", "book"), 0, 2)
+        groups, actions = self.some(GROUPS, 1, 4), self.some(ACTIONS, 1, 5)
+        options = self.some(OPTIONS, 0, 6)
+        if self.maybe(0.8):
+            theme = [each for each in random.choice(THEMES).split() if self.maybe(0.6)]
+            leaves = leaves[:1] + [each for each in theme if each in LEAVES]
+            groups = groups[:1] + [each for each in theme if each in GROUPS]
+            actions = actions[:1] + [each for each in theme if each in ACTIONS]
+            options += [each for each in theme if each in OPTIONS]
+        if self.maybe(0.25):
+            actions += ["retry", random.choice(("cancel", "terminate", "retry"))]
+        actions += [other for each in leaves + actions for other in COMPANIONS.get(each, ())]
+        # These take time, so that runs live long enough to meet the callers.
+        leaves += [random.choice(("work", "book", "nap"))] * 2
+        self.without = without
+        self.leaves = [each for each in leaves if each not in without] or ["nap"]
+        self.groups = [each for each in groups if each not in without]
+        self.actions = [each for each in actions if each not in without]
+        self.options = {*options} - without
+
+    def some(self, choices, least, most):
+        return self.random.sample(choices, self.random.randint(least, most))
+
+    def maybe(self, probability):
+        return self.random.random() < probability
+
+    def uses(self, option, probability=0.6):
+        """Return whether to use an option here: only if the story has it."""
+        return option in self.options and self.maybe(probability)
+
+    def pick(self, probability, **options):
+        """Return each of the options with that probability."""
+        return {name: value for name, value in options.items() if self.maybe(probability)}
+
+    def story(self):
+        random = self.random
+        count = random.randint(2, 4) if "queued" in self.options else random.choice((1, 1, 2))
+        story = {"runs": [self.run() for _ in range(count)], "actions": self.all_actions()}
+        if "queue" in self.options:
+            story["step_queue"] = dict(random.choice(QUEUE_LIMITS))
+        if "queued" in self.options:
+            story["run_queue"] = dict(random.choice(QUEUE_LIMITS))
+        if "retention" in self.options:
+            story["retention"] = random.choice((2, 5))
+        if "encrypted" in self.options:
+            story["encrypted"] = True
+        if "schedule" in self.actions:
+            story["schedule"] = {"overlap": random.choice(get_args(Overlap))}
+            story["schedule"] |= self.pick(
+                0.3, zone="Asia/Tokyo", version=1, catch_up="4s", start=4
+            )
+        return story
+
+    # -------------------------------------------------------------- trees
+    def run(self):
+        self.count = 0
+        count = self.random.randint(2, 3) if self.options & {"generations", "newest"} else 1
+        run = {"generations": [self.generation() for _ in range(count)]}
+        if "queued" in self.options:
+            run |= {"queue": self.random.choice("kl"), **self.pick(0.3, priority=1)}
+        return run
+
+    def generation(self):
+        options = self.pick(0.5, cell=True, named=True) | (
+            {"newest": True} if self.uses("newest") else {}
+        )
+        parts = [self.tree(0) for _ in range(self.random.randint(1, 4))]
+        return ["generation", "g", options, *parts]
+
+    def tree(self, depth):
+        self.count += 1
+        nests = self.groups and depth < DEPTH_MAX and self.count < GROUPS_UNTIL and self.maybe(0.5)
+        kind = self.random.choice(self.groups if nests else self.leaves)
+        name, options = f"{kind}{self.count}", self.tree_options(kind)
+        return [
+            kind,
+            name,
+            options,
+            *[self.tree(depth + 1) for _ in range(self.width(kind, depth))],
+        ]
+
+    def width(self, kind, depth):
+        """Return the number of parts."""
+        match kind:
+            case "callback":
+                return int(depth < DEPTH_MAX and self.maybe(0.3))
+            case "call" | "start":
+                return 1 + self.uses("generations", 0.3)
+            case "lease" | "scope" | "regret" | "each":
+                return 1
+            case "try":
+                return self.random.randint(1, 2)
+            case _:
+                return self.random.randint(2, 3) if kind in GROUPS else 0
+
+    def tree_options(self, kind):
+        random = self.random
+        match kind:
+            case "work":
+                return self.step() | ({"own_key": True} if self.uses("own_key") else {})
+            case "lease":
+                return self.step()
+            case "book":
+                options = self.step(parts=("same", "fresh"))
+                if self.uses("undo"):
+                    return options | {"undo": self.step(SCRIPTS[:4], parts=())}
+                return options | self.pick(0.3, refusals=random.choice((1, 4)))
+            case "nap" | "until":
+                return {"s": random.choice(SPANS)}
+            case "fail" if "canary" in self.actions:
+                return self.pick(0.8, version=2)
+            case "signal":
+                return {
+                    "name": random.choice("aab"),
+                    **self.pick(0.4, timeout=random.choice(SPANS)),
+                }
+            case "either":
+                return self.pick(0.3, update=True)
+            case "callback":
+                limits = [each for each in ("timeout", "heartbeat") if self.uses(each)]
+                return {each: random.choice((2.2, 2.2, 3.3)) for each in limits}
+            case "call" | "start":
+                options = self.pick(0.2, at=1, named=True)
+                if kind == "start":
+                    options["close"] = random.choice(("abandon", "cancel", "terminate"))
+                if self.uses("absent", 0.2):
+                    options |= random.choice(({"of": "nothing"}, {"at": 2}))
+                return options
+            case "race":
+                return self.pick(0.25, named=True, limit=2)
+            case "parallel" | "each":
+                return self.pick(0.3, named=True, limit=1)
+            case "enough" | "tolerate":
+                options = self.pick(0.3, named=True, limit=1, failures=0, percent=50)
+                return options | self.pick(0.5, each=True)
+            case _:
+                return {}
+
+    def step(self, scripts=SCRIPTS, parts=("same", "same", "fresh", "big")):
+        random = self.random
+        options = {
+            "takes": random.choice(SPANS),
+            **self.pick(0.4, script=[*random.choice(scripts)]),
+        }
+        if self.uses("tries"):
+            options |= {"tries": random.randint(2, 3), **self.pick(0.3, backoff=True, policy=True)}
+        if self.uses("filter"):
+            options.setdefault("tries", 2)
+            options |= random.choice(({"never": ["No"]}, {"only": ["ConnectionError"]}))
+        if self.uses("queue"):
+            options |= {"queue": random.choice("kl"), **self.pick(0.5, priority=1)}
+        if parts and self.uses("part"):
+            options["part"] = random.choice(parts)
+        options |= {each: True for each in ("once", "firm", "plain") if self.uses(each)}
+        limits = {"timeout": 1.6, "deadline": 2.6, "heartbeat": 2.4}
+        if limits := {name: limit for name, limit in limits.items() if self.uses(name)}:
+            options |= {**limits, "takes": min(options["takes"], 1), **self.pick(0.5, beats=True)}
+        return options
+
+    # -------------------------------------------------------------- actions
+    def all_actions(self):
+        actions = []
+        needs_two = {"migrate", "set_version"} & {*self.actions} or self.uses("newest", 0.5)
+        if "canary" in self.actions:
+            actions.append(self.action("canary"))
+        elif needs_two and "deploy" not in self.without:
+            actions.append({"do": "deploy"})
+        for _ in range(self.random.randint(1, 10) if self.actions else 0):
+            do = self.random.choice(self.actions)
+            actions.append(self.action(self.random.choice(SCHEDULING) if do == "schedule" else do))
+            if do in ("cancel", "terminate") and "retry" in self.actions and self.maybe(0.7):
+                actions.append(self.action("retry"))
+        return actions
+
+    def action(self, do):
+        action = {"do": do, "gap": self.random.choice(GAPS), **self.action_options(do)}
+        action |= self.pick(0.4, who=self.random.randrange(1, 6)) | self.pick(0.15, blind=True)
+        if "reuse" in self.options:
+            action["id"] = self.random.choice("xy")
+        if do in ("retry", "start_again", "skip"):
+            action |= self.pick(0.7, patient=True)
+        return action
+
+    def action_options(self, do):
+        random = self.random
+        match do:
+            case "signal":
+                return {"name": random.choice("aab"), **self.pick(0.2, by="ann")}
+            case "update":
+                name = random.choice("ut") if "tally" in self.leaves else "u"
+                return {"name": name, **self.pick(0.2, unwelcome=True, by="ann", timeout=2)}
+            case "cancel" | "terminate" | "pause" | "skip":
+                return self.pick(0.4, by="ann", reason="because")
+            case "resume":
+                return self.pick(0.3, by="ann")
+            case "retry":
+                return self.pick(0.25, new_keys=True, twice=True, by="ann")
+            case "fork":
+                return {"position": random.randrange(12), **self.pick(0.25, version=2)}
+            case "start_again":
+                return {"policy": random.choice(("retry_failed", *get_args(Policy)))}
+            case "launch":
+                options = {"call": random.choice(("start", "start_run", "run"))}
+                options["policy"] = random.choice(get_args(Policy))
+                return options | self.pick(0.3, version=1, named=True)
+            case "migrate":
+                return self.pick(0.25, version=1, other_undo=True)
+            case "canary":
+                options = {"call": random.choice(("deploy", "deploy_all", "set_version"))}
+                return options | {"percent": random.choice((50, 90)), **self.pick(0.8, limit=True)}
+            case "set_version":
+                state = random.choice(("active", "retiring", "removed"))
+                return {"state": state, **self.pick(0.25, version=2)}
+            case "set_queue":
+                return {"queue": random.choice(("steps", "runs")), **self.pick(0.66, hold=True)}
+            case "crash" | "restart":
+                return {"down": random.choice((0, 0, 1, 8))}
+            case "pause_schedule":
+                return self.pick(0.5, reason="because")
+            case _:
+                return {}

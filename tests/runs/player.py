@@ -1,0 +1,248 @@
+"""Plays a story through the public calls of a node: the callers' actions, then the calm, then the laws."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import shutil
+import tempfile
+import traceback
+from datetime import UTC, datetime, timedelta
+from functools import cache
+from pathlib import Path
+
+from raftoral import (
+    NodeStopped,
+    Queue,
+    RaftoralError,
+    Registry,
+    ResultExpired,
+    Unavailable,
+    UnknownRun,
+)
+from raftoral.replay.history import decode
+from raftoral.security.keys import KeyRing, create_ring
+from tests.runs import actions, checks
+from tests.runs.calm import calm
+from tests.runs.checks import agreement, errors
+from tests.runs.flows import FLOW, V1
+from tests.runs.record import EXPIRED, History, Record, Request, Violation
+from tests.runs.services import Services
+from tests.runs.virtual_stage import VirtualStage
+
+STORY_MAX_S = 2000
+PATIENCE_S = 12
+"""How long a patient action waits for a run that can take it."""
+
+
+def play(story, stage=None):
+    """Play a story, by default on one node in virtual time, and return its `Record`."""
+    stage = stage or VirtualStage()
+    player = Player(story, stage)
+    with errors.logged(player.report):
+        escaped = stage.run(player.main())
+    for error in escaped:
+        player.record.violations.append(Violation("errors/an error escapes to the loop", error))
+    return player.record
+
+
+@cache
+def _key_ring():
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    create_ring(path := Path(folder, "keys"))
+    return KeyRing(path)
+
+
+class Player:
+    """The callers and the operator of one story."""
+
+    def __init__(self, story, stage):
+        self.story = story
+        self.stage = stage
+        self.services = Services(stage.now, stage.block)
+        self.record = Record(story, self.services, stage.slack_ms)
+        self.queues = {
+            "steps": Queue("steps", **story.get("step_queue", {"concurrency": 100})),
+            "runs": Queue("runs", **story.get("run_queue", {"concurrency": 100})),
+        }
+        self.workflows = {1: V1}
+        """The code that the node gets at its next start, by version."""
+        self._crashes = 0
+        self._payloads = 0
+        self._tasks = []
+        self._over = False
+
+    @property
+    def node(self):
+        """The public calls."""
+        return self.stage.node
+
+    def now(self):
+        """Return the stage's time as a `datetime`."""
+        return datetime.fromtimestamp(self.stage.now() / 1000, UTC)
+
+    def report(self, law, detail):
+        """Record a violation."""
+        if not self._over:
+            self.record.violations.append(Violation(law, str(detail)))
+
+    async def main(self):
+        """Play the story. An error of a call that must succeed ends it, as a violation."""
+        try:
+            async with asyncio.timeout(STORY_MAX_S):
+                await self._play()
+        except Exception as error:
+            self.report(f"errors/a story ends with {type(error).__name__}", traceback.format_exc())
+        finally:
+            self._over = True
+            for task in self._tasks:
+                task.cancel()
+
+    async def _play(self):
+        await self._start_node()
+        for number in range(len(self.story["runs"])):
+            await self.ask("start", f"r{number}", self.start_run(number))
+        if "schedule" in self.story:
+            await self.put_schedule()
+        self.spawn(self.ask("follow", "r0", self._follow()))
+        self.spawn(self.ask("watch", "r0", self._watch()))
+        for action in self.story.get("actions", ()):
+            await asyncio.sleep(action.get("gap", 0))
+            await self._act(action)
+        await asyncio.sleep(0.1)
+        await agreement.check_listings(self)
+        await calm(self)
+        await agreement.check_listings(self)
+        await self._collect()
+        await checks.check_end(self)
+
+    async def _act(self, action):
+        perform, can_take = actions.ACTIONS[action["do"]]
+        if can_take is None:
+            await perform(self, action)
+            return
+        for _ in range(PATIENCE_S):
+            views = await self.views()
+            targets = [view.id for view in views if action.get("blind") or can_take(view)]
+            if targets or not action.get("patient") or all(view.ended for view in views):
+                break
+            await asyncio.sleep(1)
+        run = targets[action.get("who", 0) % len(targets)] if targets else "r0"
+        await perform(self, action, run)
+
+    async def _follow(self):
+        async for steps in self.node.follow("r0"):
+            self.record.followed.setdefault(steps.generation, []).extend(map(decode, steps.events))
+
+    async def _watch(self):
+        async for view in self.node.watch("r0"):
+            self.record.watched.append(view)
+
+    async def _collect(self):
+        record = self.record
+        for listed in await self.views():
+            if view := await self.show(listed.id):
+                record.views[view.id] = view
+                generations = range(view.generation + 1)
+                record.histories[view.id] = [await self.history(view.id, n) for n in generations]
+        record.ended_at = self.stage.now()
+
+    # -------------------------------------------------------------- calls
+    async def ask(self, do, run, call, **fields):
+        """Await a call, and return the `Request` that records its outcome."""
+        request = Request(do, run, self.stage.now(), len(self.services.calls), **fields)
+        self.record.requests.append(request)
+        crashes = self._crashes
+        try:
+            request.value, request.outcome = await call, "ok"
+        except (Unavailable, NodeStopped, TimeoutError) as error:
+            request.value = error
+        except RaftoralError as error:
+            request.value, request.outcome = error, "refused"
+        except Exception as error:
+            request.value = error
+            self.report(f"errors/{do} raises {type(error).__name__}", traceback.format_exc())
+        if crashes != self._crashes:
+            request.outcome = "unknown"  # A node that has crashed responds to nobody.
+        request.ended = self.stage.now()
+        return request
+
+    def spawn(self, work):
+        """Run a call that waits for a run beside the story."""
+        self._tasks.append(asyncio.ensure_future(work))
+
+    def payload(self):
+        """Return a value that no other message has."""
+        self._payloads += 1
+        return f"{errors.SECRET}{self._payloads}"
+
+    async def views(self):
+        """Return all runs, oldest first."""
+        views = await self.node.list(limit=1000)
+        return sorted(views, key=lambda view: (view.started_at, view.id))
+
+    async def show(self, run):
+        """Return the state of a run, or None if it does not exist or has expired."""
+        try:
+            view = await self.node.show(run)
+        except (UnknownRun, ResultExpired) as error:
+            checks.check_absence(self, run, error)
+            return None
+        checks.check_view(self, view)
+        return view
+
+    async def history(self, run, generation=None):
+        """Return the `History` of a generation, which is empty if it does not exist or has expired."""
+        try:
+            view = await self.node.history(run, generation=generation)
+        except (UnknownRun, ResultExpired):
+            return EXPIRED
+        return History([*map(decode, view.events)], view.times)
+
+    def input(self, number=0):
+        """Return the input of one of the story's runs."""
+        return [self.story["runs"][number]["generations"], []]
+
+    def start_run(self, number, **options):
+        """Start one of the story's runs."""
+        run = self.story["runs"][number]
+        if "queue" in run:
+            options |= {"queue": "runs", "key": run["queue"], "priority": run.get("priority", 5)}
+        return self.node.start_run(FLOW, self.input(number), id=f"r{number}", **options)
+
+    def put_schedule(self):
+        """Create or replace the story's schedule. Its ``start`` is a delay in seconds."""
+        options = dict(self.story["schedule"])
+        if "start" in options:
+            options["start"] = self.now() + timedelta(seconds=options["start"])
+            options["end"] = options["start"] + timedelta(days=1)
+        when = "* * * * *" if "zone" in options else "every 3s"
+        return self.node.put_schedule("s", FLOW, self.input(), when=when, **options)
+
+    # -------------------------------------------------------------- the node
+    async def _start_node(self):
+        registry = Registry(
+            workflows=self.workflows.values(),
+            activities=self.services.activities(),
+            queues=self.queues.values(),
+            lint=False,
+        )
+        settings = {}
+        if "retention" in self.story:
+            settings["retention"] = timedelta(seconds=self.story["retention"])
+        if self.story.get("encrypted"):
+            settings |= {"encryption": _key_ring(), "plain_cells": ["tag"]}
+        await self.stage.start(registry, **settings)
+
+    async def restart(self, *, crash=False, down=0):
+        """Stop or crash the node, and start it again after ``down`` seconds."""
+        started = self.stage.now()
+        self._crashes += crash
+        self.services.unreachable = crash
+        await self.stage.stop(crash=crash)
+        self.services.unreachable = False
+        self._crashes += crash
+        await asyncio.sleep(down)
+        await self._start_node()
+        self.record.outages.append((started, self.stage.now()))

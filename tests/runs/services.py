@@ -1,0 +1,179 @@
+"""The services that activities call. They outlive every node, deduplicate by idempotency key, and record all calls.
+
+The options of a step say how its service behaves:
+
+``script``
+    One word for each of the first calls of the step; later ones succeed. ``no`` refuses and ``busy`` is unreachable,
+    both without doing the work. ``lost`` does it and loses the response, ``hang`` responds very late, and ``big``
+    returns more than can be stored.
+``takes``, ``beats``
+    The duration in seconds, and whether the activity sends a heartbeat first.
+``plain``, ``firm``
+    A plain function runs in a thread and cannot be cancelled. A firm async one returns when it is cancelled.
+``part``
+    The activity remembers a part: the ``same`` in each attempt, a ``fresh`` one, or one that is too ``big``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from raftoral import WorkflowFailed, activity, current_attempt, remember
+
+SERVICES = ("work", "book", "unbook", "open", "close")
+HANG_S = 12
+TOO_BIG = "x" * 300_000
+ERRORS = {"no": WorkflowFailed, "busy": ConnectionRefusedError, "lost": TimeoutError}
+
+
+@dataclass
+class Call:
+    """One attempt of an activity, as its service saw it. Times are milliseconds."""
+
+    service: str
+    run: str
+    path: str
+    key: str
+    attempt: int
+    options: dict
+    number: int
+    """How many calls of this path of the run came before."""
+    behavior: str
+    started: int
+    ended: int | None = None
+    returned: bool = False
+
+    @property
+    def seconds(self):
+        """How long the service takes to respond."""
+        return HANG_S if self.behavior == "hang" else self.options.get("takes", 0)
+
+    @property
+    def part(self):
+        """The name of the part that the attempt remembers."""
+        return f"p{self.number}" if self.options["part"] == "fresh" else "p"
+
+
+class Token(NamedTuple):
+    """The token of a callback, as a run published it."""
+
+    run: str
+    path: str
+    token: str
+
+
+class Release(NamedTuple):
+    """The compensation of a booking: by which run, under which idempotency key, and when."""
+
+    run: str
+    key: str
+    at: int
+
+
+class Services:
+    """The state of all services. ``now`` returns milliseconds, and ``block`` sleeps in an activity's thread."""
+
+    def __init__(self, now, block):
+        self._now = now
+        self._block = block
+        self._counts = Counter()
+        self.calls: list[Call] = []
+        self.parts: list[tuple[Call, str]] = []
+        """Each execution of a part, with its idempotency key."""
+        self.tokens: list[Token] = []
+        self.booked: dict[str, str] = {}
+        """The run that made each booking, by idempotency key."""
+        self.released: defaultdict[str, list[Release]] = defaultdict(list)
+        self.leases: dict[tuple[str, str], bool] = {}
+        """Whether the lease of a run and path is open."""
+        self.unreachable = False
+        """Set while a crashed node is being stopped, so that it starts nothing after its crash."""
+
+    def activities(self):
+        """Return an async and a plain activity for each service, and the one that publishes tokens."""
+
+        async def publish(token: str) -> None:
+            attempt = current_attempt()
+            self.tokens.append(Token(attempt.run_id, attempt.path.removesuffix("-publish"), token))
+
+        pairs = [each for service in SERVICES for each in self._activities_of(service)]
+        return [*pairs, activity("service.publish")(publish)]
+
+    def _activities_of(self, service):
+        async def awaited(options: Any, booking: Any = None) -> Any:
+            if self.unreachable:
+                await asyncio.Event().wait()
+            with self.calling(service, options) as call:
+                if "part" in options:
+                    await remember(call.part, self._part, call)
+                self.perform(call, booking)
+                try:
+                    await asyncio.sleep(call.seconds)
+                except asyncio.CancelledError:
+                    if not options.get("firm"):
+                        raise
+                return self.respond(call)
+
+        def plain(options: Any, booking: Any = None) -> Any:
+            if self.unreachable:
+                raise ConnectionRefusedError("the node has crashed")
+            with self.calling(service, options) as call:
+                if "part" in options:
+                    remember(call.part, self._part, call)
+                self.perform(call, booking)
+                self._block(call.seconds)
+                return self.respond(call)
+
+        yield activity(f"service.{service}")(awaited)
+        yield activity(f"service.{service}_plain")(plain)
+
+    @contextmanager
+    def calling(self, service, options):
+        """Record the current attempt as a call of a service, and choose its behavior."""
+        attempt = current_attempt()
+        run, path, key = attempt.run_id, attempt.path, attempt.idempotency_key
+        number = self._counts[run, path]
+        self._counts[run, path] += 1
+        behavior = [*options.get("script", [])[number:], "ok"][0]
+        # A service does not refuse what it has done, and a fork may hold what its source has done.
+        if behavior in ("no", "busy") and (key in self.booked or run.startswith("f")):
+            behavior = "ok"
+        call = Call(
+            service, run, path, key, attempt.attempt, options, number, behavior, self._now()
+        )
+        self.calls.append(call)
+        try:
+            yield call
+        finally:
+            call.ended = self._now()
+
+    def _part(self, call) -> str:
+        self.parts.append((call, current_attempt().idempotency_key))
+        return TOO_BIG if call.options["part"] == "big" else "x"
+
+    def perform(self, call, booking=None):
+        """Do the work of a call, unless it is refused."""
+        if call.options.get("beats"):
+            current_attempt().heartbeat(call.number)
+        if call.behavior in ("no", "busy"):
+            return
+        match call.service:
+            case "book":
+                self.booked.setdefault(call.key, call.run)
+            case "unbook":
+                release = Release(call.run, call.key, self._now())
+                self.released[booking or call.options["of"]].append(release)
+            case "open" | "close":
+                lease = call.run, call.path.removesuffix(f"-{call.service}")
+                self.leases[lease] = call.service == "open"
+
+    def respond(self, call):
+        """Return the result of a call, which is its key, or raise its error."""
+        if call.behavior in ERRORS:
+            raise ERRORS[call.behavior]("No")
+        call.returned = True
+        return TOO_BIG if call.behavior == "big" and call.service == "work" else call.key
