@@ -82,6 +82,8 @@ NEEDS: Final = {
     "migrate.search": 4,
     "migrate.retention": 4,
     "migrate.id_retention": 4,
+    "event:done.cleanup": 4,
+    "event:child.cleanup": 4,
     # These set the format, so they are written only when every node can read it.
     "form.format": OLDEST,
     "form.replicas": OLDEST,

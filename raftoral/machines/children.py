@@ -19,11 +19,13 @@ from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX, ChildRequested
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from raftoral.kv import Reader
     from raftoral.machines.command_codec import Command
     from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
-    from raftoral.replay.history import Failure, RunEnded
+    from raftoral.replay.history import Event, Failure, RunEnded
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +125,9 @@ def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
     return None if data is None else Child(*unpack_record(data))
 
 
-def request(context: CommandContext, run: Run, event: ChildRequested) -> Run:
+def request(
+    context: CommandContext, run: Run, event: ChildRequested, *, revive: bool = False
+) -> Run:
     """Post the message that starts a child. Each step may request only one child."""
     parent = Parent(run.id, run.keys, event.path, not event.detached, context.index)
     if event.id != parent.child() or not event.path or event.version < 0:
@@ -133,7 +137,11 @@ def request(context: CommandContext, run: Run, event: ChildRequested) -> Run:
     outbox.check_capacity(context.txn)
     packed_input = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
     policy = commands.JOIN
-    if run.keys != run.generation:
+    if revive:
+        policy = commands.REVIVE
+    elif reuse.take_restart(context, run, event.path):
+        policy = commands.RESTART
+    elif run.retried:
         policy = commands.RESUME_ANEW if reuse.new_keys(context.txn, run) else commands.RESUME
     begin = Begin(parent.child(), parent.encode(), event.name, event.version, packed_input)
     begin = replace(begin, policy=policy, restored=run.restored)
@@ -142,6 +150,26 @@ def request(context: CommandContext, run: Run, event: ChildRequested) -> Run:
         child = Child(begin.run_id, event.close, parent.awaited, parent.asked, message_number)
         context.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
     return run
+
+
+def revive_detached(context: CommandContext, run: Run, events: Iterable[Event]) -> None:
+    """Request the detached children in ``events`` again, which were closed when the retried ``run`` ended."""
+    for event in events:
+        if isinstance(event, ChildRequested) and event.detached and event.close != "abandon":
+            parent = Parent(run.id, run.keys, event.path, False, context.index)
+            if event.id == parent.child():  # Otherwise it belongs to the source of a fork.
+                request(context, run, event, revive=True)
+
+
+def was_closed(reader: Reader, run: Run) -> bool:
+    """Return whether a run was cancelled or terminated by its close policy."""
+    for event in map(history.decode, runs.history(reader, run.id)):
+        match event:
+            case history.CancelRequested(reason) | history.RunEnded("terminated", [_, reason, *_]):
+                return reason == outbox.CLOSED
+            case _:
+                pass
+    return False
 
 
 def request_again(context: CommandContext, run_id: RunId) -> None:

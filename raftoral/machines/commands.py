@@ -40,6 +40,13 @@ RESUME, RESUME_ANEW = "resume", "resume_anew"
 With `RESUME_ANEW`, the child's further attempts also use new idempotency keys.
 """
 
+REVIVE, RESTART = "revive", "restart"
+"""Start policies used by a retried parent from format 4 on.
+
+`REVIVE` retries a child only if its parent's end closed it, and never starts one. `RESTART` replaces a child that
+has ended, even if it completed; it is for children that clean up.
+"""
+
 ANY_REVISION: Final = Index(0)
 
 RETENTION_MS: Final = Millis(7 * 86_400_000)

@@ -29,11 +29,11 @@ from raftoral.machines import (
     search,
     starting,
 )
-from raftoral.machines.commands import RESUME, RESUME_ANEW
+from raftoral.machines.commands import RESUME, RESUME_ANEW, REVIVE
 from raftoral.machines.context import Refused, check_slot, get_run
 from raftoral.machines.events import Regenerated
 from raftoral.machines.retry import reuse, truncation
-from raftoral.machines.runs import COMPLETED, NEVER, RUNNING, Run
+from raftoral.machines.runs import COMPLETED, NEVER, RUNNING, TERMINATED, Run
 from raftoral.machines.starting import check_capacity, enqueue, has_same_input, id_reserved
 from raftoral.replay import history
 from raftoral.replay.history import (
@@ -107,13 +107,18 @@ def store_history(
     run: Run,
     events: Sequence[Event],
     times: Sequence[Millis],
+    losses: tuple[Millis, ...] = (),
 ) -> Run:
-    """Store ``run`` with ``events`` as its whole history, in place of ``old``, and emit `Regenerated`."""
+    """Store ``run`` with ``events`` as its whole history, in place of ``old``, and emit `Regenerated`.
+
+    ``losses`` are the times at which attempts of these events' steps were discarded. None counts as a crash.
+    """
     run = run._replace(
         length=Position(0), size=0, warned=False, full=False, losses=(), planned=(), beside=0
     )
     for event, at in zip(events, times, strict=True):
         run = runs.append(context.txn, run, [encode(event, floats=True)], at)
+    run = run._replace(losses=losses, planned=losses)
     runs.put(context.txn, run, old)
     if old is not None:
         ended_age = retention.age(context) if old.live else old.ended_age
@@ -147,6 +152,11 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
 def start(context: CommandContext, command: commands.StartRun) -> Result:
     """Start or join a run. If a retried parent requests a failed child again, that child is retried first."""
     existing = runs.find(context.txn, command.run_id)
+    if command.policy == REVIVE and command.parent:
+        check_slot(context.txn, command.run_id)
+        if existing is not None:
+            _revive(context, existing)
+        return ["ok", "joined", command.version]
     if (
         command.policy in (RESUME, RESUME_ANEW)
         and existing is not None
@@ -167,6 +177,15 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
     return result
 
 
+def _revive(context: CommandContext, child: Run) -> None:
+    """Retry a child if its parent's end closed it. One that ended for any other reason stays as it is."""
+    if child.status == COMPLETED or not children.was_closed(context.txn, child):
+        return
+    if child.live:
+        raise Refused("unavailable", f"run {child.id} is still being cancelled")
+    _retry_ended(context, child, renewed=False, thorough=True)
+
+
 def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
     """Start the next generation of an ended run, with its history cut before the cause of its end.
 
@@ -180,11 +199,14 @@ def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: 
         if isinstance(event, history.MailReceived):
             mail.restore(context.txn, run.id, event)
     events = [old_events[position] for position in cut.kept]
-    dropped = map(old_events.__getitem__, cut.dropped)
+    undoes_end = runs.rules_of(context.txn, run).retries_undo_end
+    was_interrupted = undoes_end and run.status == TERMINATED
+    dropped = [old_events[position] for position in cut.dropped]
     reuse.record_dropped(context, run, dropped, cut.undone, cut.handled, renewed=renewed)
-    reuse.store_parts(context, run, old_events, events, cut.undone)
+    reuse.record_cleanup(context, run, dropped, cut.cleanup)
+    reuse.store_parts(context, run, old_events, events, {*cut.undone, *cut.cleanup})
     if renewed:
-        reuse.renew_keys(context, run, events)
+        reuse.renew_keys(context, run, events, interrupted=old_events if was_interrupted else None)
     clear_derived_state(context, run)
     outbox.drop(context.txn, run.untold)
     next_run = run._replace(
@@ -200,6 +222,8 @@ def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: 
     for opening in truncation.open_steps(events).values():
         if isinstance(opening, ChildRequested):
             children.request(context, next_run, opening)  # The child was closed when the run ended.
+    if undoes_end and not cut.retries_compensations:
+        children.revive_detached(context, next_run, events)
     kept_times = [times[position] for position in cut.kept]
     if thorough:
         scheduled_runs.notify_live(context, next_run)
@@ -209,10 +233,29 @@ def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: 
     if cut.retries_compensations:
         events.append(history.CompensationsRetried())
         kept_times.append(context.now)
+    if undoes_end and _ends_paused(events):
+        # The end lifted the pause. Otherwise the owner would assume that no attempt has started since.
+        events.append(history.Resumed())
+        kept_times.append(context.now)
     if next_run.queue:
         events.append(history.Paused(queued_runs.reason_of(next_run)))
         kept_times.append(context.now)
-    return store_history(context, run, next_run, events, kept_times)
+    losses = _losses_until_end(context, run) if was_interrupted else ()
+    return store_history(context, run, next_run, events, kept_times, losses)
+
+
+def _ends_paused(events: Sequence[Event]) -> bool:
+    changes = [each for each in events if isinstance(each, history.Paused | history.Resumed)]
+    return bool(changes) and isinstance(changes[-1], history.Paused)
+
+
+def _losses_until_end(context: CommandContext, run: Run) -> tuple[Millis, ...]:
+    """Return the owner losses of a terminated run, with its end as the last one.
+
+    Both discard the attempts in flight, so the next owner must treat the outcomes of the open steps as unknown.
+    """
+    earlier = [at for at in owners.losses(context.txn, run) if at < run.ended_at]
+    return (*earlier, run.ended_at)[-owners.LOSSES_KEPT :]
 
 
 def _renew_limits(context: CommandContext, events: list[Event], times: list[Millis]) -> None:

@@ -24,7 +24,7 @@ from raftoral.machines import (
     search,
 )
 from raftoral.machines.children import parent_of
-from raftoral.machines.commands import POLICIES, REJECT, RESUME, RESUME_ANEW, RETRY_FAILED
+from raftoral.machines.commands import POLICIES, REJECT, RESTART, RESUME, RESUME_ANEW, RETRY_FAILED
 from raftoral.machines.context import Refused, check_slot, unpack_value
 from raftoral.machines.deduplication import check_request
 from raftoral.machines.events import RunCreated
@@ -55,7 +55,7 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
     _check_id(command.run_id, parent)
     check_slot(context.txn, command.run_id)
     if command.policy not in POLICIES and (
-        command.policy not in (RESUME, RESUME_ANEW) or parent is None
+        command.policy not in (RESUME, RESUME_ANEW, RESTART) or parent is None
     ):
         raise UsageError(f"a policy is one of {', '.join(POLICIES)}, not {command.policy!r:.40}")
     search.check_names(command.search)
@@ -202,6 +202,8 @@ def _should_replace(existing: Run, command: commands.StartRun) -> bool:
         )
     if command.parent and existing.parent == command.parent:
         return False
+    if command.policy == RESTART and not existing.live:
+        return True
     if command.policy in (RESUME, RESUME_ANEW):
         # A retried parent may request something different, based on the steps that it has repeated.
         if not existing.live:

@@ -512,8 +512,10 @@ class RunOwner:
 
     def _attempt_event(self, wait: ComputeWait, ended: AttemptEnded) -> bytes:
         """Encode the event for a finished attempt, substituting a failure if the outcome cannot be stored."""
-        if ended.packed and (
-            data := encode_result(wait.path, wait.call, ended.packed, wait.attempt)
+        if (
+            ended.packed
+            and not wait.cleanup
+            and (data := encode_result(wait.path, wait.call, ended.packed, wait.attempt))
         ):
             return data
         outcome = ended.outcome

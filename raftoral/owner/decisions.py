@@ -281,7 +281,7 @@ def attempted(
     the step.
     """
     if not isinstance(outcome, BaseException):
-        return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt)
+        return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt, wait.cleanup)
     failure = recorded(outcome, explained=wait.rules.explains_failures)
     failure = concluded(failure, unsure=wait.unsure)
     classes = outcome.classes if isinstance(outcome, WorkflowFailed) else ()
@@ -291,10 +291,10 @@ def attempted(
         # If it has a source line, it was raised inside the activity, so the activity did not return.
         done = wait.rules.marks_done and not getattr(outcome, "where", "")
         if done and is_compensation(wait):
-            return ActivityEnded(wait.path, wait.call, True, None, wait.attempt)
+            return ActivityEnded(wait.path, wait.call, True, None, wait.attempt, wait.cleanup)
         failure = _mark_outcome(failure, done=done)
         if done and (options.outcome_of is not None or "BadResult" not in policy.only):
-            return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
+            return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt, wait.cleanup)
     is_unresolved = options.outcome_of is not None and outcome_unknown(failure)
     failures = wait.attempt - wait.lost - wait.forgiven
     if not wait.cancelling and (
@@ -305,7 +305,7 @@ def attempted(
         at = due_after(policy.pause_after(failures, spread), state.now())
         if wait.due is None or at < wait.due:
             return AttemptFailed(wait.path, wait.attempt, failure, at, wait.lost)
-    return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
+    return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt, wait.cleanup)
 
 
 def _mark_outcome(failure: Failure, *, done: bool) -> Failure:
@@ -368,7 +368,7 @@ def _failed(wait: ComputeWait, name: str, message: str, unsure: bool = False) ->
 
 def _ended(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:
     stored = still_unknown(failure, always=True) if unsure else failure
-    return ActivityEnded(wait.path, wait.call, False, stored, wait.attempt)
+    return ActivityEnded(wait.path, wait.call, False, stored, wait.attempt, wait.cleanup)
 
 
 # ------------------------------------------------------------------ timers, signals, updates

@@ -30,6 +30,11 @@ def in_cleanup(generator: object) -> bool:
     return any(frame.f_lineno in _handlers(frame.f_code).cleanup for frame in _frames(generator))
 
 
+def is_unwinding(generator: object) -> bool:
+    """Like `in_cleanup`, but only if an exception led there. A `finally` after a normal exit does not count."""
+    return any(frame.f_lasti in _handlers(frame.f_code).unwinding for frame in _frames(generator))
+
+
 def in_try_except(generator: object) -> bool:
     """Return whether the clean-up code in which a generator is suspended lies in a `try` that has an `except`."""
     for frame in _frames(generator):
@@ -80,6 +85,14 @@ class Handlers:
             if each.opname == "YIELD_VALUE" and each.positions is not None
         ]
         self.cleanup = {line for n, line in yields if self._cleanup_exit(n) is not None}
+        # Depending on the version, a suspended frame points at its `yield` or at the next instruction.
+        self.unwinding = {
+            each.offset
+            for n, _ in yields
+            if self._cleanup_exit(n) is not None
+            for each in self._code[n : n + 2]
+        }
+        """The offsets at which a frame is suspended in clean-up code that is handling an exception."""
         unguarded = {line for n, line in yields if not self._is_guarded(n)}
         self.guarded = {line for _, line in yields} - unguarded
 

@@ -137,7 +137,7 @@ class ActivityEnded(NamedTuple):
     """An activity call ended: with its result, or with the failure of its last attempt.
 
     ``call`` holds the packed ``[activity, args, kwargs]`` (a digest if that is long), so that a replay can detect
-    changed arguments.
+    changed arguments. ``cleanup`` is set if clean-up code made the call while an exception was propagating.
     """
 
     path: str
@@ -145,6 +145,7 @@ class ActivityEnded(NamedTuple):
     ok: bool
     value: Value
     attempts: int
+    cleanup: bool = False
 
 
 class TimerStarted(NamedTuple):
@@ -197,6 +198,7 @@ class ChildRequested(NamedTuple):
 
     ``version`` 0 means the newest. ``input`` is a map (by name) or a list (positional). ``close``, one of
     `CLOSINGS`, says what happens to the child when this run ends. The run does not wait for a ``detached`` child.
+    ``cleanup`` is as in `ActivityEnded`.
     """
 
     path: str
@@ -206,6 +208,7 @@ class ChildRequested(NamedTuple):
     input: Value
     close: str
     detached: bool
+    cleanup: bool = False
 
 
 class ChildAbandoned(NamedTuple):
@@ -733,7 +736,7 @@ def _is_valid(event: Event) -> bool:
     match event:
         case RunEnded("completed", _):
             return True
-        case ActivityEnded(str(), bytes(), bool(ok), value, int()):
+        case ActivityEnded(str(), bytes(), bool(ok), value, int(), bool()):
             return ok or _is_failure(value)
         case RunStarted(str(), int(), str(), _, int(), str(), int(), rules):
             return is_known(rules)
@@ -759,7 +762,7 @@ def _is_valid(event: Event) -> bool:
             return type(n) is int and 0 <= n <= ITEMS_MAX
         case BranchesClosed(str(), list(order)):
             return len(order) <= ITEMS_MAX and all(type(index) is int for index in order)
-        case ChildRequested(str(), str(), str(), int(), list() | dict(), close, bool()):
+        case ChildRequested(str(), str(), str(), int(), list() | dict(), close, bool(), bool()):
             return close in CLOSINGS
         case ValueRecorded(str(), kind, _):
             return kind in VALUE_KINDS

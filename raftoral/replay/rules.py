@@ -45,6 +45,8 @@ class Rules:
     """Whether a cancellation is deferred while clean-up code runs. Otherwise it interrupts that code."""
     cancels_every_bug: bool = True
     """Whether cancelling a run also ends the branches that were cancelled before and then stopped at a bug."""
+    retries_undo_end: bool = True
+    """Whether a retry repeats clean-up, revives the children that the end closed, and counts unsettled attempts."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -52,6 +54,7 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    retries_undo_end=False,
     finishes_cleanup=False,
     cancels_every_bug=False,
 )

@@ -21,7 +21,7 @@ from raftoral.errors import (
     UsageError,
     WorkflowFailed,
 )
-from raftoral.replay.cleanup import in_cleanup, in_try_except
+from raftoral.replay.cleanup import in_cleanup, in_try_except, is_unwinding
 from raftoral.replay.effects import (
     AwaitCallback,
     Callback,
@@ -210,6 +210,7 @@ class Scheduler:
 
     def _throw(self, branch: Branch, error: BaseException) -> None:
         branch.blocked = None
+        branch.scopes.may_unwind = True
         self._ready.append((branch, error, None))
 
     def _read(self, event: Any, kind: Any) -> Any:
@@ -260,6 +261,7 @@ class Scheduler:
                 except NonDeterminismError:
                     raise
                 except (RaftoralError, Cancelled) as refused:
+                    branch.scopes.may_unwind = True
                     effect = generator.throw(refused)
                     continue
                 if branch.blocked is not None or result is _LATER or self.ended:
@@ -403,6 +405,7 @@ class Scheduler:
                     since=self._pending.last_input,
                     parts=parts,
                     rules=self.rules,
+                    cleanup=self._is_unwinding(branch),
                 )
             case Sleep(_, key) | SleepUntil(_, key):
                 wait = TimerWait(self._path(branch, key, "sleep"), effect)
@@ -523,7 +526,14 @@ class Scheduler:
         child_input = self.rules.values.input(effect.given)
         detached = isinstance(effect, StartWorkflow)
         request = ChildRequested(
-            path, child, effect.name, effect.version, child_input, effect.closing, detached
+            path,
+            child,
+            effect.name,
+            effect.version,
+            child_input,
+            effect.closing,
+            detached,
+            self._is_unwinding(branch),
         )
         self._emit(branch, path, encode(request, floats=True), effect.given)
         return child
@@ -616,6 +626,7 @@ class Scheduler:
         place = Scopes(inside).within(key, segment)
         scopes = Scopes(place, outer_scopes.undo)
         scopes.is_bug = outer_scopes.is_bug
+        scopes.unwinding = self._is_unwinding(join.parent)
         parent = join.parent
         variables = parent.variables.copy()
         branch = Branch(scopes, "/".join(place), join, index, parent.depth + 1, variables=variables)
@@ -671,6 +682,7 @@ class Scheduler:
     # -------------------------------------------------------------- compensation
     def _compensate(self, branch: Branch, effect: Compensate | AwaitCompensations) -> None:
         """Start a compensation, or wait for running ones. A cancelled branch does not wait."""
+        branch.scopes.may_unwind = True
         if isinstance(effect, AwaitCompensations):
             if branch.cancelling:
                 _detach(effect)
@@ -797,6 +809,18 @@ class Scheduler:
         """Return whether a branch's own code is suspended in clean-up, whatever its parent's code is doing."""
         assert self.body is not None
         return in_cleanup(branch.generator) if self.body.is_python else branch.scopes.cleanup > 0
+
+    def _is_unwinding(self, branch: Branch) -> bool:
+        """Return whether a branch is cleaning up after an exception, which a retry of the run may withdraw.
+
+        Python frames are inspected only where a retry could drop the step: after an exception, or in a saga.
+        """
+        scopes = branch.scopes
+        if not self.rules.retries_undo_end or scopes.unwinding:
+            return self.rules.retries_undo_end
+        if not scopes.may_unwind and scopes.undo is None:
+            return False
+        return self.body is not None and self.body.is_python and is_unwinding(branch.generator)
 
     def _abandon_wait(
         self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed

@@ -52,6 +52,7 @@ class ComputeWait:
     - ``parts``: the history position of each remembered part's result.
     - ``redo``: the parts that had to be repeated.
     - ``forgiven``: the number of failures before the newest part, which the retry policy does not count.
+    - ``cleanup``: clean-up code made the call while an exception was propagating.
     """
 
     path: str
@@ -73,6 +74,7 @@ class ComputeWait:
     redo: set[str] = field(default_factory=set)
     forgiven: int = 0
     rules: Rules = CURRENT
+    cleanup: bool = False
 
     def count_lost(self, owners: tuple[Millis, ...]) -> None:
         """Count the attempts whose owners were lost since the last failure. Idempotent."""

@@ -234,23 +234,28 @@ def catching(
     return run
 
 
-def cleanup(block: Flow) -> Flow:
-    """Return the generator function of a block that a cancellation does not interrupt."""
+def cleanup(block: Flow, *, unwinding: bool = True) -> Flow:
+    """Return the generator function of a block that a cancellation does not interrupt.
+
+    ``unwinding`` is whether it runs because of an error or a cancellation.
+    """
 
     def run(f: Frame) -> Steps:
         scopes = current_scopes.get()
         scopes.cleanup += 1
+        scopes.unwinding += unwinding
         try:
             return (yield from block(f))
         finally:
             scopes.cleanup -= 1
+            scopes.unwinding -= unwinding
 
     return run
 
 
 def finally_(body: Flow, final: Flow) -> Flow:
     """Return the generator function of a block with a `finally`."""
-    final = cleanup(final)
+    after_success, after_error = cleanup(final, unwinding=False), cleanup(final)
 
     def run(f: Frame) -> Steps:
         meter = f[0]
@@ -261,14 +266,14 @@ def finally_(body: Flow, final: Flow) -> Flow:
             failure = failed
         else:
             result = meter.result
-            yield from final(f)
+            yield from after_success(f)
             if current_scopes.get().cancel_deferred:
                 yield CancellationPoint()
             meter.result = result
             return signal
         if is_uncatchable(failure):
             raise failure
-        yield from final(f)
+        yield from after_error(f)
         raise failure
 
     return run

@@ -53,6 +53,35 @@ def is_failure(event: Event) -> TypeGuard[StepEnd]:
     return failed and not _is_cancellation(event)
 
 
+def cleanup_steps(events: Sequence[Event]) -> set[str]:
+    """Return the steps that are marked as clean-up after an exception. There are none before format 4."""
+    return {
+        each.path
+        for each in events
+        if isinstance(each, ActivityEnded | ChildRequested) and each.cleanup
+    }
+
+
+def final_cleanup(events: Sequence[Event], since: int) -> set[str]:
+    """Return the clean-up steps that belong to the run's end, which started at position ``since``.
+
+    These are the ones after that position, and the earlier ones after which the run took no ordinary step.
+    """
+    marked = cleanup_steps(events)
+    if not marked:
+        return marked
+    lanes, ordinary, found = _History(events, ()).lanes, _LaterEvents(), set[str]()
+    for at, event in reversed([*enumerate(events)]):
+        if isinstance(event, ActivityEnded | ChildRequested) and event.cleanup:
+            if at >= since or not ordinary.follow(lanes[at]):
+                found.add(event.path)
+        elif isinstance(event, BranchProgress) and not (
+            event.path in marked or event.path.startswith(UNDO)
+        ):
+            ordinary.add(lanes[at])
+    return found
+
+
 def blame_failure(
     events: Sequence[Event], compensated: Collection[str], is_end: Callable[[Value], bool]
 ) -> Blame:
@@ -103,6 +132,7 @@ class _History:
         self._compensated = compensated
         self._sizes = {each.path: each.n for each in events if isinstance(each, BranchesOpened)}
         self._claimed = {each.path for each in events if isinstance(each, AttemptClaimed)}
+        self._cleanup = cleanup_steps(events)
         self.lanes = [self._lane(getattr(each, "path", "")) for each in events]
         self._races = self._find_races()
 
@@ -140,6 +170,10 @@ class _History:
 
     def _has_effect(self, event: Event) -> bool:
         match event:
+            case ActivityEnded(path) | ChildEnded(path) | ChildRequested(path) if (
+                path in self._cleanup
+            ):
+                return False
             case ActivityEnded(path, ok=True):
                 return not path.startswith(UNDO) and path not in self._compensated
             case ChildEnded(ok=True) | CallbackEnded(ok=True) | UpdateAnswered(ok=True):
@@ -213,7 +247,7 @@ class _History:
                 continue
             if self._has_effect(event) or (isinstance(event, TimerFired) and at not in causes):
                 progress.add(lane)
-            elif is_failure(event) and _is_in_doubt(event):
+            elif is_failure(event) and _is_in_doubt(event) and event.path not in self._cleanup:
                 in_doubt.add(lane)
         return Blame(frozenset(causes), frozenset(handled))
 

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A completed step that was not compensated is never repeated.
+- A completed step that was not compensated is never repeated, unless it cleaned up after the run's end.
 - A repeated attempt keeps its idempotency key.
 - A different call never reuses an idempotency key.
 """
@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import bare, pack_record, unpack_record
 from raftoral.machines import keyspace
-from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import outcome_unknown
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptFailed,
+    ChildRequested,
     Remembered,
     ValueRecorded,
     encode,
@@ -26,9 +27,9 @@ from raftoral.replay.history import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Sequence
 
-    from raftoral.ids import RunId
+    from raftoral.ids import Millis, RunId
     from raftoral.kv import Reader
     from raftoral.machines.context import CommandContext
     from raftoral.machines.runs import Run
@@ -51,6 +52,9 @@ class ReusableStep(NamedTuple):
 
 DEFAULT_PATH = ""
 """The path of the default record. It exists if steps without their own record get new keys."""
+
+_RESTART = b"restart"
+"""The ``call`` in the record of a child that must start again from the beginning."""
 
 
 def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
@@ -173,16 +177,63 @@ def record_dropped(
         _put(context, run, path, record)
 
 
-def renew_keys(context: CommandContext, run: Run, kept: Iterable[Event]) -> None:
+def record_cleanup(
+    context: CommandContext, run: Run, dropped: Iterable[Event], cleanup: Collection[str]
+) -> None:
+    """Replace the records of the steps in ``cleanup``, so that they are executed again with new keys."""
+    for event in dropped:
+        match event:
+            case ActivityEnded(path) if path in cleanup:
+                _put(context, run, path, ReusableStep(b"", 0, run.generation + 1))
+            case ChildRequested(path) if path in cleanup:
+                _put(context, run, path, ReusableStep(_RESTART, 0, run.generation + 1))
+            case _:
+                pass
+
+
+def take_restart(context: CommandContext, run: Run, path: str) -> bool:
+    """Return whether the child of a step must start again. This is true for only one request."""
+    if call_of(context.txn, run, path) != _RESTART:
+        return False
+    context.txn.delete(keyspace.dropped_step_key(run.id, path))
+    return True
+
+
+def renew_keys(
+    context: CommandContext, run: Run, kept: Iterable[Event], interrupted: Sequence[Event] | None
+) -> None:
     """Assign new idempotency keys to all further attempts.
 
-    A step with an unknown outcome keeps its old key, since it may have taken effect.
+    A step with an unknown outcome keeps its old key, since it may have taken effect. ``interrupted`` is the whole
+    history of a terminated run. Any step without an event may then have been in flight, so these keep their keys
+    too; for those that had not started, the old key is still unused.
     """
+    renewed = ReusableStep(b"", 0, run.generation + 1)
     for event in kept:
         if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):
             keys = keys_of(context.txn, run, event.path, event.call)
             _put(context, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
-    _put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.generation + 1))
+    if interrupted is None:
+        _put(context, run, DEFAULT_PATH, renewed)
+        return
+    for path in _between_attempts(interrupted, run.ended_at):
+        _put(context, run, path, renewed)
+    if not new_keys(context.txn, run):
+        _put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.keys))
+
+
+def _between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
+    """Return the steps that are waiting for their next attempt, and of which no attempt may have taken effect."""
+    next_at: dict[str, Millis] = {}
+    in_doubt: set[str] = set()
+    for event in events:
+        if isinstance(event, AttemptFailed) and not event.path.endswith(OUTCOME):
+            next_at[event.path] = event.next_at
+            if event.lost or outcome_unknown(event.error):
+                in_doubt.add(event.path)
+        elif isinstance(event, ActivityEnded):
+            next_at.pop(event.path, None)
+    return [path for path, at in next_at.items() if at > now and path not in in_doubt]
 
 
 def _put(context: CommandContext, run: Run, path: str, record: ReusableStep) -> None:

@@ -44,7 +44,8 @@ class Cut(NamedTuple):
 
     ``undone`` are the steps that were compensated. With ``retries_compensations``, the retry only repeats failed
     compensations and keeps every event. Only a thorough retry sets ``causes`` (of the run's end) and ``handled``
-    (the steps whose failures the code handled, which are not attempted again).
+    (the steps whose failures the code handled, which are not attempted again) and ``cleanup`` (the steps that ran
+    only because the run was ending, which are executed again).
     """
 
     kept: list[int]
@@ -53,6 +54,7 @@ class Cut(NamedTuple):
     retries_compensations: bool = False
     causes: Collection[int] = ()
     handled: Collection[str] = ()
+    cleanup: Collection[str] = ()
 
 
 def open_steps(events: Iterable[Event]) -> dict[str, ExternalOpened]:
@@ -102,6 +104,9 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     - Results that arrived from outside for steps that remain open are kept.
     - Failed compensations are retried before anything else.
 
+    The messages of the refusals may be stored in a parent's history, so they must not change;
+    `raftoral.runtime.control.refusals` has the ones that callers see.
+
     A ``thorough`` retry, which all are from format 3 on, cuts at the first of all failures that led to the end
     (`raftoral.machines.retry.causes`). Raises `UsageError` if a retry could not change how the run ends.
     """
@@ -140,6 +145,7 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
     else:
         _, cut_at = _failed_step(events, last)
         blame = causes.blame_stop(events, undone, cut_at)
+    cleanup = causes.final_cleanup(events, cut_at)
     opened = {each.path: at for at, each in enumerate(events) if isinstance(each, CallbackOpened)}
     repeated: set[str] = set()
     handled: set[str] = set()
@@ -155,7 +161,12 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
             else:
                 repeated.add(event.path)
                 cut_at = min(cut_at, opened.get(event.path, cut_at))  # Its token has been used.
-    return _cut_at(events, cut_at, repeated)._replace(causes=blame.causes, handled=handled)
+    cleanup &= causes.cleanup_steps(events[cut_at:])
+    failed = {getattr(events[at], "path", "") for at in blame.causes}
+    if failed <= causes.cleanup_steps(events) and not any(compensated(events[cut_at:]).values()):
+        cleanup -= failed  # Only the clean-up itself is attempted again, so it keeps its keys.
+    cut = _cut_at(events, cut_at, repeated | cleanup)
+    return cut._replace(causes=blame.causes, handled=handled - cleanup, cleanup=cleanup)
 
 
 def _cut_at(events: Sequence[Event], position: int, repeated: set[str]) -> Cut:
@@ -209,15 +220,18 @@ def _before_compensated(events: Sequence[Event], cut_at: int) -> int:
 
 
 def _start_of_compensations(events: Sequence[Event]) -> int:
-    """Return the position of the first compensation after the code's own failure; the end if there is none.
+    """Return the position of the first compensation or clean-up step after the code's own failure, or the end.
 
     Raises `UsageError` if the run did anything else after its compensations, since their cause is then unknown.
     """
     end = len(events) - 1
     undone = compensated(events)
+    cleanup = causes.cleanup_steps(events)
     cut_at = end
-    for position in reversed(range(end if undone else 0)):
+    for position in reversed(range(end if undone or cleanup else 0)):
         match events[position]:
+            case event if getattr(event, "path", "") in cleanup:
+                cut_at = position
             case ActivityEnded(path) | StepSkipped(path) if path.startswith(UNDO):
                 cut_at = position
             case ActivityEnded(path, ok=True) if path not in undone:

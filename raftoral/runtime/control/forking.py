@@ -92,7 +92,7 @@ class ForkService:
             return ""
         if self._continues_amended(view, cut):
             return ""
-        if not cut.dropped:
+        if not cut.dropped or (cut.cleanup and not cut.causes):
             return refusals.of_own_failure(run.id, events, is_upgraded=self._is_thorough())
         children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
         reason = ""

@@ -1,0 +1,269 @@
+"""A retry withdraws a run's end: clean-up runs again, closed children are revived, lost attempts are resolved."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftoral import (
+    RESULT,
+    CallWorkflow,
+    Compute,
+    ForEach,
+    Parallel,
+    Race,
+    ReceiveSignal,
+    Registry,
+    Saga,
+    Sleep,
+    StartWorkflow,
+    WorkflowFailed,
+    current_attempt,
+    workflow,
+)
+from raftoral.ids import RunId
+from raftoral.machines import commands, runs
+from raftoral.testing import Takes, World
+
+RUN = RunId("run")
+
+
+class Service:
+    """A world with one service. Calls that start with `bad` fail until the retry; `slow` ones take an hour."""
+
+    def __init__(self, body, *others):
+        flow = workflow("main", version=1)(body)
+        self.is_down, self.calls = True, []
+        self.world = World(Registry(workflows=[flow, *others]), mocks={"call": self._call})
+        self.world.start(flow)
+
+    def _call(self, name, *_):
+        key = current_attempt().idempotency_key
+        self.calls.append((name, key))
+        if name.startswith("bad") and self.is_down:
+            return Takes("1s", WorkflowFailed("Down", name))
+        return Takes("1h" if name.startswith("slow") else "1s", key)
+
+    def keys(self, name):
+        """Return the idempotency key of each call with that name."""
+        return [key for called, key in self.calls if called == name]
+
+    def names(self):
+        """Return the names of all calls, in order."""
+        return [name for name, _ in self.calls]
+
+    def ends(self):
+        """Return the status at which the run comes to rest."""
+        self.world.run()
+        return self.world.status(RUN)
+
+    def stop(self, how, after="10m"):
+        """Cancel or terminate the run, and wait until it has ended."""
+        self.world.at(after, lambda: self.world.propose(how(RUN, "")))
+        self.world.run(until=lambda: not runs.find(self.world.reader, RUN).live)
+
+    def retry(self, *, new_keys=False, is_down=False):
+        """Retry the run; by default the outage is over."""
+        self.is_down = is_down
+        generation = runs.find(self.world.reader, RUN).generation
+        self.world.propose(commands.RetryRun(RUN, generation, new_keys, thorough=True))
+        return self
+
+
+def call(name):
+    """Return a step that calls the service."""
+    return Compute(name, "call", name)
+
+
+@workflow("sweep", version=1)
+def sweep():
+    """Clean up in a child."""
+    yield from call("delete")
+
+
+def guarded(work, cleanup):
+    """Return a workflow body that has a `finally`."""
+
+    def body():
+        try:
+            yield from work()
+        finally:
+            yield from cleanup()
+
+    return body
+
+
+def reraising():
+    """Clean up in an `except`, with plain `yield`."""
+    try:
+        yield call("bad")
+    except WorkflowFailed:
+        yield call("delete")
+        raise
+    yield call("delete")
+
+
+CLEANUPS = {
+    "step": lambda: call("delete"),
+    "group": lambda: Parallel("both", call("other"), call("delete")),
+    "child": lambda: CallWorkflow("sweep", sweep),
+}
+
+
+@pytest.mark.parametrize(
+    "body", [reraising, *(guarded(lambda: call("bad"), each) for each in CLEANUPS.values())]
+)
+def test_cleanup_runs_again_with_a_new_key_after_each_retry(body):
+    """The failed step keeps its key."""
+    service = Service(body, sweep)
+    assert service.ends() == "failed"
+    assert service.retry(is_down=True).ends() == "failed"
+    assert service.retry().ends() == "completed"
+    assert [name for name in service.names() if name != "other"] == ["bad", "delete"] * 3
+    assert len({*service.keys("delete")}) == 3
+    assert len({*service.keys("bad")}) == 1
+
+
+@pytest.mark.parametrize("cleanup", CLEANUPS)
+def test_cleanup_after_a_cancellation_runs_again(cleanup):
+    """The clean-up may be a step, a group or a child."""
+    service = Service(guarded(lambda: Sleep("1h"), CLEANUPS[cleanup]), sweep)
+    service.stop(commands.Cancel)
+    assert service.retry().ends() == "completed"
+    assert len({*service.keys("delete")}) == 2
+
+
+def test_one_retry_repeats_all_failed_branches_and_their_cleanup():
+    """Clean-up is not a fallback, so the failure before it does not count as handled."""
+
+    def item(name):
+        return guarded(lambda: call(name), lambda: call(f"delete-{name}"))()
+
+    def body():
+        yield from ForEach("each", ["good", "bad1", "bad2"], item)
+
+    service = Service(body)
+    assert service.ends() == "failed"
+    assert service.retry().ends() == "completed"
+    deletions = {name: len(service.keys(f"delete-{name}")) for name in ("good", "bad1", "bad2")}
+    assert deletions == {"good": 1, "bad1": 2, "bad2": 2}
+
+
+def test_cleanup_after_the_workflows_own_error_follows_the_repeated_saga():
+    """No step failed, and the `finally` is outside the saga."""
+
+    def booking():
+        yield from call("hold").compensate("call", "free")
+        if service.is_down:
+            raise WorkflowFailed("Rejected")
+
+    service = Service(guarded(lambda: Saga(booking()), CLEANUPS["step"]))
+    assert service.ends() == "failed"
+    assert service.retry().ends() == "completed"
+    assert service.names() == ["hold", "free", "delete", "hold", "delete"]
+
+
+def test_ordinary_work_after_a_saved_error_is_not_repeated():
+    """A step is not clean-up just because it follows the failure that ends the run."""
+
+    def body():
+        errors = []
+        for name in ("bad", "pay"):
+            try:
+                yield from call(name)
+            except WorkflowFailed as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    service = Service(body)
+    assert service.ends() == "failed"
+    assert service.retry().ends() == "completed"
+    assert service.names() == ["bad", "pay", "bad"]
+
+
+def test_cleanup_that_the_end_did_not_cause_is_not_repeated():
+    """The cut drops a `finally` after a success and one of a race loser; both are reused."""
+
+    def booking():
+        yield from call("hold").compensate("call", "free")
+        yield from guarded(lambda: call("use"), CLEANUPS["step"])()
+        yield from Race("race", guarded(lambda: Sleep("1h"), lambda: call("lost"))(), Sleep("1m"))
+        yield from call("bad")
+
+    def body():
+        yield from Saga(booking())
+
+    service = Service(body)
+    assert service.ends() == "failed"
+    assert service.retry().ends() == "completed"
+    assert [len(service.keys(name)) for name in ("hold", "use", "delete", "lost")] == [2, 1, 1, 1]
+
+
+def test_failed_cleanup_is_attempted_again_with_its_key():
+    """Nothing before it is repeated, so it is the same work."""
+    service = Service(guarded(lambda: Sleep("1h"), lambda: call("bad")))
+    service.stop(commands.Cancel)
+    assert service.retry().ends() == "cancelled"
+    assert service.keys("bad") == ["run/0/bad"] * 2
+
+
+@workflow("watch", version=1)
+def watch(fails: bool):
+    """Wait for an hour, unless the first step fails."""
+    if fails:
+        yield from call("bad")
+    yield from Sleep("1h")
+
+
+@pytest.mark.parametrize("policy", ["cancel", "terminate"])
+def test_only_children_that_the_end_closed_are_revived(policy):
+    """A revived child is closed again by the next end; one that failed by itself stays failed."""
+
+    def body():
+        yield from StartWorkflow("closed", watch, False).on_close(policy)
+        yield from StartWorkflow("failed", watch, True).on_close(policy)
+        yield from Sleep("1m")
+        yield from call("bad-parent")
+        yield from Sleep("2h")
+
+    service = Service(body, watch)
+    assert service.ends() == "failed"
+    assert service.retry(is_down=True).ends() == "failed"
+    assert service.world.status("run/0/closed") == {"cancel": "cancelled"}.get(policy, "terminated")
+    assert service.retry().ends() == "completed"
+    assert service.world.status("run/0/closed") == "completed"
+    assert service.world.status("run/0/failed") == "failed"
+
+
+@pytest.mark.parametrize("new_keys", [False, True])
+@pytest.mark.parametrize("was_paused", [False, True])
+def test_a_loser_that_was_in_flight_at_terminate_is_compensated(new_keys, was_paused):
+    """Its outcome is resolved with its first key. A pause before an earlier retry does not hide it."""
+
+    def body():
+        yield from ReceiveSignal("go")
+        hold = call("slow").compensate("call", "free", RESULT)
+        yield from Saga(Race("race", hold=hold, limit=Sleep("1m")))
+
+    service = Service(body)
+    if was_paused:
+        service.world.propose(commands.Pause(RUN, ""))
+        service.stop(commands.Terminate)
+        service.retry()
+    service.world.signal(RUN, "go")
+    service.stop(commands.Terminate)
+    assert service.retry(new_keys=new_keys).ends() == "completed"
+    assert service.names() == ["slow", "slow", "free"]
+    assert len({*service.keys("slow")}) == 1
+
+
+def test_new_keys_spare_only_the_step_that_may_have_been_in_flight():
+    """The step that was waiting between two attempts gets a new key."""
+
+    def body():
+        yield from Parallel("both", call("slow"), call("bad").retry(3, first="1h", longest="1h"))
+
+    service = Service(body)
+    service.stop(commands.Terminate)
+    assert service.retry(new_keys=True).ends() == "completed"
+    assert [len({*service.keys(name)}) for name in ("slow", "bad")] == [1, 2]
