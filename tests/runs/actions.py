@@ -7,7 +7,6 @@ from dataclasses import replace
 from datetime import timedelta
 
 from raftoral import WorkflowFailed
-from raftoral.registry.definition import python_definition
 from tests.runs.checks import accounting, advice, agreement
 from tests.runs.flows import FLOW, V1, V1_AMENDED, V2
 
@@ -199,7 +198,7 @@ async def canary(player, action):
     elif action.get("call") == "deploy_all":
         newest = await node.definition(FLOW)
         share |= {"checked_against": [newest.meaning_hash], "by": "ann", "note": "a canary"}
-        call = node.deploy_all([python_definition(V2)], **share)
+        call = node.deploy_all([player.definition(V2)], **share)
     else:
         call = node.deploy(V2, **share)
     await player.ask("canary", "", call, action=action)
@@ -209,7 +208,7 @@ async def canary(player, action):
 @performs("amend")
 async def amend(player, _action):
     """Correct the code of version 1, and restart the node with it."""
-    call = player.node.amend(python_definition(V1_AMENDED), python_definition(V1).meaning_hash)
+    call = player.node.amend(player.definition(V1_AMENDED), player.definition(V1).meaning_hash)
     request = await player.ask("amend", "", call)
     if request.outcome == "ok" and player.workflows[1] is V1:
         player.workflows[1] = V1_AMENDED

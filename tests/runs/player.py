@@ -20,6 +20,7 @@ from raftoral import (
     Unavailable,
     UnknownRun,
 )
+from raftoral.registry.definition import python_definition
 from raftoral.replay.history import decode
 from raftoral.security.keys import KeyRing, create_ring
 from tests.runs import actions, checks
@@ -35,10 +36,10 @@ PATIENCE_S = 12
 """How long a patient action waits for a run that can take it."""
 
 
-def play(story, stage=None):
+def play(story, stage=None, player_class=None):
     """Play a story, by default on one node in virtual time, and return its `Record`."""
     stage = stage or VirtualStage()
-    player = Player(story, stage)
+    player = (player_class or Player)(story, stage)
     with errors.logged(player.report):
         escaped = stage.run(player.main())
     for error in escaped:
@@ -57,10 +58,12 @@ def _key_ring():
 class Player:
     """The callers and the operator of one story."""
 
+    services_class = Services
+
     def __init__(self, story, stage):
         self.story = story
         self.stage = stage
-        self.services = Services(stage.now, stage.block)
+        self.services = self.services_class(stage.now, stage.block)
         self.record = Record(story, self.services, stage.slack_ms)
         self.queues = {
             "steps": Queue("steps", **story.get("step_queue", {"concurrency": 100})),
@@ -221,13 +224,17 @@ class Player:
         return self.node.put_schedule("s", FLOW, self.input(), when=when, **options)
 
     # -------------------------------------------------------------- the node
+    def definition(self, workflow):
+        """Return what is deployed for one of the workflows of `tests.runs.flows`."""
+        return python_definition(workflow)
+
+    def registry(self, workflows):
+        """Return a registry with these workflows, and the story's activities and queues."""
+        activities, queues = self.services.activities(), self.queues.values()
+        return Registry(workflows=workflows, activities=activities, queues=queues, lint=False)
+
     async def _start_node(self):
-        registry = Registry(
-            workflows=self.workflows.values(),
-            activities=self.services.activities(),
-            queues=self.queues.values(),
-            lint=False,
-        )
+        registry = self.registry(self.workflows.values())
         settings = {}
         if "retention" in self.story:
             settings["retention"] = timedelta(seconds=self.story["retention"])

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from typing import get_args
 
 from raftoral import QueryFailed, RaftoralError
-from raftoral.registry.definition import python_definition
 from raftoral.replay import history as h
 from raftoral.runtime.views import Status
 from tests.runs.flows import FLOW
@@ -163,7 +162,7 @@ async def _cluster(player, _views):
             await node.definition(FLOW, version),
             await node.describe(FLOW, version),
         )
-        code = python_definition(player.workflows[version])
+        code = player.definition(player.workflows[version])
         if not view.meaning_hash == definition.meaning_hash == code.meaning_hash:
             yield "agreement/a definition differs from its code", view
         if described.version != version or any(await node.missing([code])):
