@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -86,7 +87,8 @@ def cancel(
     """Cancel live runs. Safe to repeat."""
 
     def action(http: Client, run: RunView) -> None:
-        http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}")
+        digest = sha256(reason.encode()).hexdigest()[:16]  # An id is refused for another reason.
+        http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}-{digest}")
 
     _apply_to_matching("cancel", where, LIVE, yes, dry_run, node, action)
 

@@ -345,6 +345,7 @@ def _detail_fields(view: RunView, notation: Notation) -> Iterator[tuple[str, str
         )
     yield from (("action", f"{a.what} by {a.by}, {render.timestamp(a.at)}") for a in view.actions)
     yield from (("set aside", each) for each in view.set_aside)
+    yield from (("unread", each) for each in view.unread)
     if view.error is not None and view.error.traceback:
         yield "traceback", view.error.traceback
     if traced := next((each for each in view.attempts if each.traceback), None):

@@ -67,13 +67,29 @@ def end_run(context: CommandContext, run: Run, event: RunEnded) -> Run:
     return append_events(context, run, mark_ended(context, run, event), [encode(event)])
 
 
-def mark_ended(context: CommandContext, run: Run, event: RunEnded) -> Run:
+def mark_ended(
+    context: CommandContext, run: Run, event: RunEnded, *, keeps_mail: bool = False
+) -> Run:
     """Return the run's record as ended, and clear the state that only a live run needs.
 
-    A run that did not complete keeps its mailboxes, so that a retry still receives the unread messages.
+    The mailboxes stay, so that unread messages are shown and a retry receives them. Before format 4, a completed
+    run lost them; it still does, unless ``keeps_mail`` is set or its rules say otherwise.
     """
-    mail = (b"m/", b"u/") if event.status == "completed" else ()
-    keyspace.clear_sections(context.txn, run.id, (b"t/", *mail, *((b"p/",) if run.beside else ())))
+    sections = (b"t/", b"p/") if run.beside else (b"t/",)
+    keys = keyspace.section_keys(context.txn, run.id, (*sections, b"m/", b"u/"))
+    prefixes = tuple(keyspace.run_prefix(run.id) + each for each in sections) if keys else ()
+    for key in keys:
+        if key.startswith(prefixes):
+            context.txn.delete(key)
+    mail = [key for key in keys if not key.startswith(prefixes)] if keys else ()
+    if (
+        mail
+        and event.status == "completed"
+        and not keeps_mail
+        and not runs.rules_of(context.txn, run).accounts_for_mail
+    ):
+        for key in mail:
+            context.txn.delete(key)
     children.close_all(context, run)
     queued_runs.release(context, run)
     run = children.report_end(context, run, event)

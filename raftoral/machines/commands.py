@@ -3,7 +3,8 @@
 Add a new field last and give it a default, which applies when older entries are read.
 
 Conventions: ``request`` is the id of a user's request, or empty. A command with such an id takes effect only
-once, however late a duplicate arrives (`raftoral.machines.deduplication`). User values (inputs, payloads,
+once, however late a duplicate arrives (`raftoral.machines.deduplication`). With ``compared``, a digest of the
+request is stored too, so that its id is refused for any other request. User values (inputs, payloads,
 results) are packed bytes. Times are milliseconds on the group's clock.
 """
 
@@ -82,6 +83,8 @@ class StartRun(Command):
 
     A duplicate joins the run that the original started. The duplicate of a user's request does so whatever its
     policy, and that of a child's start whatever its version.
+
+    ``sent`` is a digest of the request as its caller sent it (`raftoral.machines.deduplication.start_digest`).
     """
 
     tag = "start"
@@ -104,6 +107,7 @@ class StartRun(Command):
     rules: int = 0
     restored: bool = False
     thorough: bool = False
+    sent: str = ""
 
 
 @command
@@ -117,6 +121,9 @@ class Settle(Command):
     ``caught_up`` means that, with these events, the history contains everything that the code has yielded so far.
     Only then may ``events`` be empty. If the last event is `ContinuedAsNew`, the next generation follows
     ``rules``, unless the run's current rules are newer.
+
+    ``empty`` lists mailboxes (`mail.mailbox_name`) that must be empty, because a timer in ``events`` would
+    otherwise win against an older message. With `RunEnded`, ``rules`` decides whether unread messages are kept.
     """
 
     tag = "settle"
@@ -127,6 +134,7 @@ class Settle(Command):
     events: list[bytes]
     caught_up: bool = False
     rules: int = 0
+    empty: list[str] = field(default_factory=list)
 
 
 @command
@@ -145,6 +153,7 @@ class Cancel(Command):
     run_id: RunId
     reason: str
     request: str = ""
+    compared: bool = False
 
 
 @command
@@ -155,6 +164,7 @@ class Terminate(Command):
     run_id: RunId
     reason: str
     request: str = ""
+    compared: bool = False
 
 
 @command
@@ -166,6 +176,7 @@ class SkipStep(Command):
     step: str
     reason: str
     request: str = ""
+    compared: bool = False
 
 
 @command
@@ -181,6 +192,7 @@ class Pause(Command):
     reason: str
     request: str = ""
     separate: bool = False
+    compared: bool = False
 
 
 @command
@@ -190,6 +202,7 @@ class Resume(Command):
     tag = "resume"
     run_id: RunId
     request: str = ""
+    compared: bool = False
 
 
 @command
@@ -212,6 +225,8 @@ class RetryRun(Command):
     ``generation`` is the one that failed, so that a duplicate does not retry a later failure. With ``new_keys``,
     all further attempts use new idempotency keys. With ``thorough``, every failure that led to the end is
     retried, open time limits restart, and the run's schedule is notified.
+
+    With ``keeps_refusals``, even updates that were stored before format 4 stay refused (`mail.refuse_updates`).
     """
 
     tag = "retry"
@@ -219,6 +234,7 @@ class RetryRun(Command):
     generation: int
     new_keys: bool = False
     thorough: bool = False
+    keeps_refusals: bool = False
 
 
 @command
@@ -262,13 +278,17 @@ class Forget(Command):
 # ------------------------------------------------------------------ external input to a run
 @command
 class Signal(Command):
-    """Add a packed payload to a run's mailbox. Deduplicated by ``signal_id``."""
+    """Add a packed payload to a run's mailbox. Deduplicated by ``signal_id``.
+
+    With ``ordered``, its position in the log is stored, which orders it among the messages of other mailboxes.
+    """
 
     tag = "signal"
     run_id: RunId
     name: str
     signal_id: str
     payload: bytes
+    ordered: bool = False
 
 
 @command
@@ -287,13 +307,18 @@ class SetAside(Command):
 
 @command
 class Update(Command):
-    """Add an update to a run's mailbox. A duplicate with the same ``update_id`` gets the same response."""
+    """Add an update to a run's mailbox. A duplicate with the same ``update_id`` gets the same response.
+
+    ``sent`` is a digest of the payload as its caller sent it, before validation filled in any defaults. If it is
+    set, the update is ordered like a signal, and its id is refused for another payload.
+    """
 
     tag = "update"
     run_id: RunId
     name: str
     update_id: str
     payload: bytes
+    sent: bytes = b""
 
 
 @command
@@ -388,6 +413,7 @@ class PauseSchedule(Command):
     schedule: str
     reason: str
     request: str = ""
+    compared: bool = False
 
 
 @command
@@ -398,6 +424,7 @@ class ResumeSchedule(Command):
     schedule: str
     next_at: Millis
     request: str = ""
+    compared: bool = False
 
 
 @command
@@ -495,6 +522,7 @@ class PutQueue(Command):
     per_key: int
     declared: bool = False
     request: str = ""
+    compared: bool = False
 
 
 @command

@@ -2,28 +2,58 @@
 
 Setting a state, such as paused or resumed, is idempotent only until the next change: a late duplicate would
 restore the old state. So each request carries an id chosen by the caller, and its result is stored with the
-object that it changed. A duplicate gets the stored result and changes nothing.
+object that it changed. A duplicate gets the stored result and changes nothing. A different request with a
+used id is refused, since a success would claim an effect that it does not have.
 """
 
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import bare, pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines.context import Refused
+from raftoral.machines.runs import START_DIGEST_LENGTH
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
+    from raftoral.values import Value
 
 REQUESTS_KEPT: Final = 64
 """How many results are kept per run or schedule. A duplicate of an older request counts as new."""
 
 REQUEST_LENGTH_MAX: Final = 200
+
+_RESULTS: Final = {
+    "cancel": ("asked", "cancelling"),
+    "terminate": ("terminated",),
+    "skip": ("skipped",),
+    "pause": ("paused",),
+    "resume": ("running", "paused", "parked"),
+    "pauseschedule": ("paused",),
+    "resumeschedule": ("resumed",),
+}
+"""The possible results of each command. They tell operations apart where no digest was stored, before format 4."""
+
+
+class Request(Protocol):
+    """A command that is deduplicated by `once`."""
+
+    tag: ClassVar[str]
+
+    @property
+    def request(self) -> str:
+        """The caller's id; empty if there is none."""
+        ...
+
+    @property
+    def compared(self) -> bool:
+        """Whether to store a digest of the request."""
+        ...
 
 
 def check_request(request: str) -> str:
@@ -33,24 +63,71 @@ def check_request(request: str) -> str:
     return request
 
 
-def once(context: CommandContext, key: bytes, request: str, change: Callable[[], Result]) -> Result:
-    """Call ``change`` and return its result, or return the stored result if ``request`` was seen before.
+def once(
+    context: CommandContext,
+    key: bytes,
+    command: Request,
+    arguments: Sequence[Value],
+    change: Callable[[], Result],
+) -> Result:
+    """Call ``change`` and return its result, or return the stored result if the command's id was seen before.
+
+    ``arguments`` are those that the caller chose. If the id was used for another operation or other arguments,
+    the command is refused.
 
     Results are stored under ``key``. Refusals are stored too, so that the duplicate of a refused request cannot
     succeed later. Without an id, as in old logs, ``change`` is called every time.
     """
+    request = command.request
     if not check_request(request):
         return change()
     digest = blake2b(request.encode(), digest_size=16).digest()
     stored = context.txn.get(key)
     results = [] if stored is None else unpack_record(stored)
-    for seen_digest, seen_result in results:
+    content = blake2b(pack_record([command.tag, *arguments]), digest_size=8).digest()
+    for seen_digest, seen_result, *seen_content in results:
         if seen_digest == digest:
             earlier: Result = seen_result
-            return earlier
+            if seen_content == [content] or (not seen_content and _may_result(command, earlier)):
+                return earlier
+            raise Refused("run_conflict", reused_id(request))
     try:
         result = change()
     except Refused as refused:  # Raised before anything is changed.
         result = ["refused", refused.kind, str(refused)]
-    context.txn.put(key, pack_record([*results, [digest, result]][-REQUESTS_KEPT:]))
+    record = [digest, result, content] if command.compared else [digest, result]
+    context.txn.put(key, pack_record([*results, record][-REQUESTS_KEPT:]))
     return result
+
+
+def _may_result(command: Request, result: Result) -> bool:
+    """Return whether a stored result can be that of this kind of command."""
+    return result[0] != "ok" or command.tag not in _RESULTS or result[1] in _RESULTS[command.tag]
+
+
+def reused_id(request: str) -> str:
+    """Return the message that refuses a request whose id belongs to a different one."""
+    return (
+        f"the request id {request} was already used for another operation or other arguments; "
+        "use a new id for a new request"
+    )
+
+
+# ------------------------------------------------------------------ starts
+def start_digest(options: Sequence[Value], given: bytes) -> str:
+    """Return `StartRun.sent`: a digest of the caller's options, followed by one of the packed input as it was sent."""
+    size = START_DIGEST_LENGTH // 4
+    parts = pack_record(options), bare(given)
+    return "".join([blake2b(each, digest_size=size).hexdigest() for each in parts])
+
+
+def is_same_start(stored: str, sent: str, *, same_input: bool) -> bool:
+    """Return whether two `start_digest` results describe one request. ``same_input`` compares the stored inputs.
+
+    Either form of the input may match: validation can fill in a random default, and two clients can spell one
+    value differently.
+    """
+    if not (stored and sent):
+        return same_input
+    half = START_DIGEST_LENGTH // 2
+    return stored[:half] == sent[:half] and (same_input or stored == sent)

@@ -145,7 +145,13 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
             f"run {run.id} is {run.status}; only a run that failed, was cancelled or terminated "
             "can be retried",
         )
-    run = _retry_ended(context, run, renewed=command.new_keys, thorough=command.thorough)
+    run = _retry_ended(
+        context,
+        run,
+        renewed=command.new_keys,
+        thorough=command.thorough,
+        keeps_refusals=command.keeps_refusals,
+    )
     return ["ok", "retried", run.generation]
 
 
@@ -186,7 +192,14 @@ def _revive(context: CommandContext, child: Run) -> None:
     _retry_ended(context, child, renewed=False, thorough=True)
 
 
-def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: bool) -> Run:
+def _retry_ended(
+    context: CommandContext,
+    run: Run,
+    *,
+    renewed: bool,
+    thorough: bool,
+    keeps_refusals: bool = False,
+) -> Run:
     """Start the next generation of an ended run, with its history cut before the cause of its end.
 
     Repeated attempts keep their idempotency keys, unless ``renewed`` is set.
@@ -195,9 +208,10 @@ def _retry_ended(context: CommandContext, run: Run, *, renewed: bool, thorough: 
     old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
     times = runs.times(context.txn, run.id)
     cut = truncation.for_retry(old_events, thorough=thorough)
+    mail.refuse_updates(context.txn, run.id, of_any_format=keeps_refusals)
     for event in map(old_events.__getitem__, cut.dropped):
         if isinstance(event, history.MailReceived):
-            mail.restore(context.txn, run.id, event)
+            mail.restore(context.txn, run.id, event, of_any_format=keeps_refusals)
     events = [old_events[position] for position in cut.kept]
     undoes_end = runs.rules_of(context.txn, run).retries_undo_end
     was_interrupted = undoes_end and run.status == TERMINATED

@@ -276,9 +276,8 @@ def clear(txn: Transaction, prefix: bytes) -> None:
         txn.delete(key)
 
 
-def clear_sections(txn: Transaction, run_id: str, sections: Sequence[bytes]) -> None:
-    """Delete several sections of a run in one scan. They must sort after its history."""
+def section_keys(txn: Transaction, run_id: str, sections: Sequence[bytes]) -> list[bytes]:
+    """Return the keys of several sections of a run in one scan. They must sort after its history."""
     prefix = run_prefix(run_id)
     prefixes = tuple(prefix + section for section in sections)
-    for key in [key for key, _ in txn.scan(prefix, min(prefixes)) if key.startswith(prefixes)]:
-        txn.delete(key)
+    return [key for key, _ in txn.scan(prefix, min(prefixes)) if key.startswith(prefixes)]

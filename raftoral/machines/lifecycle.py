@@ -250,7 +250,10 @@ def _apply_once(
     """Look up the run and apply ``change`` to it, at most once per request id."""
     run = get_run(context, command.run_id)
     key = keyspace.requests_key(run.id)
-    return deduplication.once(context, key, command.request, lambda: change(context, run, command))
+    arguments = [getattr(command, name, "") for name in ("step", "reason")]
+    return deduplication.once(
+        context, key, command, arguments, lambda: change(context, run, command)
+    )
 
 
 def child_ended(context: CommandContext, command: commands.ChildEnded) -> Result:

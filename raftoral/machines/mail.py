@@ -2,25 +2,35 @@
 
 There is one mailbox per name, in arrival order. Invariants:
 
-- Messages are deduplicated by id until the run is purged.
+- Messages are deduplicated by id until the run is purged. An id is refused for another name, and an update's id
+  also for another payload.
 - Only the oldest message of a mailbox can be received, and only once.
-- An update's response is kept.
+- An update's response is kept, and a refused update stays refused after a retry.
+- An acknowledged message that the run never received stays in its mailbox, where `unread` finds it.
+
+Only commands of format 4 write the fields of `_Seen` after ``response``.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import islice
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import bare, pack, pack_record, unpack, unpack_record
+from raftoral.codec import bare, pack, pack_record, trimmed, unpack, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace, runs
 from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
 from raftoral.machines.events import Answered, Signalled, Warned
+from raftoral.replay import history
 from raftoral.replay.effects import check_key
-from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived
+from raftoral.replay.history import EVENT_BYTES_MAX, SignalReceived, TimerFired
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
     from raftoral.ids import Millis, RunId
     from raftoral.kv import Reader, Transaction
     from raftoral.machines import commands
@@ -34,6 +44,27 @@ MAILBOX_MAX: Final = 1_000
 REASON_LENGTH_MAX: Final = 500
 ID_LENGTH_MAX: Final = 200
 
+AFTER_TIMER: Final = "after_timer"
+"""Ends the result of a signal that arrived directly after a timer fired, and so may be too late (`is_late`)."""
+
+
+class _Seen(NamedTuple):
+    """The stored record of a message id. ``number`` is the message's position in the mailbox ``name``."""
+
+    name: str
+    number: int
+    ok: bool | None = None
+    """Whether the handler accepted the update; None until it has responded."""
+    response: bytes | None = None
+    log_index: int = 0
+    """The log entry that delivered the message; 0 before format 4."""
+    digests: Sequence[bytes] = ()
+    """Digests of an update's payload, as it was sent and as it is stored."""
+    after_timer: Sequence[int] = ()
+    """The run's generation and length when a signal arrived, if its last event was `TimerFired`."""
+    outlived: bool = False
+    """Whether the run ended without responding to the update, and was then retried."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Kind:
@@ -46,6 +77,23 @@ class _Kind:
     def seen_key(self, run_id: RunId, mail_id: str) -> bytes:
         """Return the key that records a message id as seen."""
         return keyspace.run_prefix(run_id) + self.seen + b"/" + mail_id.encode()
+
+    def find(self, reader: Reader, run_id: RunId, mail_id: str) -> _Seen | None:
+        """Return the record of a message id, or None if it is new."""
+        data = reader.get(self.seen_key(run_id, mail_id))
+        return None if data is None else _Seen(*unpack_record(data))
+
+    def put(self, txn: Transaction, run_id: RunId, mail_id: str, seen: _Seen) -> None:
+        """Store the record of a message id."""
+        txn.put(self.seen_key(run_id, mail_id), pack_record(trimmed(seen)))
+
+    def pending(self, reader: Reader, run_id: RunId) -> Iterator[tuple[str, _Seen]]:
+        """Yield the id and record of each message in the run's mailboxes of this kind."""
+        for _, data in reader.scan(keyspace.run_prefix(run_id) + self.box + b"/"):
+            mail_id = unpack_record(data)[0]
+            seen = self.find(reader, run_id, mail_id)
+            assert seen is not None, "a message is stored with the record of its id"
+            yield mail_id, seen
 
     def mail_key(self, run_id: RunId, name: str, number: int) -> bytes:
         """Return the key of a pending message."""
@@ -64,18 +112,40 @@ UPDATE: Final = _Kind("update", b"u", b"j")
 def signal(context: CommandContext, command: commands.Signal) -> Result:
     """Add a signal to its mailbox, unless it is a duplicate."""
     run = get_run(context, command.run_id)
-    if context.txn.get(SIGNAL.seen_key(run.id, command.signal_id)) is not None:
-        return ["ok", "seen"]
-    _deliver(context, run, SIGNAL, command.name, command.signal_id, command.payload)
-    return ["ok", "delivered"]
+    seen = SIGNAL.find(context.txn, run.id, command.signal_id)
+    if seen is not None:
+        _check_name(run, SIGNAL, command.signal_id, seen, command.name)
+        if is_late(context.txn, run, command.signal_id):
+            raise Refused("run_ended", too_late(run.id, command.name))
+        return ["ok", "seen", AFTER_TIMER] if seen.after_timer and run.live else ["ok", "seen"]
+    seen = _Seen(command.name, 0)
+    if command.ordered:
+        seen = seen._replace(log_index=context.index)
+        if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
+            seen = seen._replace(after_timer=(run.generation, run.length))
+    _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
+    return ["ok", "delivered", AFTER_TIMER] if seen.after_timer else ["ok", "delivered"]
 
 
 def update(context: CommandContext, command: commands.Update) -> Result:
     """Add an update to its mailbox. For a duplicate, return the stored response if there is one."""
     run = get_run(context, command.run_id)
-    if context.txn.get(UPDATE.seen_key(run.id, command.update_id)) is None:
-        _deliver(context, run, UPDATE, command.name, command.update_id, command.payload)
+    seen = UPDATE.find(context.txn, run.id, command.update_id)
+    if seen is None:
+        seen = _Seen(command.name, 0)
+        if command.sent:
+            seen = seen._replace(log_index=context.index, digests=_digests(command))
+        _deliver(context, run, UPDATE, seen, command.update_id, command.payload)
         return ["ok", "delivered"]
+    _check_name(run, UPDATE, command.update_id, seen, command.name)
+    if seen.digests and set(seen.digests).isdisjoint(_digests(command)):
+        raise Refused(
+            "run_conflict",
+            f"run {run.id} already has an update {seen.name} with the id {command.update_id} and another "
+            "payload; use a new id for a new update",
+        )
+    if seen.outlived:
+        raise Refused("run_ended", outlived_message(run.id, command.update_id))
     response = _stored_response(context.txn, run, command.update_id)
     if response is not None:
         return ["ok", "answered", *response]
@@ -84,9 +154,33 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     return ["ok", "seen"]
 
 
+def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _Seen, name: str) -> None:
+    if seen.name != name:
+        raise Refused(
+            "run_conflict",
+            f"run {run.id} already has the {kind.noun} {seen.name} with the id {mail_id}; "
+            f"use another id for {name:.200}",
+        )
+
+
+def _digests(command: commands.Update) -> list[bytes]:
+    """Return two digests of an update's payload. A duplicate has at least one of them.
+
+    Validation may fill in a random default, and two clients may spell one value differently.
+    """
+    unpack_canonical(command.payload, f"the payload of a {UPDATE.noun}")
+    return [command.sent, payload_digest(command.payload)]
+
+
+def payload_digest(data: bytes) -> bytes:
+    """Return a digest of a packed value that ignores type tags and the random part of a ciphertext."""
+    return blake2b(bare(data), digest_size=16).digest()
+
+
 def _deliver(
-    context: CommandContext, run: Run, kind: _Kind, name: str, mail_id: str, payload: bytes
+    context: CommandContext, run: Run, kind: _Kind, seen: _Seen, mail_id: str, payload: bytes
 ) -> None:
+    name = seen.name
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended; it accepts no more {kind.noun}s")
     check_key(name)
@@ -102,7 +196,7 @@ def _deliver(
             "which is the limit; try again when the run has received some",
         )
     context.txn.put(count_key, keyspace.u64(number + 1))
-    context.txn.put(kind.seen_key(run.id, mail_id), pack_record([name, number]))
+    kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
     context.events.append(Signalled(run.id, name))
 
@@ -122,10 +216,9 @@ def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> 
 
 def respond_to_update(context: CommandContext, run: Run, event: UpdateAnswered) -> None:
     """Remove a handled update, which must be the oldest in its mailbox, and store its response."""
-    name, number = _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
+    seen = _remove_oldest(context.txn, run.id, UPDATE, event.update_id, event.value)
     data = pack(event.answer, floats=True, bytes_max=EVENT_BYTES_MAX)
-    key = UPDATE.seen_key(run.id, event.update_id)
-    context.txn.put(key, pack_record([name, number, event.ok, data]))
+    UPDATE.put(context.txn, run.id, event.update_id, seen._replace(ok=event.ok, response=data))
     context.events.append(Answered(run.id, event.update_id))
 
 
@@ -150,39 +243,137 @@ def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
 
 def _remove_oldest(
     txn: Transaction, run_id: RunId, kind: _Kind, mail_id: str, value: Value
-) -> tuple[str, int]:
-    seen = txn.get(kind.seen_key(run_id, mail_id))
-    name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
-    oldest = runs.oldest_mail(txn, run_id, name, kind.box)
+) -> _Seen:
+    seen = kind.find(txn, run_id, mail_id)
+    oldest = None if seen is None else runs.oldest_mail(txn, run_id, seen.name, kind.box)
     # Compare bytes, because `True == 1` in Python.
     if seen is None or oldest is None or _packed(*oldest) != _packed(mail_id, value):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
-    txn.delete(kind.mail_key(run_id, name, number))
-    return name, number
+    txn.delete(kind.mail_key(run_id, seen.name, seen.number))
+    return seen
 
 
 def _packed(mail_id: str, payload: Value) -> bytes:
     return bare(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
 
 
-def restore(txn: Transaction, run_id: RunId, event: SignalReceived | UpdateAnswered) -> None:
-    """Return a message to its mailbox, because a retry drops the event that received it."""
+def mailbox_name(kind: _Kind, name: str) -> str:
+    """Return the name of a mailbox in `commands.Settle.empty`."""
+    return f"{kind.box.decode()}/{name}"
+
+
+def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
+    """Return whether the mailbox with this `mailbox_name` has no message."""
+    box, _, name = mailbox.partition("/")
+    return next(reader.scan(runs.mailbox_prefix(run_id, name, box.encode())), None) is None
+
+
+def arrival(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
+    """Return the log index of a mailbox's oldest message, or None if it is empty. Before format 4 it is 0."""
+    box, _, name = mailbox.partition("/")
+    kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
+    for _, data in reader.scan(runs.mailbox_prefix(run_id, name, kind.box)):
+        seen = kind.find(reader, run_id, unpack_record(data)[0])
+        return 0 if seen is None else seen.log_index
+    return None
+
+
+# ------------------------------------------------------------------ retrying
+def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> None:
+    """Remove the updates that an ended run never responded to, because their senders were told `RunEnded`."""
+    for update_id, seen in [*UPDATE.pending(txn, run_id)]:
+        if seen.ok is None and (seen.log_index or of_any_format):
+            txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
+            UPDATE.put(txn, run_id, update_id, seen._replace(outlived=True))
+
+
+def restore(
+    txn: Transaction,
+    run_id: RunId,
+    event: SignalReceived | UpdateAnswered,
+    *,
+    of_any_format: bool = False,
+) -> None:
+    """Return a message to its mailbox, because a retry drops the event that received it.
+
+    From format 4 on, an update keeps its response, and one that its handler rejected is not returned.
+    """
     kind, mail_id = UPDATE, event[1]
     if isinstance(event, SignalReceived):
         kind = SIGNAL
-    seen = txn.get(kind.seen_key(run_id, mail_id))
+    seen = kind.find(txn, run_id, mail_id)
     if seen is None:
         raise UsageError(
             f"{kind.noun} {mail_id} came with the history that this run was forked from, so it cannot "
             "be taken again; fork anew, before it was taken"
         )
-    name, number = unpack_record(seen)[:2]
-    txn.put(kind.seen_key(run_id, mail_id), pack_record([name, number]))
+    if not (seen.log_index or of_any_format):
+        kind.put(txn, run_id, mail_id, _Seen(seen.name, seen.number))
+    elif seen.ok is False:
+        return
     payload = pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX)
-    txn.put(kind.mail_key(run_id, name, number), pack_record([mail_id, payload]))
+    txn.put(kind.mail_key(run_id, seen.name, seen.number), pack_record([mail_id, payload]))
 
 
 # ------------------------------------------------------------------ reading
+def has_leftovers(reader: Reader, run_id: RunId) -> bool:
+    """Return whether a run has unread or set-aside messages. For an ended run, this is one short scan."""
+    prefix = keyspace.run_prefix(run_id)
+    sections = (prefix + SIGNAL.box + b"/", prefix + UPDATE.box + b"/", _aside_prefix(run_id))
+    for key, _ in reader.scan(prefix, min(sections)):  # noqa: SIM110 - `any` costs a call per key
+        if key.startswith(sections):
+            return True
+    return False
+
+
+def unread(reader: Reader, run: Run, limit: int | None = None) -> list[str]:
+    """Describe the messages in a run's mailboxes, oldest first. With a ``limit``, return only some of them.
+
+    An update that an ended run never responded to is left out: it was refused.
+    """
+    messages = (
+        (seen.log_index, f"{kind.noun} {seen.name} ({mail_id})")
+        for kind in (SIGNAL, UPDATE)
+        for mail_id, seen in kind.pending(reader, run.id)
+        if kind is SIGNAL or run.live or seen.ok
+    )
+    return [text for _, text in sorted(islice(messages, limit), key=itemgetter(0))]
+
+
+def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
+    """Return whether a signal arrived between a timer that let the code return and the commit of that result.
+
+    No code could have received such a signal, so its sender is told `RunEnded`.
+    """
+    seen = SIGNAL.find(reader, run.id, signal_id) if run.status == runs.COMPLETED else None
+    if seen is None or not seen.after_timer or seen.after_timer[0] != run.generation:
+        return False
+    later = range(seen.after_timer[1], run.length)
+    events = (history.decode(runs.event(reader, run, position)) for position in later)
+    return all(
+        isinstance(event, history.Yielded | history.Paused | history.Resumed) for event in events
+    )
+
+
+def too_late(run_id: RunId, name: str) -> str:
+    """Return the message for the sender of a signal that `is_late`."""
+    return f"run {run_id} has ended; the signal {name} arrived after its code had returned, and was not received"
+
+
+def is_outlived(reader: Reader, run_id: RunId, update_id: str) -> bool:
+    """Return whether an update was refused by the end of a run that has been retried since."""
+    seen = UPDATE.find(reader, run_id, update_id)
+    return seen is not None and seen.outlived
+
+
+def outlived_message(run_id: RunId, update_id: str) -> str:
+    """Return the message for the sender of an update that `is_outlived`."""
+    return (
+        f"run {run_id} ended without responding to update {update_id}, and a retry does not receive it; "
+        "send it again with a new id"
+    )
+
+
 class Aside(NamedTuple):
     """A signal that was set aside because it was not what the code expected."""
 
@@ -218,9 +409,7 @@ def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Valu
 
 
 def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
-    seen = reader.get(UPDATE.seen_key(run.id, update_id))
-    match [] if seen is None or run.behind == update_id else unpack_record(seen):
-        case [_, _, bool(ok), bytes(data)]:
-            return ok, data
-        case _:
-            return None
+    seen = UPDATE.find(reader, run.id, update_id)
+    if seen is None or seen.response is None or run.behind == update_id:
+        return None
+    return bool(seen.ok), seen.response

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import Millis, RunId
-from raftoral.machines import keyspace
+from raftoral.machines import keyspace, runs
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -52,7 +52,7 @@ def add_tombstone(txn: Transaction, run: Run) -> None:
     """Store a tombstone for a run that is being purged, if its id stays reserved for longer than its history."""
     if "/" in run.id or run.id_retention <= run.retention:
         return
-    work, request = work_digest(run.name, run.input_hash), digest(run.request)
+    work, request = work_digest(run.name, run.input_hash), digest(runs.split_start(run.request)[0])
     free_at = Millis(run.ended_age + run.id_retention)
     tombstone = Removed(work, request, run.status, run.generation, free_at)
     txn.put(keyspace.REMOVED_IDS + _id_digest(run.id), pack_record(tombstone))

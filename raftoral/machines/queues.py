@@ -103,7 +103,7 @@ def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
         _grant(context, [name])
         return ["ok", "set"]
 
-    return once(context, _prefix(b"g", name), command.request, change)
+    return once(context, _prefix(b"g", name), command, limits, change)
 
 
 def apply_turn(context: CommandContext, command: commands.AskPermits) -> Result:

@@ -34,6 +34,7 @@ __all__ = [
 
 RUN_ID_LENGTH_MAX: Final = 200
 CHILD_ID_LENGTH_MAX: Final = 1_000
+START_DIGEST_LENGTH: Final = 32
 
 NEVER: Final = Millis(0)
 RUNNING, PAUSED, PARKED = "running", "paused", "parked"
@@ -82,6 +83,17 @@ def check_known_id(run_id: str) -> RunId:
     return check_child_id(run_id) if "/" in run_id else check_run_id(run_id)
 
 
+def stored_start(request: str, sent: str) -> str:
+    """Return `Run.request` for a start. The digest shares the field, so that the usual record stays short."""
+    return f"{request}\0{sent}" if request and len(sent) == START_DIGEST_LENGTH else request
+
+
+def split_start(stored: str) -> tuple[str, str]:
+    """Return the id and the digest (`StartRun.sent`) in `Run.request`. The digest is empty before format 4."""
+    request, separator, sent = stored.rpartition("\0")
+    return (request, sent) if separator and len(sent) == START_DIGEST_LENGTH else (stored, "")
+
+
 class Run(NamedTuple):
     """A group's record of one run, without its events.
 
@@ -93,7 +105,7 @@ class Run(NamedTuple):
     - ``untold``: the outbox message that reports the run's end to its parent, until it is acknowledged.
     - ``origin``: the group and number of the message that started the run, while a duplicate may still arrive.
     - ``source``: the run and position that it was forked from.
-    - ``request``: the id of the user's request that started it.
+    - ``request``: the id of the user's request that started it, and its digest; see `split_start`.
     - ``ended_age``: the group's age when the run ended. ``retention`` and ``id_retention`` count from there
       (`raftoral.machines.retention`).
     """

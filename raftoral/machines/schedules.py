@@ -184,7 +184,9 @@ def pause(context: CommandContext, command: commands.PauseSchedule) -> Result:
             _store(context, replace(new, paused=reason, waiting=NEVER, missed=[]), existing)
         return ["ok", "paused"]
 
-    return once(context, keyspace.schedule_requests_key(existing.id), command.request, change)
+    return once(
+        context, keyspace.schedule_requests_key(existing.id), command, [command.reason], change
+    )
 
 
 def resume(context: CommandContext, command: commands.ResumeSchedule) -> Result:
@@ -197,7 +199,7 @@ def resume(context: CommandContext, command: commands.ResumeSchedule) -> Result:
             _store(context, replace(existing, paused=None, next_at=next_at), existing)
         return ["ok", "resumed"]
 
-    return once(context, keyspace.schedule_requests_key(existing.id), command.request, change)
+    return once(context, keyspace.schedule_requests_key(existing.id), command, [], change)
 
 
 def drop(context: CommandContext, command: commands.DropSchedule) -> Result:

@@ -12,7 +12,7 @@ from raftoral.errors import CorruptionError, UsageError
 from raftoral.machines import callbacks, children, event_state, generations, mail, runs
 from raftoral.machines.appends import append_events, end_if_too_long, end_run, is_short, mark_ended
 from raftoral.machines.events import Settled
-from raftoral.replay import history
+from raftoral.replay import history, rules
 from raftoral.replay.history import ActivityEnded, RunEnded
 
 if TYPE_CHECKING:
@@ -32,6 +32,9 @@ def settle(context: CommandContext, command: commands.Settle) -> Result:
     if (command.epoch, command.base, command.chain) != (run.epoch, run.length, run.chain):
         why = "another owner" if command.epoch != run.epoch else "the history went on"
         return ["refused", "stale", why, run.epoch, run.length]
+    for mailbox in command.empty:
+        if not mail.is_empty(context.txn, run.id, mailbox):
+            return ["refused", "stale", "a message arrived first", run.epoch, run.length]
     events = _decode_events(command)
     if (
         len(events) == 1
@@ -55,7 +58,10 @@ def settle(context: CommandContext, command: commands.Settle) -> Result:
         if handler is not None:
             updated = handler(context, updated, event)
     if isinstance(last, RunEnded):
-        updated = mark_ended(context, updated, last)
+        keeps_mail = (
+            rules.is_known(command.rules) and rules.rules_of(command.rules).accounts_for_mail
+        )
+        updated = mark_ended(context, updated, last, keeps_mail=keeps_mail)
     updated = append_events(context, run, updated, command.events)
     if isinstance(last, history.ContinuedAsNew):
         updated = generations.continue_as_new(context, updated, last, command.rules)

@@ -14,6 +14,7 @@ from raftoral.errors import UsageError
 from raftoral.ids import Epoch, Position
 from raftoral.machines import (
     children,
+    deduplication,
     keyspace,
     outbox,
     owners,
@@ -26,7 +27,6 @@ from raftoral.machines import (
 from raftoral.machines.children import parent_of
 from raftoral.machines.commands import POLICIES, REJECT, RESTART, RESUME, RESUME_ANEW, RETRY_FAILED
 from raftoral.machines.context import Refused, check_slot, unpack_value
-from raftoral.machines.deduplication import check_request
 from raftoral.machines.events import RunCreated
 from raftoral.machines.lifecycle import status_of
 from raftoral.machines.owners import NOBODY_YET
@@ -59,7 +59,7 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
     ):
         raise UsageError(f"a policy is one of {', '.join(POLICIES)}, not {command.policy!r:.40}")
     search.check_names(command.search)
-    check_request(command.request)
+    deduplication.check_request(command.request)
     existing = runs.find(context.txn, command.run_id)
     if existing is not None and not _should_replace(existing, command):
         return join(context, existing, command, parent)
@@ -182,7 +182,7 @@ def _new_run(
         parent=command.parent,
         search=tuple(command.search),
         origin=() if old is None else old.origin,
-        request=command.request,
+        request=runs.stored_start(command.request, command.sent),
         retention=command.retention if old is None else max(command.retention, old.retention),
         id_retention=command.id_retention,
         kept_until=runs.NEVER if old is None else old.kept_until,
@@ -194,7 +194,15 @@ def _new_run(
 
 def _should_replace(existing: Run, command: commands.StartRun) -> bool:
     """Return True to replace an existing run and False to join it; raise `Refused` on a conflict."""
-    if command.request and command.request == existing.request:
+    request, sent = runs.split_start(existing.request)
+    if command.request and command.request == request:
+        same_input = has_same_input(existing, command)
+        if existing.name != command.name or not deduplication.is_same_start(
+            sent, command.sent, same_input=same_input
+        ):
+            raise Refused(
+                "run_conflict", f"run {existing.id} exists: {deduplication.reused_id(request)}"
+            )
         return False
     if command.policy == REJECT:
         raise Refused(

@@ -12,19 +12,20 @@ Invariants:
 - Only the owner acts.
 - If the outcome of a proposal is unknown, the proposal is discarded and rebuilt from the replay's state.
 - Between two commits, at most one message is taken from the mailboxes, and it precedes all other answers.
+- Of the messages that the run is waiting for, the oldest in the log is taken first.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
 
 from raftoral.convert import result_as
 from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError
 from raftoral.ids import Millis, NodeId, Position
-from raftoral.machines import callbacks, owners, queued_runs, restored_runs, runs
+from raftoral.machines import callbacks, mail, owners, queued_runs, restored_runs, runs
 from raftoral.machines.commands import SetAside, Settle
 from raftoral.machines.retry import reuse
 from raftoral.owner import decisions
@@ -38,6 +39,7 @@ from raftoral.replay.history import (
     AttemptFailed,
     HeartbeatNoted,
     Remembered,
+    TimerFired,
     chained,
     decode,
     encode,
@@ -344,14 +346,17 @@ class RunOwner:
         "_attempts",
         "_caught_up",
         "_claimed",
+        "_corrupted",
         "_env",
         "_events_max",
+        "_fired",
         "_in_flight",
         "_losses",
         "_marked",
         "_me",
         "_parts",
         "_permits",
+        "_postponed",
         "_proposed_park",
         "_refusal",
         "_takers",
@@ -411,6 +416,12 @@ class RunOwner:
         """The paths that can take a message from a mailbox once no answer is in flight."""
         self._taking = ""
         """The path whose uncommitted answer took a message from a mailbox."""
+        self._postponed: Sequence[str] = ()
+        """The paths whose messages must wait until an older, invalid signal has been set aside."""
+        self._fired: dict[str, None] = {}
+        """The paths whose latest answer is `TimerFired`, under rules that let an older message win against it."""
+        self._corrupted = ""
+        """Why the replay is unusable once the refusal of the current update is committed."""
         self._attempts: dict[str, ComputeWait] = {}
         self._permits: dict[str, bool] = {}
         """The steps that have requested a permit from a queue, and whether each holds one."""
@@ -483,6 +494,8 @@ class RunOwner:
             case TimeReached(path):
                 self._marked[path] = None
             case MailArrived(name):
+                self._mark(self._postponed)
+                self._postponed = ()
                 self._mark(
                     wait.path
                     for wait in (() if self.replay is None else self.replay.waits.values())
@@ -563,6 +576,7 @@ class RunOwner:
                     self._answer_committed(path)
                 if path == self._taking:
                     self._taking = ""
+                    self.stuck, self._corrupted = self.stuck or self._corrupted, ""
             elif not ours:
                 # Events that this owner did not propose have displaced those in flight.
                 for key in [key for key, event in self._answers.items() if event == data]:
@@ -572,6 +586,8 @@ class RunOwner:
     def _answer_committed(self, path: str) -> None:
         """Remove an answer that has been committed."""
         del self._answers[path]
+        if self._fired:
+            self._fired.pop(path, None)
         if PART_SEPARATOR in path:
             self._parts[path] = None
 
@@ -634,6 +650,7 @@ class RunOwner:
     def _discard_answer(self, path: str) -> None:
         """Discard an answer that is not in flight, and mark its wait for processing."""
         del self._unsent[path], self._answers[path]
+        self._fired.pop(path, None)
         self._marked[path] = None
         if path == self._taking:
             self._taking = ""
@@ -643,6 +660,7 @@ class RunOwner:
         self._answers.clear()
         self._parts.clear()
         self._takers.clear()
+        self._fired.clear()
         self._claimed.clear()
         self._unrunnable.clear()
         self._attempts.clear()
@@ -714,8 +732,10 @@ class RunOwner:
             for wait in self._open_waits(replay, actions.drop):
                 if replay.yielded + len(self._unsent) >= self._events_max:
                     self._marked[wait.path] = None  # Defer it: the answer may be different by then.
-                else:
+                elif type(wait) is not UpdateWait:
                     self._apply_decision(wait, self._decide(wait), actions)
+                elif self._arrival(wait) is not None:
+                    self._takers[wait.path] = None  # Its handler runs only once, in `_take`.
             if self._takers and not self._taking and not self._in_flight.has_answer:
                 self._take(replay, actions)
         except RaftoralError as error:
@@ -905,7 +925,7 @@ class RunOwner:
                 actions.begin.append(wait)
                 if decision.until is not None:
                     actions.wake.append((path, decision.until))
-            case decisions.Settle(_, takes=True):
+            case decisions.Settle(_, takes=True) | decisions.SetAside():
                 self._takers[path] = None
             case decisions.Settle(event):
                 self._add_answer_event(wait, event)
@@ -925,10 +945,6 @@ class RunOwner:
             case decisions.Later(at):
                 if at is not None:
                     actions.wake.append((path, at))
-            case decisions.SetAside(signal_id, reason):
-                run = self.run
-                reason = WITHHELD if run.encrypted else reason
-                actions.aside.append(SetAside(run.id, run.epoch, signal_id, reason))
             case _:
                 assert_never(decision)
 
@@ -938,24 +954,54 @@ class RunOwner:
         return attempt is not None or permit is not None
 
     def _take(self, replay: Replay, actions: _Actions) -> None:
-        """Answer one wait with the oldest message in its mailbox, ahead of all other answers."""
-        for path in list(self._takers):
-            del self._takers[path]
-            wait = replay.waits.get(path)
-            if wait is None:
-                continue
+        """Answer one wait with the oldest message that any of them can take, ahead of all other answers."""
+        for wait in self._by_arrival(replay):
+            path = wait.path
+            self._takers.pop(path, None)
             decision = self._decide(wait)
+            if isinstance(decision, decisions.SetAside):
+                run = self.run
+                reason = WITHHELD if run.encrypted else decision.reason
+                actions.aside.append(SetAside(run.id, run.epoch, decision.signal_id, reason))
+                # The next signal in that mailbox may be older than the messages of the other waits.
+                self._postponed, self._takers = [*self._postponed, *self._takers], {}
+                return
             if isinstance(decision, decisions.Settle) and decision.takes:
                 others, self._unsent = self._unsent, {}
                 self._add_answer_event(wait, decision.event)
                 self._unsent.update(others)
                 self._taking = path
+                self._corrupted = self._corrupted or decision.corrupts
                 return
             self._apply_decision(wait, decision, actions)
+
+    def _by_arrival(self, replay: Replay) -> list[SignalWait | UpdateWait]:
+        """Return the waits that may take a message, ordered by the arrival of those messages."""
+        self._takers = {path: None for path in self._takers if path in replay.waits}
+        waits = [
+            wait
+            for path in self._takers | self._marked
+            if isinstance(wait := replay.waits.get(path), SignalWait | UpdateWait)
+            and (
+                path in self._takers
+                or (path not in self._answers and self._arrival(wait) is not None)
+            )
+        ]
+        if len(waits) > 1:
+            mailboxes = {_mailbox_of(wait): wait for wait in waits}
+            arrivals = {name: self._arrival(wait) or 0 for name, wait in mailboxes.items()}
+            waits.sort(key=lambda wait: arrivals[_mailbox_of(wait)])
+        return waits
+
+    def _arrival(self, wait: SignalWait | UpdateWait) -> int | None:
+        """Return the log index of the oldest message for a wait, or None if there is none."""
+        return mail.arrival(self._env.reader, self.run.id, _mailbox_of(wait))
 
     def _add_answer_event(self, wait: Wait, event: Event) -> None:
         if isinstance(event, AttemptClaimed):
             self._claimed[wait.path] = None
+        elif type(event) is TimerFired and self.replay and self.replay.rules.accounts_for_mail:
+            self._fired[wait.path] = None
         self._add_answer(wait.path, encode(event, floats=True))
 
     def _add_answer(self, path: str, event: bytes) -> None:
@@ -992,7 +1038,32 @@ class RunOwner:
         caught_up = needs_catch_up and flight.yielded == replay.yielded
         if caught_up:
             self._caught_up = self.run.behind
-        return Settle(self.run.id, self.run.epoch, base, tip, stored, caught_up)
+        settle = Settle(self.run.id, self.run.epoch, base, tip, stored, caught_up)
+        if self._fired:
+            fired = [path for _, path in events if path is not None and path in self._fired]
+            return replace(settle, empty=self._rival_mailboxes(replay, fired))
+        return settle
+
+    def _rival_mailboxes(self, replay: Replay, fired: Sequence[str]) -> list[str]:
+        """Return the mailboxes in which a message that reaches the log first wins against the ``fired`` timers.
+
+        Those are the mailbox of a wait that times out, and the empty ones that the branches beside a timer wait on.
+        """
+        names, groups = set[str](), set[str]()
+        for path in fired:
+            if isinstance(wait := replay.waits.get(path), SignalWait):
+                names.add(_mailbox_of(wait))
+            if group := path.rpartition("/")[0].rpartition("/")[0]:
+                groups.add(f"{group}/")
+        prefixes = tuple(groups)
+        beside = {
+            _mailbox_of(wait)
+            for wait in (replay.waits.values() if prefixes else ())
+            if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes)
+        }
+        reader, run_id = self._env.reader, self.run.id
+        names.update([name for name in beside - names if mail.is_empty(reader, run_id, name)])
+        return sorted(names)
 
     def _needs_catch_up(self) -> bool:
         """Return whether the group still needs a report that the checkpoints are up to date; see `Run.behind`."""
@@ -1190,6 +1261,11 @@ class _Actions(NamedTuple):
     drop: list[str]
     wake: list[tuple[str, Millis]]
     aside: list[SetAside]
+
+
+def _mailbox_of(wait: SignalWait | UpdateWait) -> str:
+    kind = mail.SIGNAL if isinstance(wait, SignalWait) else mail.UPDATE
+    return mail.mailbox_name(kind, wait.effect.name)
 
 
 def _is_passive(wait: Wait) -> bool:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
 from raftoral.ids import Millis
 from raftoral.machines import callbacks
+from raftoral.owner.snapshot import Snapshot
 from raftoral.replay.effects import Now, Random, Uuid
 from raftoral.replay.effects.sagas import DONE
 from raftoral.replay.failures import concluded, failure_of, outcome_unknown, recorded, still_unknown
@@ -59,10 +60,12 @@ class Settle:
     """Propose ``event``. If it ``takes`` from a mailbox, it must directly follow the committed history.
 
     If it followed an uncommitted answer, its branch might already be cancelled, and the message would be lost.
+    ``corrupts`` describes a change by an update's handler that could not be reverted, so that the replay is unusable.
     """
 
     event: Event
     takes: bool = False
+    corrupts: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -398,7 +401,20 @@ def _update(wait: UpdateWait, state: RunState) -> Decision:
     if mail is None:
         return Later()
     update_id, value = mail
-    event = UpdateAnswered(wait.path, update_id, value, *_run_handler(wait, value))
+    handler = wait.effect.handler
+    snapshot = None if handler is None else Snapshot(handler, wait.workflow)
+    try:
+        event = UpdateAnswered(wait.path, update_id, value, *_run_handler(wait, value))
+    finally:
+        change = None if snapshot is None else snapshot.revert()
+    if change is not None:
+        message = (
+            f"the handler of update {wait.effect.name} changed the workflow's state (through `{change.variable}`), "
+            "which a replay would not repeat; let the handler only validate and respond, and make the change "
+            "after `yield from Update(...)` has returned the value"
+        )
+        event = UpdateAnswered(wait.path, update_id, value, False, ["ImpureHandler", message, {}])
+        return Settle(event, takes=True, corrupts="" if change.reverted else message)
     try:
         encode(event, floats=True)
     except RaftoralError as error:

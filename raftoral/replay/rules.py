@@ -47,6 +47,8 @@ class Rules:
     """Whether cancelling a run also ends the branches that were cancelled before and then stopped at a bug."""
     retries_undo_end: bool = True
     """Whether a retry repeats clean-up, revives the children that the end closed, and counts unsettled attempts."""
+    accounts_for_mail: bool = True
+    """Whether a completed run keeps its unread messages, and a timer never wins against an older message."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -54,6 +56,7 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    accounts_for_mail=False,
     retries_undo_end=False,
     finishes_cleanup=False,
     cancels_every_bug=False,

@@ -414,7 +414,12 @@ class Scheduler:
                     self._path(branch, effect.key, effect.name), effect, rules=self.rules
                 )
             case Update():
-                wait = UpdateWait(self._path(branch, effect.key, effect.name), effect, self.rules)
+                wait = UpdateWait(
+                    self._path(branch, effect.key, effect.name),
+                    effect,
+                    self.rules,
+                    self.root.generator,
+                )
             case Now(key) | Random(_, key) | Uuid(key):
                 kind = type(effect).__name__.lower()
                 wait = ValueWait(self._path(branch, key, kind), effect)

@@ -111,6 +111,8 @@ class UpdateWait:
     path: str
     effect: Update[Any]
     rules: Rules = CURRENT
+    workflow: object = field(default=None, compare=False, repr=False)
+    """The run's generator, which tells the run's own variables from older ones (`raftoral.owner.snapshot`)."""
 
 
 @dataclass(slots=True)

@@ -146,6 +146,9 @@ class RunView:
 
     ``retry_refusal`` says why `retry` would be refused for a run that did not complete, and what to do instead.
     Only `show` fills it in.
+
+    ``unread`` lists the messages that the run has not received, as ``signal NAME (ID)`` or ``update NAME (ID)``.
+    `show` lists all of them; other calls list up to twenty, and only for a run that has ended.
     """
 
     id: Public[str]
@@ -175,6 +178,7 @@ class RunView:
     actions: Public[list[ActionView]] = field(default_factory=list)
     unassigned: Public[bool] = False
     retry_refusal: Public[str] = field(default="", compare=False)
+    unread: Secret[list[str]] = field(default_factory=list)
 
     @property
     def blocked(self) -> bool:

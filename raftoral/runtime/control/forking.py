@@ -56,7 +56,10 @@ class ForkService:
             raise UsageError(f"a retry cannot continue run {run.id}: {reason}")
         routing = self.starts.routing
         routing.check_room(routing.group_of(checked_id))
-        command = RetryRun(checked_id, generation, new_keys, self._is_thorough()).encode()
+        keeps_refusals = routing.supports("retry.keeps_refusals")
+        command = RetryRun(
+            checked_id, generation, new_keys, self._is_thorough(), keeps_refusals=keeps_refusals
+        ).encode()
         result = await routing.propose_for_run(checked_id, command, by)
         return int(result[2])
 

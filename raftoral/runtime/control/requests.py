@@ -9,12 +9,13 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.codec import bare, pack_value, unpack
+from raftoral.codec import bare, pack, pack_value, unpack
 from raftoral.errors import (
     DefinitionRefused,
     InvalidInput,
+    LimitExceeded,
     ResultExpired,
     RunConflict,
     RunEnded,
@@ -25,7 +26,7 @@ from raftoral.errors import (
     UsageError,
 )
 from raftoral.ids import Epoch
-from raftoral.machines import mail, management, runs
+from raftoral.machines import deduplication, mail, management, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
     JOIN,
@@ -44,6 +45,7 @@ from raftoral.machines.commands import (
 from raftoral.machines.context import Refused
 from raftoral.replay.describe import last_key
 from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.history import sealed_in
 from raftoral.replay.rules import EARLIER, Rules
 from raftoral.runtime.base.backpressure import release_early
 from raftoral.runtime.base.routing import refusal_of
@@ -64,6 +66,9 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import RunView
     from raftoral.runtime.visibility.lookup import Lookup
     from raftoral.values import Value
+
+LATE_SIGNAL_S: Final = 5.0
+"""How long a signal's response waits for the end of a run whose code has returned. Then it is acknowledged."""
 
 
 class UpdateOutcome(NamedTuple):
@@ -91,6 +96,7 @@ class Requests:
         self._subscriptions = subscriptions
         self._unique = unique
         routing.serve("run.answer", self._serve_update_outcome)
+        routing.serve("run.late", self._serve_is_late)
         routing.serve("run.check", self._serve_check)
         routing.serve("run.input", starts.check_here)
 
@@ -121,6 +127,7 @@ class Requests:
 
         if self._starts.rules() is EARLIER:
             self._starts.portable(given)
+        options: list[Value] = [version or 0, policy, *(() if place is None else place[:3])]
 
         async def begin(version: int | None, rules: Rules | None = None) -> None:
             command = await self._starts.command(
@@ -129,6 +136,11 @@ class Requests:
             if place is not None:
                 queue, key, priority, _ = place
                 command = replace(command, queue=queue, key=key, priority=priority)
+            if self._routing.supports("start.sent"):
+                sent = self._comparable(
+                    self._as_sent(given, command), self._routing.encryption.is_on
+                )
+                command = replace(command, sent=deduplication.start_digest(options, sent))
             conflict = self._starts.conflict(command, code)
             if conflict and await self._find(checked_id) is None:
                 raise DefinitionRefused(conflict)
@@ -147,6 +159,17 @@ class Requests:
                     return checked_id
             raise
         return checked_id
+
+    def _as_sent(self, given: object, command: StartRun) -> bytes:
+        """Pack an input as the caller sent it. One that only its declared types can store is used as validated."""
+        try:
+            return pack(self._starts.portable(given), floats=True)
+        except (InvalidInput, LimitExceeded):
+            return command.input
+
+    def _comparable(self, data: bytes, encrypted: bool) -> bytes:
+        """Return what to digest for a packed value. If it is ``encrypted``, no guess can be tested against that."""
+        return self._routing.encryption.sealer().bare(data) if encrypted else data
 
     async def _start(self, command: StartRun) -> None:
         run_id, encryption = command.run_id, self._routing.encryption
@@ -195,25 +218,27 @@ class Requests:
     ) -> None:
         """Request the cancellation of a run."""
         checked_id = runs.check_known_id(run_id)
-        await self._propose(checked_id, Cancel(checked_id, reason, request or self._unique()), by)
+        compared = self._routing.supports("cancel.compared")
+        command = Cancel(checked_id, reason, request or self._unique(), compared=compared)
+        await self._propose(checked_id, command, by)
 
     async def terminate(
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
         """End a run immediately, without cleanup."""
         checked_id = runs.check_known_id(run_id)
-        await self._propose(
-            checked_id, Terminate(checked_id, reason, request or self._unique()), by
-        )
+        compared = self._routing.supports("terminate.compared")
+        command = Terminate(checked_id, reason, request or self._unique(), compared=compared)
+        await self._propose(checked_id, command, by)
 
     async def skip(
         self, run_id: str, step: str, reason: str, request: str | None = None, by: str = ""
     ) -> None:
         """Abandon a compensation that will never succeed."""
         checked_id = runs.check_known_id(run_id)
-        await self._propose(
-            checked_id, SkipStep(checked_id, step, reason, request or self._unique()), by
-        )
+        compared = self._routing.supports("skip.compared")
+        command = SkipStep(checked_id, step, reason, request or self._unique(), compared=compared)
+        await self._propose(checked_id, command, by)
 
     async def pause(
         self, run_id: str, reason: str, request: str | None = None, by: str = ""
@@ -226,14 +251,16 @@ class Requests:
                 f"run {run_id} waits in queue {queue}, and cannot be paused there until the upgrade is "
                 "finished; `raftoral upgrade` shows what is missing"
             )
-        await self._propose(
-            checked_id, Pause(checked_id, reason, request or self._unique(), separate), by
-        )
+        compared = self._routing.supports("pause.compared")
+        command = Pause(checked_id, reason, request or self._unique(), separate, compared=compared)
+        await self._propose(checked_id, command, by)
 
     async def resume(self, run_id: str, request: str | None = None, by: str = "") -> None:
         """Resume a paused or parked run."""
         checked_id = runs.check_known_id(run_id)
-        result = await self._propose(checked_id, Resume(checked_id, request or self._unique()), by)
+        compared = self._routing.supports("resume.compared")
+        command = Resume(checked_id, request or self._unique(), compared=compared)
+        result = await self._propose(checked_id, command, by)
         if result[1] == runs.PARKED:
             await self._offer_to_members(checked_id)
 
@@ -253,13 +280,44 @@ class Requests:
     ) -> None:
         """Add a signal to a run's mailbox. Signals with the same ``signal_id`` are deduplicated.
 
-        Raises `InvalidInput` if the workflow accepts no signal with this name, or the payload has the wrong type.
+        Raises `InvalidInput` if the workflow accepts no signal with this name, or the payload has the wrong type,
+        `RunConflict` if the id belongs to a signal with another name, and `RunEnded` if it is too late.
         """
         checked_id = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(checked_id))
         message_id = signal_id or self._unique()
         data = await self._checked_payload(checked_id, "signal", name, payload)
-        await self._propose(checked_id, Signal(checked_id, name, message_id, data), by)
+        ordered = self._routing.supports("signal.ordered")
+        result = await self._propose(
+            checked_id, Signal(checked_id, name, message_id, data, ordered=ordered), by
+        )
+        if result[-1] == mail.AFTER_TIMER:
+            group = self._routing.group_of(checked_id)
+            if await self._subscriptions.until(
+                Topic(group, checked_id, STEPS),
+                lambda: self._is_late(group, checked_id, message_id),
+                LATE_SIGNAL_S,
+            ):
+                raise RunEnded(mail.too_late(checked_id, name))
+
+    async def _is_late(self, group: GroupId, run_id: RunId, signal_id: str) -> bool | None:
+        """Return `mail.is_late` for a delivered signal, or None while the run's end is yet to be committed."""
+        if not self._routing.is_here(group):
+            late = await self._routing.call_group(group, "run.late", [run_id, signal_id])
+            return None if late is None else bool(late)
+        await self._lookup.wait_until_replayed(group, run_id)
+        run = await self._lookup.find(group, run_id)
+        if run.live and self._lookup.is_ending(group, run_id):
+            return None
+        return mail.is_late(self._routing.state(group), run, signal_id)
+
+    async def _serve_is_late(self, run_id: str, signal_id: str) -> Value:
+        checked_id = runs.check_known_id(run_id)
+        group = self._routing.group_of(checked_id)
+        if not self._routing.is_here(group):
+            raise Unavailable(f"group {group} is not on this node")
+        await self._lookup.find_latest(group, checked_id)
+        return await self._is_late(group, checked_id, signal_id)
 
     async def update(
         self,
@@ -280,7 +338,12 @@ class Requests:
         self._routing.check_room(self._routing.group_of(checked_id))
         message_id = update_id or self._unique()
         data = await self._checked_payload(checked_id, "update", name, payload)
-        result = await self._propose(checked_id, Update(checked_id, name, message_id, data), by)
+        command = Update(checked_id, name, message_id, data)
+        if self._routing.supports("update.sent"):
+            encrypted = self._routing.encryption.is_on and sealed_in(unpack(data)) is not None
+            sent = self._comparable(pack_value(self._starts.portable(payload)), encrypted)
+            command = replace(command, sent=mail.payload_digest(sent))
+        result = await self._propose(checked_id, command, by)
         release_early()
         if result[1] == "answered":
             return _result_of(
@@ -348,6 +411,8 @@ class Requests:
         run = await self._lookup.find(group, run_id)
         if not run.live:
             run = await self._lookup.find_latest(group, run_id)
+        if mail.is_outlived(self._routing.state(group), run_id, update_id):
+            raise RunEnded(mail.outlived_message(run_id, update_id))
         if not run.live:
             raise RunEnded(f"run {run_id} is {run.status}; it ended without answering the update")
         return None

@@ -269,13 +269,13 @@ class Driver:
         self._on_progress([cached.id])
 
     def _with_rules(self, cached: CachedRun, settle: Settle) -> Settle:
-        """Switch a run that continues as new to the newest rules that all nodes support."""
+        """Let a generation end, and the next one start, by the newest rules that all nodes support."""
         replay = cached.core.replay
-        if replay is None or not replay.restarting or replay.rules.number == CURRENT.number:
+        if replay is None or not replay.ended or replay.rules.number == CURRENT.number:
             return settle
         if self._port.supports("rules_2"):
             return replace(settle, rules=CURRENT.number)
-        if self._port.supports("settle.rules"):
+        if replay.restarting and self._port.supports("settle.rules"):
             return replace(settle, rules=RELEASE_0_4.number)
         return settle
 

@@ -190,5 +190,12 @@ class Vault:
         tip = chained(settle.chain, in_history(settle.events))
         self._tips = {tip: chained(chain, in_history(events))}
         return Settle(
-            settle.run_id, settle.epoch, settle.base, chain, events, settle.caught_up, settle.rules
+            settle.run_id,
+            settle.epoch,
+            settle.base,
+            chain,
+            events,
+            settle.caught_up,
+            settle.rules,
+            empty=settle.empty,
         )

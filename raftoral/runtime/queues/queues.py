@@ -68,7 +68,10 @@ class Queues:
 
     async def set(self, queue: Queue, request: str | None = None) -> None:
         """Set a queue's limits. Requests with the same ``request`` id are deduplicated."""
-        command = PutQueue(queue.name, *queue.limits, request=request or self._unique())
+        compared = self._routing.supports("queue.compared")
+        command = PutQueue(
+            queue.name, *queue.limits, request=request or self._unique(), compared=compared
+        )
         await self._routing.propose(self._routing.group_of(queue.name), command.encode())
 
 

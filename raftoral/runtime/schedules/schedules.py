@@ -279,13 +279,20 @@ class Schedules:
 
     async def pause(self, schedule: str, reason: str, request: str | None = None) -> None:
         """Pause a schedule. Takes effect only once per ``request`` id."""
-        await self._propose(schedule, PauseSchedule(schedule, reason, request or self._unique()))
+        compared = self._routing.supports("pauseschedule.compared")
+        await self._propose(
+            schedule, PauseSchedule(schedule, reason, request or self._unique(), compared=compared)
+        )
 
     async def resume(self, schedule: str, request: str | None = None) -> None:
         """Resume a paused schedule from the current time. Takes effect only once per ``request`` id."""
         view = await self.show(schedule)
         next_at = self._next_time(await self._validated_spec(view.spec))
-        await self._propose(schedule, ResumeSchedule(schedule, next_at, request or self._unique()))
+        compared = self._routing.supports("resumeschedule.compared")
+        await self._propose(
+            schedule,
+            ResumeSchedule(schedule, next_at, request or self._unique(), compared=compared),
+        )
 
     async def drop(self, schedule: str, revision: int | None = None) -> None:
         """Delete a schedule, if it exists.

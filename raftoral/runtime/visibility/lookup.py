@@ -65,6 +65,9 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
+UNREAD_LISTED_MAX: Final = 20
+"""How many unread messages a view has, unless it comes from `show`."""
+
 FIRST_CHECKPOINTS_S: Final = 2.0
 """How long a query waits for the checkpoints of a new generation. Bounded, because the owner may be down."""
 
@@ -283,6 +286,8 @@ class Lookup:
         executor = self._executors[group]
         parent = parent_of(run.parent)
         cells = search.cells(self._routing.state(group), run)
+        state = self._routing.state(group)
+        may_have_mail = run.live or mail.has_leftovers(state, run.id)
         return RunView(
             id=run.id,
             name=run.name,
@@ -305,15 +310,18 @@ class Lookup:
             attributes={path: unpack(data) for path, data in cells.items()},
             set_aside=[
                 f"signal {each.name} ({each.id}): {each.reason}"
-                for each in mail.set_aside_of(self._routing.state(group), run.id)
+                for each in (mail.set_aside_of(state, run.id) if may_have_mail else ())
             ],
             unassigned=is_unassigned(run.status, run.reason),
+            unread=mail.unread(state, run, UNREAD_LISTED_MAX)
+            if may_have_mail and not run.live
+            else [],
         )
 
     def with_details(
         self, view: RunView, run: runs.Run, *, wake: bool = False, whole: bool = False
     ) -> RunView:
-        """Add the pending steps and the queue to a view; with ``whole``, also its owners and actions."""
+        """Add the pending steps and the queue to a view; with ``whole``, also owners, actions and all mail."""
         if run.status == runs.COMPLETED and not whole:
             return view
         if not self._routing.supports("run_actors"):
@@ -328,11 +336,18 @@ class Lookup:
             queue=run.queue[1] if queued_runs.is_waiting(run) else "",
             owners=[OwnerView(*each) for each in audit.owners(state, run)] if whole else [],
             actions=[ActionView(*each) for each in audit.actions(state, run.id)] if whole else [],
+            unread=mail.unread(state, run) if whole and (run.live or view.unread) else view.unread,
         )
 
     async def wait_until_replayed(self, group: GroupId, run_id: RunId) -> None:
         """Wait until this node has replayed a live run, however long its history is."""
         await self._executors[group].decrypted(run_id)
+
+    def is_ending(self, group: GroupId, run_id: RunId) -> bool:
+        """Return whether this node's replay shows that a run's code has finished, and does not continue as new."""
+        cached = self._executors[group].cached.get(run_id)
+        replay = None if cached is None else cached.core.replay
+        return replay is not None and replay.ended and not replay.restarting
 
     def declares(self, name: str, version: int, error: str) -> bool:
         """Return whether a workflow lists an error under ``raises``."""

@@ -1,0 +1,326 @@
+"""Detects and reverts the changes that an update handler makes to the variables of its workflow.
+
+Only the owner calls a handler, and a replay does not. A change made by a handler would therefore exist on one
+node until its next restart. So the owner takes a `Snapshot` of everything that the handler can reach through its
+closure, its defaults and the object that it is bound to, and refuses the update if any of that has changed.
+
+Objects that existed before the run (globals, and the closure of the workflow's function) are not the run's state.
+Other threads may be using them, so they are neither compared nor reverted.
+"""
+
+from __future__ import annotations
+
+import gc
+from array import array
+from ast import literal_eval
+from collections import defaultdict, deque
+from contextlib import suppress
+from enum import Enum
+from functools import cached_property, lru_cache, partial
+from io import BytesIO, StringIO
+from itertools import count
+from operator import is_
+from types import (
+    BuiltinMethodType,
+    CellType,
+    FunctionType,
+    GeneratorType,
+    MemberDescriptorType,
+    MethodType,
+    MethodWrapperType,
+    ModuleType,
+)
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.replay.effects import Cell
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+_ATOMS: Final = frozenset({type(None), bool, int, float, complex, str, bytes, range})
+
+_OPAQUE_PACKAGES: Final = frozenset(
+    {
+        "asyncio", "concurrent", "datetime", "decimal", "fractions", "ipaddress", "logging", "pathlib", "raftoral",
+        "re", "threading", "typing", "urllib", "uuid", "weakref", "zoneinfo",
+    }
+)  # fmt: skip
+"""Their objects are immutable but for caches, or belong to the process. `Cell` is the exception."""
+
+_UNSET: Final = object()
+"""The content of an empty cell or slot."""
+
+
+class Change(NamedTuple):
+    """What a handler changed: the ``variable`` that leads to it, and whether the change could be ``reverted``."""
+
+    variable: str
+    reverted: bool
+
+
+class _Part(NamedTuple):
+    """One mutable aspect of an object. ``read`` returns its state as a list, and ``write`` restores that."""
+
+    variable: str
+    read: Callable[[], list[Any]]
+    write: Callable[[list[Any]], object] | None
+    before: list[Any]
+    is_lookup: Callable[[Any, Any], bool] | None
+    """For a mapping: whether an added key and value result from merely reading it."""
+
+
+class Snapshot:
+    """The state that a handler can reach, before it is called. The cost grows with the size of that state."""
+
+    def __init__(self, handler: Callable[..., Any], workflow: object) -> None:
+        """``workflow`` is the run's generator."""
+        self._parts: list[_Part] = []
+        self._counts: list[tuple[str, Any, str]] = []
+        self._seen = {id(each): each for each in _older_than(workflow)}
+        self._seen.pop(id(handler), None)
+        self._queue: deque[tuple[str, Any]] = deque([("self", handler)])
+        while self._queue:
+            variable, item = self._queue.popleft()
+            if id(item) not in self._seen:
+                self._seen[id(item)] = item
+                self._visit(variable, item)
+
+    def revert(self) -> Change | None:
+        """Restore the recorded state. Return the first change, or None if the handler only read."""
+        changed, reverted = [], True
+        for part in self._parts:
+            now = part.read()
+            if _is_same(part.before, now):
+                continue
+            if not _is_only_read(part, now):
+                changed.append(part.variable)
+            if part.write is None:
+                reverted = False
+            else:
+                part.write(part.before)
+        for variable, counter, text in self._counts:
+            if repr(counter) != text:
+                changed.append(variable)
+                reverted &= self._replace(counter, text)
+        return Change(changed[0], reverted) if changed else None
+
+    def _replace(self, counter: object, text: str) -> bool:
+        """Replace an `itertools.count`, which cannot be rewound, by the one that ``text`` describes."""
+        try:
+            fresh = count(*literal_eval(f"[{text.partition('(')[2][:-1]}]"))
+        except (ValueError, SyntaxError):
+            return False
+        holders = [part for part in self._parts if any(each is counter for each in part.before)]
+        for part in holders:
+            part.before[:] = [fresh if each is counter else each for each in part.before]
+            if part.write is None:
+                return False
+            part.write(part.before)
+        return bool(holders)
+
+    def _follow(self, variable: str, items: Iterable[Any]) -> None:
+        self._queue.extend([(variable, each) for each in items if type(each) not in _ATOMS])
+
+    def _watch(
+        self,
+        variable: str,
+        read: Callable[[], list[Any]],
+        write: Callable[[list[Any]], object] | None,
+        is_lookup: Callable[[Any, Any], bool] | None = None,
+    ) -> list[Any]:
+        before = read()
+        self._parts.append(_Part(variable, read, write, before, is_lookup))
+        return before
+
+    def _visit(self, variable: str, item: Any) -> None:
+        if isinstance(item, FunctionType):
+            self._visit_function(item)
+        elif isinstance(item, MethodType):
+            self._follow(variable, (item.__func__, item.__self__))
+        elif isinstance(item, BuiltinMethodType | MethodWrapperType):
+            self._follow(variable, (item.__self__,))
+        elif isinstance(item, partial):
+            self._follow("an argument", (item.func, *item.args, *item.keywords.values()))
+        elif isinstance(item, CellType):
+            self._visit_attribute(variable, item, "cell_contents")
+        elif isinstance(item, Cell):
+            self._visit_attribute(variable, item, "value")
+        elif not (isinstance(item, type | ModuleType | Enum) or _is_opaque(type(item).__module__)):
+            self._visit_content(variable, item)
+            self._visit_fields(variable, item)
+
+    def _visit_function(self, function: FunctionType) -> None:
+        if _is_opaque(function.__globals__.get("__name__")):
+            return
+        self._seen.update({id(each): each for each in [*function.__globals__.values()]})
+        self._queue.extend(
+            zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        )
+        defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
+        self._follow("a default argument", defaults)
+        self._visit_fields(function.__name__, function)
+
+    def _visit_attribute(self, variable: str, item: object, name: str) -> None:
+        def read() -> list[Any]:
+            try:
+                return [object.__getattribute__(item, name)]
+            except (AttributeError, ValueError):
+                return [_UNSET]
+
+        def write(state: list[Any]) -> None:
+            if state[0] is _UNSET:
+                object.__delattr__(item, name)
+            else:
+                object.__setattr__(item, name, state[0])
+
+        self._follow(variable, self._watch(variable, read, write))
+
+    def _visit_fields(self, variable: str, item: object) -> None:
+        kind: type = type(item)
+        for name in _slots(kind):
+            self._visit_attribute(variable, item, name)
+        if kind.__dictoffset__:
+            with suppress(AttributeError):
+                fields = object.__getattribute__(item, "__dict__")
+                self._seen[id(fields)] = fields
+                self._visit_mapping(
+                    variable,
+                    fields,
+                    lambda key, _: isinstance(getattr(kind, key, None), cached_property),
+                )
+
+    def _visit_mapping(
+        self, variable: str, item: dict[Any, Any], is_lookup: Callable[[Any, Any], bool] | None
+    ) -> None:
+        def write(state: list[Any]) -> None:
+            item.clear()
+            for key, value in zip(state[::2], state[1::2], strict=True):
+                item[key] = value
+
+        def read() -> list[Any]:
+            return [each for pair in item.items() for each in pair]
+
+        self._follow(variable, self._watch(variable, read, write, is_lookup))
+
+    def _visit_content(self, variable: str, item: Any) -> None:
+        if isinstance(item, dict):
+            factory = item.default_factory if isinstance(item, defaultdict) else None
+            is_default = None if factory is None else lambda _, value: bool(value == factory())
+            self._visit_mapping(variable, item, is_default)
+        elif isinstance(item, list | deque | set):
+            self._follow(
+                variable, self._watch(variable, partial(list, item), partial(_refill, item))
+            )
+        elif isinstance(item, tuple | frozenset):
+            self._follow(variable, item)
+        elif isinstance(item, bytearray | array):
+            self._watch(variable, lambda: [bytes(item)], partial(_refill_bytes, item))
+        elif isinstance(item, StringIO | BytesIO):
+            if not item.closed:
+                self._watch(
+                    variable, lambda: [item.getvalue(), item.tell()], partial(_rewrite, item)
+                )
+        elif isinstance(item, count):
+            self._counts.append((variable, item, repr(item)))
+        elif isinstance(item, GeneratorType):
+            self._follow(variable, self._watch(variable, partial(_generator_state, item), None))
+        elif any(base.__module__ == "_random" for base in type(item).__mro__):
+            with suppress(NotImplementedError):  # `SystemRandom` has no state.
+                self._watch(
+                    variable, lambda: [item.getstate()], lambda state: item.setstate(state[0])
+                )
+        elif hasattr(type(item), "__length_hint__"):
+            self._watch(variable, lambda: [item.__length_hint__()], None)
+        elif type(item).__module__ == "builtins":
+            self._follow(
+                variable, gc.get_referents(item)
+            )  # Views of mappings, and wrappers of iterators.
+        else:
+            with suppress(TypeError, ValueError, BufferError):  # Most objects have no buffer.
+                self._watch(
+                    variable, lambda: [memoryview(item).tobytes()], partial(_refill_buffer, item)
+                )
+
+
+def _older_than(workflow: object) -> Iterator[object]:
+    """Yield the globals, closure cells and cell contents of the workflow's function and of those that it wraps."""
+    functions = [each for each in gc.get_referents(workflow) if isinstance(each, FunctionType)]
+    code = getattr(workflow, "gi_code", None)
+    functions = [each for each in functions if each.__code__ is code]
+    for function in functions:  # The list grows during iteration.
+        yield from [*function.__globals__.values()]
+        for cell in function.__closure__ or ():
+            yield cell
+            with suppress(ValueError):  # An empty cell.
+                yield (content := cell.cell_contents)
+                if isinstance(content, FunctionType) and content not in functions:
+                    functions.append(content)
+
+
+def _is_opaque(module: object) -> bool:
+    return isinstance(module, str) and module.partition(".")[0] in _OPAQUE_PACKAGES
+
+
+@lru_cache(maxsize=256)
+def _slots(kind: type) -> list[str]:
+    """Return the names of the slots that a class and its bases declare."""
+    return [
+        name
+        for base in kind.__mro__
+        if "__slots__" in vars(base)
+        for name, member in vars(base).items()
+        if isinstance(member, MemberDescriptorType)
+    ]
+
+
+def _is_same(before: list[Any], now: list[Any]) -> bool:
+    """Compare two states: objects by identity, and immutable built-in values by value."""
+    if len(before) != len(now):
+        return False
+    return all(map(is_, before, now)) or all(map(_is_same_item, before, now))
+
+
+def _is_same_item(before: Any, now: Any) -> bool:
+    if before is now:
+        return True
+    if type(before) is not type(now):
+        return False
+    if type(before) is tuple:
+        return _is_same([*before], [*now])
+    return type(before) in _ATOMS and bool(before == now)
+
+
+def _is_only_read(part: _Part, now: list[Any]) -> bool:
+    """Return whether a mapping only gained what reading adds: a `defaultdict` default or a cached property."""
+    size = len(part.before)
+    if part.is_lookup is None or not _is_same(part.before, now[:size]):
+        return False
+    return all(map(part.is_lookup, now[size::2], now[size + 1 :: 2]))
+
+
+def _generator_state(generator: Any) -> list[Any]:
+    frame = generator.gi_frame
+    return [] if frame is None else [frame.f_lasti, *frame.f_locals.values()]
+
+
+def _refill(container: list[Any] | deque[Any] | set[Any], state: list[Any]) -> None:
+    container.clear()
+    if isinstance(container, set):
+        container.update(state)
+    else:
+        container.extend(state)
+
+
+def _refill_bytes(container: Any, state: list[Any]) -> None:
+    container[:] = array(container.typecode, state[0]) if isinstance(container, array) else state[0]
+
+
+def _refill_buffer(container: Any, state: list[Any]) -> None:
+    memoryview(container).cast("B")[:] = state[0]
+
+
+def _rewrite(stream: Any, state: list[Any]) -> None:
+    stream.seek(0)
+    stream.truncate()
+    stream.write(state[0])
+    stream.seek(state[1])
