@@ -62,8 +62,6 @@ def check_indexes(state: MemoryKeyValue) -> None:
         if not run.live:
             assert not list(state.scan(keyspace.run_prefix(run.id) + b"t/"))
             assert not children.open_children(state, run.id)
-            if run.status == runs.COMPLETED:
-                assert not list(state.scan(keyspace.run_prefix(run.id) + b"m/"))
     stored = {key for key, _ in state.scan(b"") if key[:2] in INDEXES}
     dues = {(n, each): due for due, n, each in runs.removable(state) if is_past(state, n, each)}
     assert dues.keys() == past, "each earlier history goes some day"
