@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -95,6 +96,8 @@ class Record:
     """The final state of each run that has not expired."""
     histories: dict[str, list[History]] = field(default_factory=dict)
     """The generations of each of these runs."""
+    comparisons: Counter[str] = field(default_factory=Counter)
+    """How the comparisons of its runs with another place have ended; see `tests.runs.comparison`."""
 
     @property
     def laws(self):

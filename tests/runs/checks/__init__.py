@@ -21,15 +21,19 @@ def check_absence(player, run, error):
     accounting.check_absence(player, run, error)
 
 
-async def check_end(player):
-    """Check all laws that apply after the calm."""
-    record = player.record
+def check_record(player):
+    """Check the laws that need only the final record."""
     for family in (liveness, accounting, obedience, resources, limits, agreement, errors):
         for law in family.LAWS:
-            for name, detail in law(record):
+            for name, detail in law(player.record):
                 player.report(name, detail)
+
+
+async def check_end(player):
+    """Check all laws that apply after the calm."""
+    check_record(player)
     errors.check_disk(player)
-    if all(view.ended for view in record.views.values()):
+    if all(view.ended for view in player.record.views.values()):
         await resources.check_permits(player)
         await agreement.check_canary(player)
         await agreement.check_replay(player)
