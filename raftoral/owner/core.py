@@ -352,6 +352,7 @@ class RunOwner:
         "_fired",
         "_in_flight",
         "_losses",
+        "_losses_loaded_at",
         "_marked",
         "_me",
         "_parts",
@@ -433,6 +434,8 @@ class RunOwner:
         """The value of `Run.behind` that the last settlement reported as caught up."""
         self._losses: tuple[Millis, ...] | None = None
         """The times at which the run lost an owner. None until they are loaded."""
+        self._losses_loaded_at = 0
+        """The length of the history when they were loaded. Later steps were requested after all of them."""
         self._answers: dict[str, bytes] = {}
         """Uncommitted answers by path. A path with the suffix `HEARTBEAT_SUFFIX` holds a heartbeat."""
         self._unsent: dict[str, None] = {}
@@ -885,6 +888,9 @@ class RunOwner:
             uncounted = len(losses) - counted
             lost = lost[max(0, len(lost) - uncounted) :]
         wait.count_lost(lost)
+        if position < self._losses_loaded_at and requested_at - 1 in self._lost_owners():
+            # A restart is dated a millisecond early, so it may have followed the request after all.
+            wait.unsure = True
 
     def _pauses(self, since: Position) -> list[tuple[float, float]]:
         """Return the start and end times of the pauses that overlap a step requested at position ``since``."""
@@ -903,6 +909,7 @@ class RunOwner:
     def _lost_owners(self) -> tuple[Millis, ...]:
         if self._losses is None:
             self._losses = owners.losses(self._env.reader, self.run)
+            self._losses_loaded_at = self.run.length
         return self._losses
 
     def _earliest_start(self, wait: ComputeWait) -> Millis:
