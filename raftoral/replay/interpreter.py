@@ -24,6 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import getgeneratorstate, isgenerator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from raftoral.codec import bare
@@ -105,6 +106,8 @@ __all__ = ["Begin", "Body", "Outcome", "Replay", "advance"]
 CLOSING_YIELDS_MAX: Final = 100
 """How many effects from `finally` blocks are ignored before the attempt to close a generator is abandoned."""
 
+_LIBRARY: Final = f"{Path(__file__).parent}"
+
 
 class Replay(Scheduler):
     """The replay of one run: its branches and their position in the history.
@@ -181,7 +184,13 @@ class Replay(Scheduler):
 
     def wait_location(self, path: str) -> tuple[int, Position]:
         """Return the line at which the code waits for a step (0 if unknown), and the position since which it has."""
-        line, branch = self.line_of(path).rpartition(":")[2], self._branch_of.get(path, self.root)
+        branch = outer = self._branch_of.get(path, self.root)
+        place = self.line_of(path)
+        # A branch that is a single effect has no line of its own, so use that of its group.
+        while outer.join is not None and (place.startswith(_LIBRARY) or place == self.where()):
+            outer = outer.join.parent
+            place = self.where(outer)
+        line = place.rpartition(":")[2]
         return int(line) if line.isdecimal() else 0, Position(branch.blocked_since)
 
     def compensations(self) -> dict[str, bytes]:

@@ -127,9 +127,9 @@ def _python(value: Any) -> Iterator[str]:
 def _keys(value: dict[str, Any]) -> Iterator[str]:
     """Yield the keys of a map. A map whose keys were not strings stores the originals, or their common tag."""
     keys = getattr(value, "extra", None)
-    if not isinstance(keys, list):
-        keys = (tagged.tagged(keys, key) if isinstance(keys, str) else key for key in value)
-    return ("".join(_python(key)) for key in keys)
+    if isinstance(keys, str):
+        keys = [tagged.tagged(keys, key) for key in value]
+    return ("".join(_python(key)) for key in keys or value)
 
 
 def _named(fields: Iterable[tuple[str, Any]]) -> Iterator[Iterator[str]]:

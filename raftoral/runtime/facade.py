@@ -491,7 +491,7 @@ class RunCalls(OperationCaller):
 
         Arguments that are None do not filter. ``started_after`` is inclusive. ``attributes`` maps checkpoint
         names to required values; the workflow must list these checkpoints in ``search``. ``where`` is a filter
-        such as ``error == "Timeout" or (age > 2h and cells.total >= 100EUR)``. Raises `InvalidInput` for an
+        such as ``error == "Timeout" or (age > 2h and checkpoints.total >= 100EUR)``. Raises `InvalidInput` for an
         invalid filter.
         """
         period = started_after, started_before

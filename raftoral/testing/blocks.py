@@ -420,7 +420,10 @@ class _TrialRunner:
     def compare(self, elapsed: int) -> None:
         last = self.events[-1]
         if not isinstance(last, RunEnded):
-            waits = "; ".join(self.world.waits(_RUN)) or "nothing (it is paused)"
+            waits = (
+                "; ".join(self.world.waits(_RUN, notation=self.notation()))
+                or "nothing (it is paused)"
+            )
             self.wrong.append((self.trial.span, f"the run does not end; it waits for {waits}"))
             return
         failure = None

@@ -64,6 +64,7 @@ from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
 from raftoral.replay.rules import CURRENT
+from raftoral.replay.waiting import awaited_of, waits_in_source
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.execution.results import PlainResults
@@ -84,6 +85,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.replay.context import ActivityContext
     from raftoral.replay.effects import Compute
+    from raftoral.replay.notation import Notation
     from raftoral.replay.remembered import Memory
     from raftoral.replay.scheduler import Observer
     from raftoral.runtime.views import HistoryView
@@ -746,11 +748,22 @@ class World:
         run = self._run(run_id)
         return self._definition(run.name, run.version)
 
-    def waits(self, run_id: str = "run") -> list[str]:
-        """Return one line for each step that a run is waiting for; empty once it has ended."""
+    def waits(self, run_id: str = "run", *, notation: Notation | None = None) -> list[str]:
+        """Return one line for each step that a run is waiting for; empty once it has ended.
+
+        With a ``notation``, the lines have the terms and line numbers of the source instead of paths.
+        """
         live = self._live.get(RunId(run_id))
         replay = None if live is None else live.core.replay
-        return [] if replay is None else [describe_waiting(wait) for wait in replay.waits.values()]
+        if replay is None:
+            return []
+        if notation is None:
+            return [describe_waiting(wait) for wait in replay.waits.values()]
+        steps = [
+            awaited_of(wait, replay.wait_location(path)[0], notation)
+            for path, wait in replay.waits.items()
+        ]
+        return [each.text for each in waits_in_source(steps, notation)]
 
     def events(self, run_id: str = "run") -> list[Event]:
         """Return the events of a run."""

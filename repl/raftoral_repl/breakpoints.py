@@ -48,7 +48,7 @@ class Breakpoint:
             hits = {
                 at: ""
                 for at, error in raised
-                if self.what in ("", error.partition(":")[0].partition(" {")[0])
+                if self.what in ("", error.partition(":")[0].partition(" (")[0])
             }
         else:
             hits = dict.fromkeys(stops_at(trace, self.what), "")

@@ -72,6 +72,7 @@ def test_a_filter_has_ranges_alternatives_and_errors(client: Client) -> None:
         'started > "2020-01-01" and age < 1h and ended < "2999-01-01"': "01",
         'cells.knid != "small" or cells.knid not in ["small"]': "",
         'cells.kind != "small"': "345",
+        'checkpoints.kind != "small"': "345",
         "cells.total > 1USD or cells.total > 1 or cells.none == 1 or age > 1h": "",
     }.items():
         assert "".join(sorted(run.id for run in client.list(where=where))) == ids, where

@@ -308,7 +308,7 @@ def test_list_show_status_nodes(served: Served, capsys: pytest.CaptureFixture[st
             ["ship (all[1]/ship): attempt 2, running for 61 s, last heartbeat {'page'"],
         ),
         (["show", "b"], ["status    failed\nerror     CardDeclined", "`raftoral retry b`"]),
-        (["show", "b"], ["CardDeclined: no money", '"code": "51"', "after 1.000 s"]),
+        (["show", "b"], ["CardDeclined: no money", "code='51'", "after 1.000 s"]),
         (["status"], ["c1", "node 1", "9 of 9"]),
         (["groups"], ["group", "node 1", "9 of 9"]),
         (["groups", "--why"], ["places", "1 a", "as evenly as they can be"]),
@@ -431,7 +431,7 @@ def test_history_and_its_export(
     main(["run", "order", "--id", "o"])
     assert main(["history", "o", "--local"]) == 0
     shown = capsys.readouterr().out
-    assert "CellSet" in shown
+    assert "CheckpointSet" in shown
     assert "read from node 2" in shown
     assert main(["history", "o", "--export", str(tmp_path / "o.rhx")]) == 0
     assert len(read_rhx((tmp_path / "o.rhx").read_bytes()).events) == 3

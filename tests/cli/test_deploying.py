@@ -390,7 +390,7 @@ def test_checkpoints_have_one_name(node: BlockingNode, capsys: pytest.CaptureFix
     assert main(["list", "--help"]) == 0
     shown = " ".join(capsys.readouterr().out.split())
     assert "--attr CHECKPOINT=JSON Only runs where this searchable checkpoint has" in shown
-    assert "cells.NAME is the searchable checkpoint NAME." in shown
+    assert "checkpoints.NAME is the searchable checkpoint NAME." in shown
 
 
 def test_a_correction_moves_the_runs_that_fit_and_the_others_keep_their_code(

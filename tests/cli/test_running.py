@@ -62,7 +62,7 @@ NINE = datetime(2026, 11, 25, 9, tzinfo=UTC)
                     "catch_up": timedelta(hours=1),
                 },
             ),
-            "schedule nightly fires next at 1970-01-01 00:00:09Z",
+            "schedule nightly fires next at 1970-01-01T00:00:09Z",
         ),
         (["schedules"], ("schedules", (), {}), "nightly  report    0 3 * * *  UTC"),
         (["schedules", "show", "nightly"], ("schedule", ("nightly",), {}), "2 times, 0 skipped"),

@@ -282,7 +282,7 @@ def test_faults_have_to_end_as_declared(folder: Path, capsys: Capture) -> None:
         "              the run ends with Declined; catch it, or declare `raises Declined` on the workflow\n"
         f"{place}"
         "            when attempt 1 (bank.charge) fails with Unavailable\n"
-        "              the run does not end; it waits for signal paid (paid#0)\n"
+        "              the run does not end; it waits for signal paid (line 11)\n"
     )
     assert shown.err == "1 file: 0 tests passed, 1 failed, 2 runs with a fault\n"
     (folder / "a.rwf").write_text(

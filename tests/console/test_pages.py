@@ -110,6 +110,7 @@ def test_what_needs_a_person_has_one_row_for_each_cause(
         ("o-7719", "payments.charge failed 5 times"),
         ("o-7713", "It ended with CardDeclined"),
         ("o-7724", "The wait times out in 23 h"),
+        ("o-7724", "), at most 1d"),
         ("v-1", "It is waiting for the signal yes or no"),
         ("f-1", "of 50 of echo"),
         ("b-1", "KeyError: 'espresso'"),
@@ -174,7 +175,8 @@ def test_a_reader_sees_no_payload_and_changes_nothing(day: Shop) -> None:
     assert len(forms) > 20
     assert {day.web.post(path, json={}, headers=reader).status_code for path in forms} == {403}
     assert 'action="/v1/' not in hidden
-    assert "needs the scope values" in day.web.get("/?where=cells.a==1", headers=reader).text
+    for word in ("cells", "checkpoints"):
+        assert "needs the scope values" in day.web.get(f"/?where={word}.a==1", headers=reader).text
     assert day.web.get("/", headers=day.signed_in("act")).status_code == 403
 
 
@@ -302,7 +304,7 @@ def test_a_replay_that_diverges_says_what_the_page_lacks(day: Shop, end: str) ->
 
 def test_the_filter_explains_checkpoints(day: Shop) -> None:
     """`cells` is only the spelling of checkpoints in a filter."""
-    assert "cells.NAME is the searchable checkpoint NAME" in day.web.get("/").text
+    assert "checkpoints.NAME is the searchable checkpoint NAME" in day.web.get("/").text
     for path in PATHS:
         assert not re.search(r"(?i)\b(cell|attribute)s?\b", day.words(path)), path
 

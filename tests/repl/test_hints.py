@@ -111,7 +111,8 @@ def test_each_hint_works_for_each_type(file, kind):
         commands = hinted(typed(session, start))
         assert commands
         for command in commands:
-            expected = "type `yes`" if command == "real" else "RunEnded completed 'done'"
+            done = '"done"' if file.endswith(".rwf") else "'done'"
+            expected = "type `yes`" if command == "real" else f"RunEnded completed {done}"
             expected = "RunEnded failed" if "answer fails" in command else expected
             assert expected in typed(session, start, command), command
 

@@ -55,6 +55,11 @@ def opened(file, *lines):
     return session
 
 
+def literal(code, value, wait):
+    """Return a step's value as a `.rwf` expression."""
+    return "".join(code.inspector.literal(Typed(value, code.result_type(wait))))
+
+
 def typed(session, *lines):
     """Return the output of the last command."""
     return ["\n".join(each.text for each in execute(session, line)) for line in ["#", *lines]][-1]
@@ -115,7 +120,7 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
         boxes = (s for s in steps if isinstance(s.wait, SignalWait | UpdateWait))
         if step is not None:
             code, value = step.history.trace.code, results.get(step.name or step.wait.path)
-            text = code.text(Typed(value, code.result_type(step.wait))) if is_rwf else repr(value)
+            text = literal(code, value, step.wait) if is_rwf else repr(value)
             text = text.replace("datetime.", "__import__('datetime').")
             is_known = (step.name or step.wait.path) in results or code.result_text(
                 step.wait
@@ -128,7 +133,7 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
             sent.add(step.name)
             code, value = step.history.trace.code, mail[step.name]
             noun = "signal" if isinstance(step.wait, SignalWait) else "update"
-            text = code.text(Typed(value, code.result_type(step.wait))) if is_rwf else f"({value})"
+            text = literal(code, value, step.wait) if is_rwf else f"({value})"
             text = text.replace("datetime.", "__import__('datetime').")
             typed(session, f"{noun} {step.name}{text}")
         else:
@@ -190,7 +195,7 @@ def test_a_reload_keeps_later_answers_and_moves_breakpoints():
     assert "the new code diverges at event 3" in shown
     assert "the old run is fork1" in shown
     assert session.breakpoints[1].what == "18"
-    assert "completed 'p-1, L-7'" in typed(session, 'answer result = "x"')
+    assert 'completed "p-1, L-7"' in typed(session, 'answer result = "x"')
     assert "order.rwf:18" in typed(session, "rc")
 
 
@@ -263,7 +268,7 @@ def test_cancel_reaches_the_child_and_new_repeats_with_the_mocks():
     assert "RunEnded cancelled" in typed(session, "cancel")
     assert typed(session, "children").count("cancelled") >= 2
     assert "post.label" in typed(session, "new", APPROVE)
-    assert "completed 'p-1, L-9'" in typed(session, 'mock ship returns "L-9"')
+    assert 'completed "p-1, L-9"' in typed(session, 'mock ship returns "L-9"')
     assert len(session.run.histories) == 1
 
 
