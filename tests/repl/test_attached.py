@@ -56,7 +56,7 @@ def test_a_run_of_a_cluster_is_debugged_and_followed_until_the_cluster_dies(
         assert answer("runs failed checkout") == "o-7719  checkout@1  failed  TooRisky"
         answer("open o-2")
         client.signal("o-2", "approved", {"by": "eve"})
-        assert "RunEnded completed 'p-1'" in answer("follow")
+        assert 'RunEnded completed "p-1"' in answer("follow")
         answer("open o-3")
     assert "the history as it was last fetched" in answer("continue")
     with pytest.raises(Unavailable):
