@@ -51,7 +51,9 @@ class Storm:
         self._calm()
         # Each kind comes before any comes again, and the leader is struck first.
         turns: list[tuple[str, Callable[[Member], None]]] = []
-        while time.monotonic() < end:
+        while (
+            time.monotonic() < end or len(self.count) < 3
+        ):  # A busy machine restarts nodes slowly.
             turns = turns or self.random.sample(kinds, len(kinds))
             name, strike = turns.pop()
             leader = self.cluster.leader(self.random.choice((0, 1)))

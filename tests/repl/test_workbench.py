@@ -344,7 +344,7 @@ def test_deploy_asks_and_children_of_a_cluster_are_one_tree(tmp_path, raftoral):
         client.signal("t/0/outer/0/inner", "done", {"n": 1})
         assert client.wait("t", 30).status == "failed"
         assert re.search(r"  t/0/outer/0/inner  review@1  failed", raftoral(f"show t {node}"))
-        assert "2 runs below it" in raftoral(f"history t --export t.rhx {node}")
+        assert "2 descendant runs" in raftoral(f"history t --export t.rhx {node}")
         for target in ("t", "t.rhx"):
             assert "(child outer/inner)" in raftoral(f"repl {target} {node}", "goto cause")
         edit("n.rwf", "outer + 1", "outer + 2")
