@@ -241,4 +241,4 @@ class VirtualStage:
 
     def stored(self):
         """Return the bytes on the disk."""
-        return b"".join(repr(item).encode() for item in self._disk.pairs.items())
+        return b"".join(repr(item).encode() for item in self._disk.pairs.scan(b""))
