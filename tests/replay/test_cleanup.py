@@ -20,8 +20,10 @@ from raftoral import (
     WorkflowFailed,
     workflow,
 )
+from raftoral.ids import RunId
 from raftoral.registry.app import Registry
 from raftoral.replay.history import ActivityEnded, ChildRequested
+from raftoral.replay.interpreter import Replay
 from raftoral.replay.rules import RELEASE_0_4
 from raftoral.testing import Takes, World, rwf
 
@@ -140,6 +142,9 @@ def test_cleanup_finishes_and_nothing_else_starts(source, body, at):
     by_caller = "failed" if failed else "cancelled"
     expected = {"caller": by_caller, "race": "completed", "sibling": "failed"}
     assert world.status("run") == expected[source]
+    stepwise = Replay(RunId("run"), world.begin(world.definition_of("run")), lockstep=True)
+    stepwise.feed_all(world.history("run"))  # As the debugger does.
+    assert (stepwise.ended, stepwise.outbox) == (True, [])
 
 
 @pytest.mark.parametrize("at", TIMES)

@@ -144,3 +144,30 @@ def test_an_attempt_lost_in_the_millisecond_of_its_request_is_compensated():
             assert "undo/first[0]/take" in [getattr(e, "path", "") for e in events(made, RUN)]
 
     virtual.run(test())
+
+
+def test_cancel_reports_a_compensation_that_has_a_bug():
+    """The step is not compensated, so the run must not end as merely cancelled."""
+
+    @activity("seat.take")
+    async def take() -> dict[str, str]:
+        if not calls:
+            calls.append("take")
+            await asyncio.sleep(60)
+        return {}
+
+    def rest():
+        step = Compute("take", take).timeout("1s")
+        yield from step.compensate(lambda seat: Compute(seat["missing"], free))
+
+    async def test():
+        async with cluster(booking(rest)) as made:
+            start(made)
+            await made.until(lambda: "KeyError" in made.find(RUN).fault)
+            made.do(Cancel(RUN, "stop"))
+            await made.ended(RUN)
+            assert end(made, RUN).value[0] == "CompensationFailed"
+            assert events(made, RUN)[-2].path == "undo/hold"
+
+    calls = []
+    virtual.run(test())
