@@ -158,7 +158,7 @@ def test_cancel_reports_a_compensation_that_has_a_bug():
 
     def rest():
         step = Compute("take", take).timeout("1s")
-        yield from step.compensate(lambda seat: Compute(seat["missing"], free))
+        yield from step.undone_by(lambda seat: Compute(seat["missing"], free))
 
     async def test():
         async with cluster(booking(rest)) as made:
