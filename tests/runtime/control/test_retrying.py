@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
@@ -13,17 +14,25 @@ from raftoral import (
     CallWorkflow,
     Client,
     Compute,
+    ContinueAsNew,
     Flow,
     Log,
+    Parallel,
     Queue,
     ReceiveSignal,
     Registry,
+    Saga,
     UsageError,
     WorkflowFailed,
     activity,
     current_attempt,
     workflow,
 )
+from raftoral.console.actions import recovery_action
+from raftoral.lang.compile import compile_source
+from raftoral.lang.source import Source
+from raftoral.registry.definition import rwf_definition
+from raftoral.runtime.explanations import why
 from tests.bench.processes import free_port
 from tests.waiting import until
 
@@ -71,10 +80,41 @@ def idle() -> Flow[None]:
     yield from ReceiveSignal("go").timeout("1h")
 
 
+@workflow("rounds", version=1)
+def rounds(left: int) -> Flow[None]:
+    """Take one step in each generation."""
+    yield from Compute("mail", send, "mail")
+    if left:
+        yield from ContinueAsNew(left - 1)
+
+
+def _hold(then):
+    yield from Compute("hold", send, "hold").compensate(send, "release")
+    yield from then
+
+
+@workflow("order", version=1)
+def order(gives_up: bool) -> Flow[None]:
+    """Compensate a step, after a signal. With ``gives_up``, continue after that and fail on purpose."""
+    yield from Compute("quote", send, "quote")
+    try:
+        yield from Saga(_hold(Parallel("all", _confirmed_rent())))
+    except WorkflowFailed:
+        if not gives_up:
+            raise
+    yield from Compute("mail", send, "mail")
+    raise WorkflowFailed("Rejected")
+
+
+def _confirmed_rent():
+    yield from ReceiveSignal("go")
+    yield from Compute("rent", send, "rent")
+
+
 @pytest.fixture(scope="module")
 def nodes():
     """Yield the nodes; the first has an HTTP API."""
-    registry = Registry(workflows=[pay, reject, parent, idle], activities=[send])
+    registry = Registry(workflows=[pay, reject, parent, idle, rounds, order], activities=[send])
     first = f"127.0.0.1:{free_port()}"
     with ExitStack() as stack:
         founder = BlockingNode(registry, listen=first, http="127.0.0.1:0", groups=1, stop_grace=0)
@@ -127,7 +167,127 @@ def test_a_retry_that_can_change_nothing_is_refused(nodes, flow, given, advice):
     for node in nodes:
         with pytest.raises(UsageError, match=advice):
             node.retry(id)
+        view = node.show(id)
+        assert re.search(advice, view.retry_refusal)
+        assert "until you retry" not in why(view, 0).then
+        assert recovery_action(view) is None
     assert nodes[0].show(id).generation == 0
+
+
+def _failed_order(node, gives_up):
+    id = node.start(order, gives_up).id
+    node.signal(id, "go")
+    assert node.wait(id, 30).status == "failed"
+    return id
+
+
+def _suggested_position(refusal):
+    return int(re.search(r"--at (\d+)", str(refusal))[1])
+
+
+def test_a_fork_does_not_keep_a_compensated_step(nodes):
+    """Only positions between the step and its compensation are refused, and the suggested one is accepted."""
+    id = _failed_order(nodes[0], False)
+    assert nodes[0].show(id).retry_refusal == ""
+    last = nodes[0].show(id).events - 1
+    for position in range(3, last):
+        with pytest.raises(UsageError, match="compensated `hold`") as refused:
+            nodes[position % len(nodes)].fork(id, position)
+        assert _suggested_position(refused.value) == 2
+    assert nodes[0].fork(id, 2).id
+    assert nodes[0].fork(id, last).id
+
+
+def test_a_repeated_fork_joins_even_if_its_source_has_compensated_since(nodes):
+    """The first request was accepted, so its duplicate must be too."""
+    id = nodes[0].start(order, False).id
+    until(lambda: nodes[0].show(id).events >= 3)
+    nodes[0].fork(id, 3, new_id="early")
+    nodes[0].signal(id, "go")
+    nodes[0].wait(id, 30)
+    assert nodes[0].fork(id, 3, new_id="early").id == "early"
+
+
+def test_the_refusals_of_the_state_machine_are_predicted_and_reworded(nodes):
+    """A run that continued after compensating, and a fork whose retry would drop its source's signal."""
+    gave_up = _failed_order(nodes[0], True)
+    source = _failed_order(nodes[0], False)
+    fork = nodes[0].fork(source, nodes[0].show(source).events - 1).id
+    assert nodes[0].wait(fork, 30).status == "failed"
+    for id, reason in {gave_up: "compensated `hold`", fork: "it was forked from"}.items():
+        for node in nodes:
+            assert reason in node.show(id).retry_refusal
+            with pytest.raises(UsageError, match=reason) as refused:
+                node.retry(id)
+        assert nodes[0].fork(id, _suggested_position(refused.value)).id
+
+
+def test_a_token_that_may_only_act_retries(nodes):
+    """The client cannot read the generation first."""
+    id = nodes[0].start(pay, 0).id
+    assert nodes[0].wait(id, 30).status == "failed"
+    with Client(nodes[0].url, token=nodes[0].create_token("act")) as actor:
+        assert actor.retry(id) == 1
+
+
+def test_follow_yields_every_generation_from_any_position(nodes, client):
+    """A reader in a finished generation gets the rest of it, and then the next ones."""
+    id = client.start(rounds, 2).id
+    assert client.wait(id, 30).status == "completed"
+    stored = [
+        (generation, position, event)
+        for generation in range(3)
+        for position, event in enumerate(client.history(id, generation=generation).events)
+    ]
+    for reader in (*nodes, client):
+        for start in ((0, 0), (0, 2), (0, 3), (1, 1)):
+            followed = [
+                (page.generation, position, event)
+                for page in reader.follow(id, generation=start[0], position=start[1])
+                for position, event in enumerate(page.events, page.position)
+            ]
+            assert followed == [each for each in stored if each[:2] >= start]
+
+
+RWF = """
+activity bank.send(what: string) -> string timeout 30s
+workflow NAME version 1 (rent: string, parts: int) -> int {
+  try {
+    compute first = bank.send(rent)
+    require parts > 0 else "no parts"
+  } finally {
+    compute last = bank.send("close")
+  }
+  return parts
+}
+"""
+
+
+def test_the_language_cleans_up_again_after_a_retry(client):
+    """The second `finally` has a new idempotency key, which is the result of its step."""
+    client.deploy(RWF.replace("NAME", "closing"))
+    id = client.start_run("closing", {"rent": "rent", "parts": 1}).id
+    assert client.wait(id, 30).status == "failed"
+    UP.add(id)
+    client.retry(id)
+    assert client.wait(id, 30).status == "completed"
+    assert f"{id}/1/last".encode() in b"".join(client.history(id).events)
+
+
+def test_a_retry_is_offered_once_an_amendment_can_continue_the_run(client):
+    """An amendment that cannot replay the history does not help."""
+    source = RWF.replace("NAME", "amended")
+    client.deploy(source)
+    id = client.start_run("amended", {"rent": "mail", "parts": 0}).id
+    assert client.wait(id, 30).status == "failed"
+    assert "raftoral amend" in client.show(id).retry_refusal
+    fixed = source.replace("> 0", ">= 0")
+    for text, helps in ((fixed.replace("send(rent)", 'send("other")'), False), (fixed, True)):
+        definition = rwf_definition(compile_source(Source("<text>", text)).units[0])
+        client.amend(definition, client.definition("amended", 1).meaning_hash)
+        assert bool(client.show(id).retry_refusal) != helps
+    client.retry(id)
+    assert client.wait(id, 30).status == "completed"
 
 
 def test_a_retry_and_a_fork_renew_a_timeout(client):
