@@ -97,6 +97,8 @@ NEEDS: Final = {
     "pauseschedule.compared": 4,
     "resumeschedule.compared": 4,
     "queue.compared": 4,
+    "event:retry.omitted": 4,
+    "event:part.stray": 4,
     # These set the format, so they are written only when every node can read it.
     "form.format": OLDEST,
     "form.replicas": OLDEST,

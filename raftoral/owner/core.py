@@ -45,6 +45,7 @@ from raftoral.replay.history import (
     encode,
     encode_result,
     is_inside,
+    is_kind,
 )
 from raftoral.replay.packing import is_same_call
 from raftoral.replay.remembered import Memory
@@ -87,6 +88,13 @@ PART_SEPARATOR: Final = "\0"
 
 ATTEMPT_EVENTS: Final = (ActivityEnded, AttemptFailed, HeartbeatNoted, Remembered)
 """Events that record the work of an attempt. They are proposed again if their settlement is rejected."""
+
+FAILURE_EVENTS_MAX: Final = 500
+FAILURE_BYTES_MAX: Final = HISTORY_BYTES_MAX // 32
+"""How much of a history failed attempts may take. Later ones are stored outside it."""
+
+LARGE_FAN_OUT: Final = HISTORY_EVENTS_MAX // 4
+"""A fan-out with more items needs its whole history for results, so all its failed attempts are stored outside."""
 
 PARTS_EVENTS_MAX: Final = HISTORY_EVENTS_MAX * 9 // 10
 PARTS_BYTES_MAX: Final = HISTORY_BYTES_MAX * 9 // 10
@@ -360,6 +368,7 @@ class RunOwner:
         "_postponed",
         "_proposed_park",
         "_refusal",
+        "_resumed",
         "_takers",
         "_taking",
         "_unrunnable",
@@ -442,6 +451,8 @@ class RunOwner:
         """The paths of the answers that are not in flight, in order of arrival."""
         self._parts: dict[str, RaftoralError | None] = {}
         """Settled or rejected parts whose attempts are still waiting, keyed like ``_answers``."""
+        self._resumed: dict[str, tuple[Memory, str]] = {}
+        """The memory of each attempt that started after some parts of its step, and the newest of those."""
 
     def begin(self, replay: Replay, events: Sequence[bytes]) -> None:
         """Start following the run by feeding its stored history to ``replay``."""
@@ -486,7 +497,8 @@ class RunOwner:
                 if wait.cancelling or wait.effect.options.once:
                     self._marked[path] = None  # It ends without a result.
                 else:
-                    self._add_answer(path, encode(decisions.interrupted(wait, self.now())))
+                    event = self._placed(wait, decisions.interrupted(wait, self.now()))
+                    self._add_answer(path, encode(event))
             case PermitChanged(path, held):
                 if path in self._permits:
                     self._marked[path] = None
@@ -537,10 +549,30 @@ class RunOwner:
         outcome = ended.outcome
         try:
             floats = ended.typed or isinstance(outcome, BaseException)
-            return encode(decisions.attempted(wait, outcome, self), floats=floats)
+            return encode(
+                self._placed(wait, decisions.attempted(wait, outcome, self)), floats=floats
+            )
         except (InvalidInput, LimitExceeded) as error:
             failure = decisions.unstorable(wait, outcome, error)
-            return encode(decisions.attempted(wait, failure, self))
+            return encode(self._placed(wait, decisions.attempted(wait, failure, self)))
+
+    def _placed(self, wait: ComputeWait, event: ActivityEnded | AttemptFailed) -> Event:
+        """Return the event of an attempt, marked as omitted if the history has no room for more failures."""
+        replay = self.replay
+        if (
+            replay is None
+            or isinstance(event, ActivityEnded)
+            or not decisions.may_omit(wait, event)
+        ):
+            return event
+        if replay.failures < FAILURE_EVENTS_MAX and replay.fan_out_of(wait.path) <= LARGE_FAN_OUT:
+            sizes = [len(data) for data in self._answers.values() if is_kind(data, AttemptFailed)]
+            if (
+                replay.failures + len(sizes) < FAILURE_EVENTS_MAX
+                and replay.failure_bytes + sum(sizes) < FAILURE_BYTES_MAX
+            ):
+                return event
+        return event._replace(omitted=True)
 
     def mark_all(self) -> None:
         """Mark every wait of the run for processing."""
@@ -599,9 +631,11 @@ class RunOwner:
         key = f"{wait.path}{PART_SEPARATOR}{part}"
         # An earlier attempt may have run the same part, and its result may have been settled just now.
         self._parts.pop(key, None)
+        memory, newest = self._resumed.get(wait.path, (None, ""))
+        is_stray = memory is not None and not memory.has_used(newest)
         try:
             failures = wait.attempt - wait.lost - 1
-            event = encode(Remembered(wait.path, part, failures, value), floats=True)
+            event = encode(Remembered(wait.path, part, failures, value, is_stray), floats=True)
         except (InvalidInput, LimitExceeded) as error:
             self._parts[key] = error
             return
@@ -662,6 +696,7 @@ class RunOwner:
         """Discard all state of the previous epoch."""
         self._answers.clear()
         self._parts.clear()
+        self._resumed.clear()
         self._takers.clear()
         self._fired.clear()
         self._claimed.clear()
@@ -823,11 +858,16 @@ class RunOwner:
         return next(filter(None, reasons), "")
 
     def _losses_count_from(self, wait: ComputeWait) -> Millis:
-        """Return the time from which lost owners count against a step: its last part or the run's last resume."""
-        newest = max(wait.parts.values(), default=None)
-        if newest is None:
-            return self.run.resumed_at
-        return max(self.run.resumed_at, runs.settled_at(self._env.reader, self.run, newest))
+        """Return the time from which lost owners count against a step: its last progress or the run's last resume."""
+        reader, run = self._env.reader, self.run
+        if len(wait.owners_lost) < decisions.OWNERS_MAX:
+            return run.resumed_at  # Too few to park the run, so save reading its parts.
+        for position in sorted(wait.parts.values(), reverse=True):
+            at = runs.settled_at(reader, run, position)
+            event = decode(runs.event(reader, run, position))
+            if at < wait.owners_lost[0] or not (isinstance(event, Remembered) and event.stray):
+                return max(run.resumed_at, at)
+        return run.resumed_at
 
     def _hand_over(self, why: str) -> Ready:
         self.stuck = self.stuck or ("" if self.missing else why)
@@ -957,6 +997,7 @@ class RunOwner:
 
     def _release(self, path: str) -> bool:
         """Remove a step's attempt and permit. Return whether it had either."""
+        self._resumed.pop(path, None)
         attempt, permit = self._attempts.pop(path, None), self._permits.pop(path, None)
         return attempt is not None or permit is not None
 
@@ -1181,7 +1222,8 @@ class RunOwner:
         """Return the settled parts of a step, including those from before the run was retried."""
         tries = wait.attempt - wait.lost - wait.forgiven
         if not (wait.parts or self.run.retried):
-            return Memory(None, self.capacity_error(), tries)
+            self._resumed.pop(wait.path, None)
+            return Memory(None, self.capacity_error(), tries, wait.reached or 0)
         reader = self._env.reader
         parts = {
             part: event
@@ -1192,7 +1234,10 @@ class RunOwner:
             parts[part] = runs.event(reader, self.run, position)
         if self.decrypted is not None:
             parts = {part: self.decrypted.event(data) for part, data in parts.items()}
-        return Memory(parts, self.capacity_error(), tries)
+        memory = Memory(parts, self.capacity_error(), tries, wait.reached or 0)
+        if wait.parts and wait.rules.marks_stray_parts:
+            self._resumed[wait.path] = memory, max(wait.parts, key=wait.parts.__getitem__)
+        return memory
 
     def reused_answer(self, path: str, call: bytes) -> Event | None:
         """Return the step's answer from before the run was retried, or None if there is none to reuse."""

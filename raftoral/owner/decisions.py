@@ -13,8 +13,9 @@ from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
 from raftoral.ids import Millis
 from raftoral.machines import callbacks
 from raftoral.owner.snapshot import Snapshot
+from raftoral.replay.context import PART_REFUSED, PARTS_USED, PROGRESS
 from raftoral.replay.effects import Now, Random, Uuid
-from raftoral.replay.effects.sagas import DONE
+from raftoral.replay.effects.sagas import DONE, UNDO
 from raftoral.replay.failures import concluded, failure_of, outcome_unknown, recorded, still_unknown
 from raftoral.replay.history import (
     ActivityEnded,
@@ -286,7 +287,7 @@ def attempted(
     if not isinstance(outcome, BaseException):
         return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt, wait.cleanup)
     failure = recorded(outcome, explained=wait.rules.explains_failures)
-    failure = concluded(failure, unsure=wait.unsure)
+    failure, used, is_refused = _without_part_marks(concluded(failure, unsure=wait.unsure))
     classes = outcome.classes if isinstance(outcome, WorkflowFailed) else ()
     options = wait.effect.options
     policy = options.policy
@@ -299,7 +300,12 @@ def attempted(
         if done and (options.outcome_of is not None or "BadResult" not in policy.only):
             return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt, wait.cleanup)
     is_unresolved = options.outcome_of is not None and outcome_unknown(failure)
-    failures = wait.attempt - wait.lost - wait.forgiven
+    if is_refused and (options.outcome_of is not None or failure[0] not in policy.only):
+        # Another attempt would do the part's work again, and its result would be refused again.
+        return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
+    reached = wait.reached or 0
+    forgiven = max(wait.forgiven, wait.failures_at_part) if used > reached else wait.forgiven
+    failures = wait.attempt - wait.lost - forgiven
     if not wait.cancelling and (
         is_unresolved or policy.repeats(str(failure[0]), failures, classes)
     ):
@@ -307,8 +313,34 @@ def attempted(
         spread = state.random_below(2 * spread + 1) - spread if spread else 0
         at = due_after(policy.pause_after(failures, spread), state.now())
         if wait.due is None or at < wait.due:
+            if used or wait.parts or wait.reached is not None:
+                failure = _with_detail(failure, PROGRESS, [max(used, reached), forgiven])
             return AttemptFailed(wait.path, wait.attempt, failure, at, wait.lost)
     return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt, wait.cleanup)
+
+
+def _without_part_marks(failure: Failure) -> tuple[Failure, int, bool]:
+    """Split a failure into its stored form, its `PARTS_USED` and its `PART_REFUSED`."""
+    name, message, details, *rest = failure
+    assert isinstance(details, dict)
+    own = dict(details)
+    used, is_refused = own.pop(PARTS_USED, 0), own.pop(PART_REFUSED, False)
+    return [name, message, own, *rest], used if isinstance(used, int) else 0, is_refused is True
+
+
+def _with_detail(failure: Failure, key: str, value: Value) -> Failure:
+    name, message, details, *rest = failure
+    assert isinstance(details, dict)
+    return [name, message, {**details, key: value}, *rest]
+
+
+def may_omit(wait: ComputeWait, event: AttemptFailed) -> bool:
+    """Return whether a replay, a retry and a fork can all do without this failed attempt."""
+    options = wait.effect.options
+    is_newly_unsure = options.undo is not None and not wait.unsure and outcome_unknown(event.error)
+    return wait.rules.omits_failures and not (
+        options.once or wait.path.startswith(UNDO) or is_newly_unsure
+    )
 
 
 def _mark_outcome(failure: Failure, *, done: bool) -> Failure:

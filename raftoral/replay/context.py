@@ -28,6 +28,13 @@ DETAILS_DEPTH_MAX: Final = VALUE_DEPTH_MAX - 2
 LAST_HEARTBEAT: Final = "last_heartbeat"
 """The key in a failure's details that holds the attempt's last heartbeat."""
 
+PARTS_USED: Final = "raftoral.used"
+PART_REFUSED: Final = "raftoral.refused"
+"""Keys in the details of an attempt's failure that its owner removes: `Memory.count_used` and `Memory.caused`."""
+
+PROGRESS: Final = "raftoral.progress"
+"""The key in the details of an `AttemptFailed` that holds the step's ``[reached, forgiven]``; see `ComputeWait`."""
+
 
 class ResultAccess(Protocol):
     """The services that an activity needs to store a copy of its result outside the history."""
@@ -151,16 +158,24 @@ def current() -> ActivityContext:
 
 
 def for_next_attempt(
-    failure: list[Value], heartbeat: bytes, context: ActivityContext
+    failure: list[Value],
+    heartbeat: bytes,
+    context: ActivityContext,
+    error: BaseException | None = None,
 ) -> list[Value]:
     """Return a stored failure, extended with the data that the next attempt needs.
 
-    That is the last heartbeat, packed in ``heartbeat``, and the parts to repeat.
+    That is the last heartbeat, packed in ``heartbeat``, and what became of the parts. ``error`` is the
+    exception that the activity raised, if any.
     """
     name, message, details, *where = failure
     extra: dict[str, Value] = {LAST_HEARTBEAT: unpack(heartbeat)} if heartbeat else {}
     if context.memory.redo:
         extra[PARTS_TO_REDO] = [*context.memory.redo]
+    if used := context.memory.count_used():
+        extra[PARTS_USED] = used
+    if context.memory.caused(error):
+        extra[PART_REFUSED] = True
     if not extra or not isinstance(details, dict):
         return failure
     extended: list[Value] = [name, message, {**details, **extra}, *where]
@@ -170,6 +185,15 @@ def for_next_attempt(
         extra |= {key: value for key, value in details.items() if key == "outcome"}
         return [name, f"{message!s} (its fields are left out: they are too large)", extra, *where]
     return extended
+
+
+def progress_of(failure: list[Value]) -> tuple[int, int] | None:
+    """Return the `PROGRESS` that a failed attempt recorded, or None."""
+    match failure[2].get(PROGRESS) if isinstance(failure[2], dict) else None:
+        case [int(reached), int(forgiven)]:
+            return reached, forgiven
+        case _:
+            return None
 
 
 def heartbeat_of(failure: list[Value]) -> Value:

@@ -103,7 +103,8 @@ class AttemptFailed(NamedTuple):
     """An attempt failed, and the next one is due at ``next_at``.
 
     ``attempt`` counts every attempt that started, and ``lost`` counts those that never finished because their
-    owner was lost. ``kept`` forces the event into the history regardless of its number, as commit a8fbda7 did.
+    owner was lost. ``kept`` forces the event into the history regardless of its number, as commit a8fbda7 did,
+    and ``omitted`` keeps it out (`is_beside`).
     """
 
     path: str
@@ -112,6 +113,7 @@ class AttemptFailed(NamedTuple):
     next_at: Millis
     lost: int = 0
     kept: bool = False
+    omitted: bool = False
 
 
 class HeartbeatNoted(NamedTuple):
@@ -124,13 +126,15 @@ class HeartbeatNoted(NamedTuple):
 class Remembered(NamedTuple):
     """The result of one part of an activity's work, which every later attempt of the step reuses.
 
-    ``failures`` is the number of the step's attempts that had failed by then.
+    ``failures`` is the number of the step's attempts that had failed by then. ``stray`` is set if the attempt had
+    not used the newest part of the earlier attempts, so that this part may not be progress.
     """
 
     path: str
     part: str
     failures: int
     value: Value
+    stray: bool = False
 
 
 class ActivityEnded(NamedTuple):
@@ -607,8 +611,9 @@ def is_child(data: bytes) -> bool:
 def is_beside(data: bytes) -> bool:
     """Return whether canonical bytes hold an event that is stored outside the history.
 
-    These are heartbeats, and a step's failures after the tenth whose number is not a power of two. This lets a
-    step be attempted ten thousand times. A failure that names parts to repeat is always stored in the history.
+    These are heartbeats, a step's failures after the tenth whose number is not a power of two, and failures that
+    their owner has omitted. This lets a step be attempted ten thousand times, and ten thousand steps fail. A
+    failure that names parts to repeat is always stored in the history.
     """
     if not data.startswith(_MAY_BE_BESIDE, 1):
         return False
@@ -616,12 +621,8 @@ def is_beside(data: bytes) -> bool:
         return True
     event = cast("AttemptFailed", decode(data))
     failures = event.attempt - event.lost
-    return (
-        failures > FAILURES_MAX
-        and not event.kept
-        and failures & (failures - 1) != 0
-        and not parts_to_redo(event.error)
-    )
+    is_repetitive = failures > FAILURES_MAX and not event.kept and failures & (failures - 1) != 0
+    return (is_repetitive or event.omitted) and not parts_to_redo(event.error)
 
 
 def in_history(events: Iterable[bytes]) -> list[bytes]:
@@ -748,9 +749,9 @@ def _is_valid(event: Event) -> bool:
             | Logged(str(), str())
         ):
             return True
-        case AttemptFailed(str(), int(), failure, int(), int(), bool()):
+        case AttemptFailed(str(), int(), failure, int(), int(), bool(), bool()):
             return _is_failure(failure)
-        case Remembered(str(), str(part), int(failures), _):
+        case Remembered(str(), str(part), int(failures), _, bool()):
             return part != "" and type(failures) is int and failures >= 0
         case ChildEnded(str(), bool(ok), value) | CallbackEnded(str(), bool(ok), value):
             return ok or _is_failure(value)

@@ -31,7 +31,7 @@ from raftoral.codec import bare
 from raftoral.convert import Unreadable
 from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
-from raftoral.replay.context import heartbeat_of
+from raftoral.replay.context import heartbeat_of, progress_of
 from raftoral.replay.describe import describe
 from raftoral.replay.effects import Compute, Pending, Sleep, compensation_for
 from raftoral.replay.effects.branches import RACE
@@ -143,6 +143,8 @@ class Replay(Scheduler):
         self._begin_body = begin
         self.pauses: list[Position] = []
         """The positions at which the run was paused and resumed, alternating."""
+        self.failures = self.failure_bytes = 0
+        """The number and the size of the failed attempts in the history."""
         for data in filter(is_child, known):
             request = decode(data)
             assert isinstance(request, ChildRequested)
@@ -192,6 +194,13 @@ class Replay(Scheduler):
             place = self.where(outer)
         line = place.rpartition(":")[2]
         return int(line) if line.isdecimal() else 0, Position(branch.blocked_since)
+
+    def fan_out_of(self, path: str) -> int:
+        """Return how many items the groups around the step at ``path`` have, multiplied; 1 outside any group."""
+        items, branch = 1, self._branch_of.get(path, self.root)
+        while branch.join is not None:
+            items, branch = items * len(branch.join.plan.segments), branch.join.parent
+        return items
 
     def compensations(self) -> dict[str, bytes]:
         """Return the packed call that would compensate each step if the run were cancelled now, by path.
@@ -373,6 +382,8 @@ class Replay(Scheduler):
     def _on_attempt(self, event: AttemptFailed | HeartbeatNoted, data: bytes) -> None:
         """Record an attempt's progress. Events stored outside the history do not advance the position."""
         if not is_beside(data):
+            self.failures += 1
+            self.failure_bytes += len(data)
             self._on_answer(event, data)
         elif isinstance(wait := self.waits.get(event.path), ComputeWait):
             self._apply_progress(event, wait)
@@ -448,6 +459,8 @@ class Replay(Scheduler):
                 wait.lost, wait.owners_lost, wait.failure = event.lost, (), event.error
                 wait.last_heartbeat = heartbeat_of(event.error)
                 wait.unsure = outcome_unknown(event.error)
+                if progress := progress_of(event.error):
+                    wait.reached, wait.forgiven = progress
                 if redo := parts_to_redo(event.error):
                     wait.redo.update(redo)
                     wait.parts = {
@@ -458,7 +471,9 @@ class Replay(Scheduler):
                 if not is_inside(
                     event.part, wait.redo
                 ):  # Otherwise a part could be repeated forever.
-                    wait.forgiven = event.failures
+                    wait.failures_at_part = event.failures
+                    if wait.reached is None:
+                        wait.forgiven = event.failures
             case HeartbeatNoted(), ComputeWait():
                 wait.last_heartbeat = event.details
             case AttemptClaimed(), ComputeWait():

@@ -9,8 +9,9 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
-from raftoral.errors import LimitExceeded, RaftoralError, UsageError
+from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError, UsageError, WorkflowFailed
 from raftoral.replay.history import Remembered, decode, is_inside
+from raftoral.replay.tracebacks import causes_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
@@ -29,18 +30,22 @@ class Memory:
 
     ``known`` maps the names of settled parts to their events. ``settle`` submits a part's result, and returns a
     future that completes once a majority has stored it. ``refusal`` is the reason why no part can be settled now,
-    if any.
+    if any. ``reached`` is the most parts that an earlier attempt got through.
     """
 
     __slots__ = (
         "_claimed",
         "_in_progress",
         "_known",
+        "_reached",
+        "_refused",
+        "_settled",
+        "_tries",
+        "_used",
         "redo",
         "refusal",
         "running_names",
         "settle",
-        "tries",
         "unreadable",
     )
 
@@ -49,10 +54,15 @@ class Memory:
         known: Mapping[str, bytes] | None = None,
         refusal: RaftoralError | None = None,
         tries: int = 1,
+        reached: int = 0,
     ) -> None:
         self.refusal = refusal
-        self.tries = tries
-        """The number of attempts since the last part was settled, including this one."""
+        self._tries = tries
+        self._reached = reached
+        self._used: set[str] = set()
+        """The parts that this attempt has recalled or settled."""
+        self._settled = False
+        self._refused: list[BaseException] = []
         self.settle: Settling | None = None
         self.unreadable = ""
         """Why the code cannot read a settled part. If the attempt fails then, its run is parked instead."""
@@ -92,6 +102,7 @@ class Memory:
         Raises ``refusal`` if a new result could not be settled, so that no work is wasted.
         """
         if part in self._known:
+            self._used.add(part)
             return (cast("Remembered", decode(self._known[part])).value,)
         if self.settle is None:
             raise UsageError("an activity with `process=True` cannot remember parts of its work")
@@ -107,6 +118,41 @@ class Memory:
             yield
         finally:
             self._in_progress.discard(part)
+
+    @contextmanager
+    def storing(self, part: str) -> Iterator[None]:
+        """Track the storing of a part's result, which may be refused although its work is done."""
+        try:
+            yield
+        except (InvalidInput, LimitExceeded, WorkflowFailed) as error:
+            self._refused.append(error)
+            raise
+        self._used.add(part)
+        self._settled = True
+
+    def caused(self, error: BaseException | None) -> bool:
+        """Return whether an attempt's exception comes from the refusal of a part's result."""
+        if error is None or not self._refused:
+            return False
+        return any(cause is each for cause in causes_of(error) for each in self._refused)
+
+    def has_used(self, part: str) -> bool:
+        """Return whether this attempt has recalled or settled a part, or one that encloses it."""
+        while part and part not in self._used:
+            part = part.rpartition("/")[0]
+        return part != ""
+
+    def count_used(self) -> int:
+        """Return how many parts this attempt got through, with those nested in them, except forgotten ones."""
+        if not self._used:
+            return 0
+        parts, redo = {*self._known, *self._used}, [*self.redo]
+        return sum(self.has_used(part) and not is_inside(part, redo) for part in parts)
+
+    @property
+    def tries(self) -> int:
+        """The number of attempts since the step last made progress, including this one."""
+        return 1 if self._settled and self.count_used() > self._reached else self._tries
 
     def is_waiting_for(self, blocked: Collection[str]) -> bool:
         """Return whether the attempt is only waiting: each part in progress is or encloses one in ``blocked``."""

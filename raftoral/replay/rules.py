@@ -49,6 +49,10 @@ class Rules:
     """Whether a retry repeats clean-up, revives the children that the end closed, and counts unsettled attempts."""
     accounts_for_mail: bool = True
     """Whether a completed run keeps its unread messages, and a timer never wins against an older message."""
+    omits_failures: bool = True
+    """Whether the owner may store failed attempts outside the history, so that they do not fill it."""
+    marks_stray_parts: bool = True
+    """Whether a part records that its attempt did not continue from the step's newest part."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -56,6 +60,8 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    omits_failures=False,
+    marks_stray_parts=False,
     accounts_for_mail=False,
     retries_undo_end=False,
     finishes_cleanup=False,

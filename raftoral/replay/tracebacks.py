@@ -51,6 +51,11 @@ def traceback_of(error: BaseException) -> str:
     return text.encode("utf-8", "replace").decode()
 
 
+def causes_of(error: BaseException) -> list[BaseException]:
+    """Return an exception with all that its traceback would show: its causes, contexts and group members."""
+    return [link.error for link in _chain(error)]
+
+
 def _chain(error: BaseException) -> list[_Link]:
     """Return an exception with its causes and group members, each before its own causes and members."""
     found: dict[int, _Link] = {}

@@ -51,7 +51,10 @@ class ComputeWait:
     - ``unsure``: an earlier attempt may have taken effect.
     - ``parts``: the history position of each remembered part's result.
     - ``redo``: the parts that had to be repeated.
-    - ``forgiven``: the number of failures before the newest part, which the retry policy does not count.
+    - ``forgiven``: the number of failures before the step last made progress. The retry policy does not count them.
+    - ``reached``: the most parts that a failed attempt got through; None until one has recorded that.
+    - ``failures_at_part``: the number of failures before the newest part. They are forgiven if an attempt gets
+      through more parts than ``reached``.
     - ``cleanup``: clean-up code made the call while an exception was propagating.
     """
 
@@ -75,6 +78,8 @@ class ComputeWait:
     forgiven: int = 0
     rules: Rules = CURRENT
     cleanup: bool = False
+    reached: int | None = None
+    failures_at_part: int = 0
 
     def count_lost(self, owners: tuple[Millis, ...]) -> None:
         """Count the attempts whose owners were lost since the last failure. Idempotent."""

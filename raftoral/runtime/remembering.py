@@ -49,7 +49,8 @@ def remember(part: str, function: Callable[..., Any], /, *args: Any, **kwargs: A
 
     Raises `UsageError` outside an activity or for a duplicate name, `LimitExceeded` if the history cannot hold
     more parts, `Unavailable` until the upgrade of all nodes is finished, and `WorkflowFailed` named ``BadResult``
-    if the result cannot be stored.
+    if the result cannot be stored. An attempt that fails because a result was refused is not retried, since the
+    part has done its work.
     """
     outer = current()
     context = outer.inside(part)
@@ -76,9 +77,10 @@ def _in_thread(
                 result = function(*args, **kwargs)
             finally:
                 attempt_context.reset(token)
-            recorded = (_as_stored(context, function, result),)
             try:
-                _settle(context, recorded[0]).result()
+                with context.memory.storing(context.part):
+                    recorded = (_as_stored(context, function, result),)
+                    _settle(context, recorded[0]).result()
             except concurrent.futures.CancelledError:
                 raise Cancelled("this attempt ends here") from None
     return _read(context, function, recorded[0])
@@ -97,8 +99,9 @@ async def _on_loop(
                     result = await result
             finally:
                 attempt_context.reset(token)
-            recorded = (_as_stored(context, function, result),)
-            await asyncio.wrap_future(_settle(context, recorded[0]))
+            with context.memory.storing(context.part):
+                recorded = (_as_stored(context, function, result),)
+                await asyncio.wrap_future(_settle(context, recorded[0]))
     return _read(context, function, recorded[0])
 
 

@@ -538,7 +538,7 @@ class World:
             failure = raised(
                 attempt.outcome, attempt.effect.call.errors, context.rules, located=False
             )
-            failure = for_next_attempt(failure, context.pulse.details, context)
+            failure = for_next_attempt(failure, context.pulse.details, context, attempt.outcome)
             return AttemptEnded(path, as_error(failure))
         effect = attempt.effect
         definition = self._definition(live.core.run.name, live.core.run.version)

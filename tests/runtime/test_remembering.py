@@ -138,8 +138,8 @@ def test_the_count_survives_an_owner_that_is_lost_behind_many_failures() -> None
     @activity("stuck")
     async def stuck() -> int:
         number = current_attempt().attempt
-        if number % 3 == 0:
-            await remember(f"n-{number}", square, number)
+        for part in range(number // 3):
+            await remember(f"n-{part}", square, part)
         if number < 20:
             raise OSError
         return number
@@ -152,7 +152,7 @@ def test_the_count_survives_an_owner_that_is_lost_behind_many_failures() -> None
     world.settled = settled
     world.run()
     assert world.result() == 20
-    assert DONE == [3, 6, 9, 12, 15, 18]
+    assert [*range(6)] == DONE
 
 
 def test_parts_of_a_part_are_named_inside_it() -> None:

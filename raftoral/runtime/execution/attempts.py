@@ -152,7 +152,6 @@ class Attempt:
         if future is None or not future.set_running_or_notify_cancel():
             return
         if refusal is None:
-            self.context.memory.tries = 1
             future.set_result(None)
         else:
             future.set_exception(refusal)
@@ -412,7 +411,9 @@ class Attempts:
                 if outcome is not None and not outcome.ok:
                     failure = cast("Failure", outcome.value)
                     context = attempt.context
-                    with_progress = for_next_attempt(failure, context.pulse.details, context)
+                    with_progress = for_next_attempt(
+                        failure, context.pulse.details, context, outcome.error
+                    )
                     outcome = outcome._replace(value=with_progress)
                 by_owner.setdefault(attempt.done, []).append((attempt, outcome))
         with self.phases:
@@ -585,8 +586,10 @@ def _log_failure(attempt: Attempt, outcome: Outcome) -> None:
     context, effect = attempt.context, attempt.effect
     failure = as_error(outcome.value)
     policy = effect.options.policy
-    will_retry = not context.pulse.cancelled and policy.repeats(
-        failure.name, context.memory.tries, failure.classes
+    will_retry = (
+        not context.pulse.cancelled
+        and (failure.name in policy.only or not context.memory.caused(outcome.error))
+        and policy.repeats(failure.name, context.memory.tries, failure.classes)
     )
     log.log(
         logging.WARNING if will_retry else logging.ERROR,
