@@ -79,6 +79,7 @@ NEEDS: Final = {
     "backfill.tracked": 3,
     "reportend": 3,
     "scheduledlive": 3,
+    "abandon": 4,
     "migrate.search": 4,
     "migrate.retention": 4,
     "migrate.id_retention": 4,

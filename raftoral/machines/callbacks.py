@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import bare, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
-from raftoral.ids import Millis, RunId
+from raftoral.ids import Millis, Position, RunId
 from raftoral.machines import keyspace, runs
 from raftoral.machines.appends import append_arrival
 from raftoral.machines.context import Refused, check_sealed, unpack_canonical
+from raftoral.machines.events import CallbackMarked
 from raftoral.replay import history
 from raftoral.replay.history import EVENT_BYTES_MAX
 
@@ -34,6 +35,9 @@ SECRET_BYTES: Final = 16
 
 TIMEOUT, HEARTBEAT_TIMEOUT = "Timeout", "HeartbeatTimeout"
 """The names of the only failures with which an owner may settle a callback."""
+
+ABANDONED: Final = b"abandoned"
+"""The `Open.outcome` of a callback whose result the code cannot read. It is not part of the history."""
 
 
 # ------------------------------------------------------------------ tokens
@@ -97,7 +101,7 @@ class Open:
     """The stored state of a callback.
 
     ``due`` is its deadline and ``beat`` its heartbeat timeout; 0 means none. ``beaten_at`` is the time of the
-    last heartbeat. ``outcome`` is the digest of its completion, or empty while it is pending.
+    last heartbeat. ``outcome`` is the digest of its completion, `ABANDONED`, or empty while it is pending.
     """
 
     token: bytes
@@ -175,6 +179,21 @@ def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
     record_completed(context.txn, run, event)
 
 
+def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
+    """Mark a pending callback as abandoned, so that its holder is refused, or remove that mark."""
+    run = runs.find(context.txn, command.run_id)
+    if run is None or not run.live or run.epoch != command.epoch:
+        return ["refused", "stale", "the run has another owner"]
+    record = find(context.txn, run.id, command.path)
+    old, new = (b"", ABANDONED) if command.abandoned else (ABANDONED, b"")
+    if record is None or record.outcome != old:
+        return ["ok", "unchanged"]
+    # Heartbeats are refused while it is marked, so that time does not count as silence.
+    _put(context.txn, run.id, command.path, replace(record, outcome=new, beaten_at=context.now))
+    context.events.append(CallbackMarked(run.id, command.path))
+    return ["ok", "marked"]
+
+
 # ------------------------------------------------------------------ commands from the token's holder
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
@@ -188,7 +207,7 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
         raise UsageError("a failure must be a list of a name, a message and a map") from None
     if record.outcome == _digest(command.ok, value):
         return ["ok", "seen"]
-    _check_pending(run, path, record)
+    _check_pending(context.txn, run, path, record)
     record_completed(context.txn, run, event)
     append_arrival(context, run, run, event)
     return ["ok", "completed"]
@@ -197,7 +216,7 @@ def complete(context: CommandContext, command: commands.CompleteCallback) -> Res
 def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result:
     """Record a heartbeat from the token's holder."""
     run, path, record = _find_by_token(context, command.token)
-    _check_pending(run, path, record)
+    _check_pending(context.txn, run, path, record)
     _put(context.txn, run.id, path, replace(record, beaten_at=context.now))
     return ["ok", "beaten"]
 
@@ -225,10 +244,35 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
     return run, token.path, record
 
 
-def _check_pending(run: Run, path: str, record: Open) -> None:
-    if record.outcome:
-        raise Refused("callback_done", f"callback `{path}` of run {run.id} was already completed")
-    if not run.live:
-        raise Refused(
-            "callback_done", f"run {run.id} has ended and no longer waits for this callback"
+def _check_pending(reader: Reader, run: Run, path: str, record: Open) -> None:
+    """Raise `Refused` with the reason why a callback is over, if it is."""
+    name = f"callback `{path}` of run {run.id}"
+    if record.outcome not in (b"", ABANDONED):
+        why = f"{name} {_how_it_ended(reader, run, path, record)}"
+    elif not run.live:
+        why = f"run {run.id} has ended and no longer waits for this callback: it is {run.status}"
+    elif record.outcome:
+        why = (
+            f"{name} is no longer awaited: the branch that opened it lost a race, was cancelled "
+            "or failed"
         )
+    else:
+        return
+    raise Refused("callback_done", why)
+
+
+def _how_it_ended(reader: Reader, run: Run, path: str, record: Open) -> str:
+    """Describe the end of a callback, which is usually among the last events of the history."""
+    for position in map(Position, reversed(range(run.length))):
+        data = runs.event(reader, run, position)
+        event = history.decode(data) if history.is_kind(data, history.CallbackEnded) else None
+        if not isinstance(event, history.CallbackEnded) or event.path != path:
+            continue
+        if event.ok:
+            break
+        expired = record.overdue(runs.settled_at(reader, run, position))
+        if not (expired and isinstance(event.value, list) and event.value[0] == expired):
+            return "was already completed with a failure"
+        what = "a result" if expired == TIMEOUT else "a heartbeat"
+        return f"has timed out: it did not receive {what} in time"
+    return "was already completed"

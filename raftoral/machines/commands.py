@@ -335,6 +335,20 @@ class CompleteCallback(Command):
 
 
 @command
+class MarkCallback(Command):
+    """The owner reports that a pending callback is ``abandoned`` by the code, or is awaited again.
+
+    Fenced by the epoch. A duplicate changes nothing.
+    """
+
+    tag = "abandon"
+    run_id: RunId
+    epoch: Epoch
+    path: str
+    abandoned: bool
+
+
+@command
 class BeatCallback(Command):
     """Record a heartbeat from a token's holder. A duplicate only records a later timestamp."""
 
@@ -952,7 +966,7 @@ class Retain(Command):
 
 ALL: Final[tuple[type[Command], ...]] = (
     StartRun, Settle, Many, Cancel, Terminate, SkipStep, Pause, Resume, Park, RetryRun, Adopt, Forget,
-    Signal, SetAside, Update, CompleteCallback, BeatCallback,
+    Signal, SetAside, Update, CompleteCallback, BeatCallback, MarkCallback,
     Delivered, Passed, OutboxDone, ChildEnded,
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,

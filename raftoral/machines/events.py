@@ -60,6 +60,14 @@ class Signalled:
 
 
 @dataclass(frozen=True, slots=True)
+class CallbackMarked:
+    """A callback was marked as abandoned, or the mark was removed."""
+
+    run_id: RunId
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
 class Answered:
     """An update has a response, which `raftoral.machines.mail.answer_of` returns."""
 
@@ -127,6 +135,7 @@ Event: TypeAlias = (
     | ScheduleChanged
     | Permitted
     | QueuesUsed
+    | CallbackMarked
     | Warned
     | Rewritten
     | Unreadable

@@ -35,6 +35,7 @@ from raftoral.machines.base import Unreadable
 from raftoral.machines.context import CommandContext, Refused
 from raftoral.machines.events import (
     Answered,
+    CallbackMarked,
     Event,
     Forgotten,
     OutboxGrew,
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Answered",
+    "CallbackMarked",
     "Event",
     "Execution",
     "Forgotten",
@@ -120,6 +122,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] =
     commands.Update: mail.update,
     commands.CompleteCallback: callbacks.complete,
     commands.BeatCallback: callbacks.heartbeat,
+    commands.MarkCallback: callbacks.mark,
     commands.Passed: outbox.advance_watermark,
     commands.OutboxDone: outbox.acknowledge,
     commands.ChildEnded: lifecycle.child_ended,

@@ -26,7 +26,7 @@ from raftoral.convert import result_as
 from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError
 from raftoral.ids import Millis, NodeId, Position
 from raftoral.machines import callbacks, mail, owners, queued_runs, restored_runs, runs
-from raftoral.machines.commands import SetAside, Settle
+from raftoral.machines.commands import MarkCallback, SetAside, Settle
 from raftoral.machines.retry import reuse
 from raftoral.owner import decisions
 from raftoral.owner.in_flight import InFlight
@@ -256,7 +256,7 @@ class PermitChanged:
 
 @dataclass(frozen=True, slots=True)
 class TimeReached:
-    """The wake-up time of the wait at ``path`` has been reached."""
+    """The wait at ``path`` must be processed again, usually because its wake-up time has been reached."""
 
     path: str
 
@@ -320,7 +320,7 @@ class Ready(NamedTuple):
     - ``queue``: attempts that need a permit first, each with the time at which its step was requested.
     - ``wake``: paths to process again, and when.
     - ``settle``: the settlement to propose, in round ``round``.
-    - ``aside``: signals whose payloads do not match the types in the code.
+    - ``aside``: commands that add nothing to the history: they set invalid signals aside, and mark callbacks.
     - ``park``: a bug in the run's code to report to the group, or an empty string if the run can continue again.
     - ``hand_over``: the reason why another node should own the run.
     """
@@ -334,7 +334,7 @@ class Ready(NamedTuple):
     wake: Sequence[tuple[str, Millis]] = ()
     hand_over: str = ""
     park: str | None = None
-    aside: Sequence[SetAside] = ()
+    aside: Sequence[SetAside | MarkCallback] = ()
     parts: Sequence[tuple[str, str, RaftoralError | None]] = ()
 
 
@@ -992,6 +992,10 @@ class RunOwner:
             case decisions.Later(at):
                 if at is not None:
                     actions.wake.append((path, at))
+            case decisions.MarkCallback(abandoned, until):
+                actions.aside.append(MarkCallback(self.run.id, self.run.epoch, path, abandoned))
+                if until is not None:
+                    actions.wake.append((path, until))
             case _:
                 assert_never(decision)
 
@@ -1166,6 +1170,11 @@ class RunOwner:
         assert found is not None, "a callback that is waited for was opened"
         return found.beaten_at
 
+    def is_marked_abandoned(self, path: str) -> bool:
+        """Return whether the group has marked the callback as abandoned."""
+        found = callbacks.find(self._env.reader, self.run.id, path)
+        return found is not None and found.outcome == callbacks.ABANDONED
+
     def is_in_flight(self, path: str) -> bool:
         """Return whether an attempt of the step is running on this node."""
         return path in self._attempts
@@ -1299,7 +1308,7 @@ class RunOwner:
         """Describe what the run is waiting for. Return an empty string if it is not waiting."""
         if self.replay is None or self.replay.waiting is None:
             return ""
-        more = len(self.replay.waits) - 1
+        more = sum(1 for _ in self.replay.active_waits()) - 1
         first = describe_waiting(self.replay.waiting)
         return f"{first}, and {more} more" if more else first
 
@@ -1312,7 +1321,7 @@ class _Actions(NamedTuple):
     stop: list[tuple[str, bool]]
     drop: list[str]
     wake: list[tuple[str, Millis]]
-    aside: list[SetAside]
+    aside: list[SetAside | MarkCallback]
 
 
 def _mailbox_of(wait: SignalWait | UpdateWait) -> str:

@@ -108,7 +108,15 @@ class SetAside:
     reason: str
 
 
-Decision: TypeAlias = Settle | Begin | Enqueue | Stop | Later | SetAside
+@dataclass(frozen=True, slots=True)
+class MarkCallback:
+    """Tell the group whether a callback is ``abandoned``. Process the wait again at ``until``, unless that is None."""
+
+    abandoned: bool
+    until: Millis | None = None
+
+
+Decision: TypeAlias = Settle | Begin | Enqueue | Stop | Later | SetAside | MarkCallback
 
 BEGIN: Final = Begin()
 
@@ -144,6 +152,10 @@ class RunState(Protocol):
 
     def last_beat(self, path: str) -> Millis:
         """Return the time of the callback's last heartbeat."""
+        ...
+
+    def is_marked_abandoned(self, path: str) -> bool:
+        """Return whether the group has marked the callback as abandoned."""
         ...
 
     def reused_answer(self, path: str, call: bytes) -> Event | None:
@@ -495,9 +507,12 @@ _CALLBACK_TIMEOUTS: Final = {
 
 
 def _callback(wait: CallbackWait, state: RunState) -> Decision:
+    if state.is_marked_abandoned(wait.path):
+        return Later() if wait.abandoned else MarkCallback(abandoned=False)
     heartbeat_due = Millis(state.last_beat(wait.path) + wait.beat) if wait.beat else None
     name = callbacks.overdue(wait.due, heartbeat_due, state.now())
     if not name:
-        return Later(min((at for at in (wait.due, heartbeat_due) if at is not None), default=None))
+        due = min((at for at in (wait.due, heartbeat_due) if at is not None), default=None)
+        return MarkCallback(abandoned=True, until=due) if wait.abandoned else Later(due)
     failure: Failure = [name, _CALLBACK_TIMEOUTS[name], {}]
     return Settle(CallbackEnded(wait.path, False, failure))

@@ -96,7 +96,7 @@ from raftoral.replay.waits import (
 from raftoral.values import instant_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftoral.ids import RunId
     from raftoral.replay.joins import Branch
@@ -169,7 +169,13 @@ class Replay(Scheduler):
     @property
     def waiting(self) -> Wait | None:
         """The run's oldest wait; None if it waits for nothing."""
-        return next(iter(self.waits.values()), None)
+        return next(self.active_waits(), None)
+
+    def active_waits(self) -> Iterator[Wait]:
+        """Yield the run's waits, oldest first, except for abandoned callbacks."""
+        for wait in self.waits.values():
+            if not (isinstance(wait, CallbackWait) and wait.abandoned):
+                yield wait
 
     @property
     def oldest_yielded(self) -> tuple[bytes, str] | None:
@@ -496,7 +502,9 @@ class Replay(Scheduler):
                 self._resume(branch, event.value)
             case CallbackOpened(path, token, due, beat), TokenWait():
                 kind = wait.effect.kind
-                self.waits[path] = CallbackWait(path, token, kind, due or None, beat)
+                self.waits[path] = opened = CallbackWait(path, token, kind, due or None, beat)
+                if branch.join is not None:
+                    self._callbacks_of.setdefault(branch.path, []).append(opened)
                 self._resume(branch, Pending(path, token, kind))
             case _:
                 self._resume(branch, None)

@@ -178,6 +178,8 @@ class Scheduler:
         self._branch_of: dict[str, Branch] = {}
         self._callback_waiters: dict[str, dict[Branch, None]] = {}
         """The branches that wait for each callback, in the order in which they started waiting."""
+        self._callbacks_of: dict[str, list[CallbackWait]] = {}
+        """The callbacks that were opened inside each live branch or group, by its path."""
         self._paths: set[str] = set()
         self._children: dict[str, str] = {}
         self._live_branches = 0
@@ -549,10 +551,31 @@ class Scheduler:
             if not arrived.ok:
                 raise thrown(arrived.value)
             return self._read(arrived, kind)
-        branch.blocked = self.waits[path]
+        branch.blocked = wait = self.waits[path]
+        if isinstance(wait, CallbackWait):
+            wait.abandoned = False  # Python code can pass it out of a branch in a shared variable.
+        self.changed[path] = None
         self._branch_of[path] = branch
         self._callback_waiters.setdefault(path, {})[branch] = None
         return None
+
+    def is_awaited(self, wait: CallbackWait) -> bool:
+        """Return whether a branch is blocked on a callback."""
+        return any(each.blocked is wait for each in self._callback_waiters.get(wait.path, ()))
+
+    def _pass_callbacks(self, ended: str, outer: str, *, has_result: bool) -> None:
+        """Pass the callbacks of a branch or group to the one around it, or abandon them if no result can hold them.
+
+        This changes nothing that the code can observe, so it applies under all rules.
+        """
+        for wait in self._callbacks_of.pop(ended, ()):
+            if self.waits.get(wait.path) is not wait:
+                continue
+            if not has_result and not self.is_awaited(wait):
+                wait.abandoned = True
+                self.changed[wait.path] = None
+            elif outer:
+                self._callbacks_of.setdefault(outer, []).append(wait)
 
     def _continue_as_new(self, branch: Branch, effect: ContinueAsNew) -> object:
         if branch is not self.root:
@@ -649,6 +672,9 @@ class Scheduler:
         self, join: Join, branch: Branch, value: object, error: BaseException | None
     ) -> None:
         self._live_branches -= 1
+        if self._callbacks_of:
+            has_result = error is None and not branch.cancelling
+            self._pass_callbacks(branch.path, join.path, has_result=has_result)
         stop = join.ended(branch, value, error)
         self._notify_observer(branch, join.outcomes[branch.index].status)
         if self._lockstep and branch.outbox:
@@ -680,8 +706,11 @@ class Scheduler:
         try:
             result = join.result(due)
         except (Exception, Cancelled, SystemExit, GeneratorExit) as error:
+            self._pass_callbacks(join.path, parent.path, has_result=False)
             self._throw(parent, error)
         else:
+            if self._callbacks_of:
+                self._pass_callbacks(join.path, parent.path, has_result=True)
             self._resume(parent, result)
 
     # -------------------------------------------------------------- compensation

@@ -145,6 +145,8 @@ class CallbackWait:
     kind: Any
     due: Millis | None
     beat: int
+    abandoned: bool = False
+    """Whether the branch that opened it has ended without a result, and no other branch has awaited it since."""
 
 
 @dataclass(slots=True)

@@ -409,6 +409,8 @@ class _TrialRunner:
             return
         if not tokens:
             raise UsageError(f"callback {test_event.name} is not open when the test completes it")
+        if self.world.is_abandoned(tokens[-1]):
+            return  # Its holder is refused, which is no mistake of the test.
         value = self.value(test_event.given[0][1])
         if test_event.fails:
             failure = _as_failure(value)

@@ -322,6 +322,8 @@ def _with_context(what: str, after: Span, action: Callable[[], object]) -> Calla
 
 
 def _complete(world: World, token: str, value: Any) -> None:
+    if world.is_abandoned(token):
+        return  # Its holder is refused, which is no mistake of the test.
     if isinstance(value, BaseException):
         failure: Any = failure_of(value)
         world.fail(token, *failure)

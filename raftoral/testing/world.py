@@ -35,7 +35,7 @@ from raftoral.errors import (
 )
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
-from raftoral.machines import children, commands, events, mail, outbox, runs
+from raftoral.machines import callbacks, children, commands, events, mail, outbox, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.context import Refused
 from raftoral.machines.execution import Execution
@@ -358,6 +358,13 @@ class World:
                 self._live[run_id].core.step(TimeReached(path))
         return True
 
+    def is_abandoned(self, token: str) -> bool:
+        """Return whether a callback is refused because its branch lost a race, was cancelled or failed."""
+        step = callbacks.token_of(token)
+        found = callbacks.find(self._store, step.run_id, step.path)
+        is_live = step.run_id in self._live
+        return is_live and found is not None and found.outcome == callbacks.ABANDONED
+
     def _is_awaited(self, run_id: RunId, path: str) -> bool:
         live = self._live.get(run_id)
         return live is not None and live.core.replay is not None and path in live.core.replay.waits
@@ -426,7 +433,12 @@ class World:
         for wait in ready.begin:
             self._enqueue(live, wait)
         for command in ready.aside:
-            raise UsageError(f"signal {command.signal_id} has an invalid payload: {command.reason}")
+            if isinstance(command, commands.SetAside):
+                raise UsageError(
+                    f"signal {command.signal_id} has an invalid payload: {command.reason}"
+                )
+            self._apply(command)
+            live.core.step(TimeReached(command.path))
         if ready.park is not None:
             self._apply(commands.Park(live.core.run.id, live.core.run.epoch, ready.park))
         if ready.settle is not None:
@@ -758,7 +770,7 @@ class World:
         if replay is None:
             return []
         if notation is None:
-            return [describe_waiting(wait) for wait in replay.waits.values()]
+            return [describe_waiting(wait) for wait in replay.active_waits()]
         steps = [
             awaited_of(wait, replay.wait_location(path)[0], notation)
             for path, wait in replay.waits.items()

@@ -424,6 +424,10 @@ class Gambler:
         """Return a request, good or bad, now and then."""
         return (f"{name}-{self.at}", self.random_below(3)) if self.chooser.random() < 0.5 else None
 
+    def is_marked_abandoned(self, _path: str) -> bool:
+        """Return False: there is no group to mark a callback."""
+        return False
+
     def last_beat(self, _path: str) -> Millis:
         """Return when the holder of a token was heard of."""
         return Millis(self.at - 500)

@@ -19,7 +19,7 @@ from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Unava
 from raftoral.formats import first_format, upgrade_required
 from raftoral.ids import NO_NODE, Index, Millis, NodeId, RunId, Version
 from raftoral.machines import runs
-from raftoral.machines.commands import HandOver, Many, Migrate, Park, Settle
+from raftoral.machines.commands import HandOver, Many, Migrate, Park, SetAside, Settle
 from raftoral.machines.lifecycle import REASON_LENGTH_MAX
 from raftoral.owner.core import (
     EVENT_FRAME_BYTES,
@@ -186,7 +186,8 @@ class Driver:
             else:
                 cached.vault.seal(settle, partial(self._on_sealed, settlement))
         for command in ready.aside:
-            self._port.submit(command.encode(), partial(self._on_set_aside, cached))
+            if isinstance(command, SetAside) or self._port.supports(command.tag):
+                self._port.submit(command.encode(), partial(self._on_set_aside, cached))
         if ready.park is not None:
             self._park(cached, ready.park)
         if ready.hand_over:
@@ -475,7 +476,7 @@ class Driver:
                 self._retry_soon(cached, "")
 
     def _on_set_aside(self, cached: CachedRun, response: Result | RaftoralError) -> None:
-        """Process the run again if its `SetAside` command was not committed."""
+        """Process the run again if a command of `Ready.aside` was not committed."""
         if isinstance(response, RaftoralError):
             cached.core.mark_all()
             self._retry_soon(cached, "")

@@ -408,6 +408,8 @@ class Executor:
                     self._parked(run)
                 case execution.Signalled(run_id, name):
                     self._signalled(run_id, name)
+                case execution.CallbackMarked(run_id, path):
+                    self._callback_marked(run_id, path)
                 case execution.Regenerated(run):
                     self._regenerated(run)
                     if not run.owner:
@@ -548,6 +550,12 @@ class Executor:
         cached = self.cached.get(run_id)
         if cached is not None:
             cached.core.step(MailArrived(name))
+
+    def _callback_marked(self, run_id: RunId, path: str) -> None:
+        """Process a callback again: the code may have awaited it while the mark was in flight."""
+        self._agenda.add(run_id)
+        if (cached := self.cached.get(run_id)) is not None:
+            cached.core.step(TimeReached(path))
 
     # -------------------------------------------------------------- processing runs
     def _work(self) -> None:

@@ -37,8 +37,8 @@ def pending_steps_of(replay: Replay | None) -> tuple[PendingStep, ...]:
     if replay is None:
         return ()
     steps = [
-        PendingStep(path, *kind_of(wait), *replay.wait_location(path))
-        for path, wait in islice(replay.waits.items(), PENDING_STEPS_MAX)
+        PendingStep(wait.path, *kind_of(wait), *replay.wait_location(wait.path))
+        for wait in islice(replay.active_waits(), PENDING_STEPS_MAX)
     ]
     return tuple(sorted(steps, key=lambda each: each.kind == "update"))
 
