@@ -342,7 +342,22 @@ def sessions(reader: Reader) -> Iterator[Session]:
 
 def may_grant(reader: Reader, now: Millis) -> bool:
     """Return whether any queue can grant a permit at ``now``."""
-    return any(_next_call(reader, queue, now) for queue in queues(reader))
+    return any(grantable(reader, now))
+
+
+def grantable(reader: Reader, now: Millis) -> Iterator[Queue]:
+    """Yield the queues that can grant a permit at ``now``."""
+    return (queue for queue in queues(reader) if _next_call(reader, queue, now))
+
+
+def waiting_runs(reader: Reader, name: str) -> Iterator[RunId]:
+    """Yield the runs that wait in a queue; those with the same key in the order of their turns."""
+    prefix = _prefix(b"w", name)
+    for key, _ in reader.scan(prefix):
+        call = key[len(prefix) + _LANE_BYTES + 9 :]
+        holder = session(reader, call[:-9].decode())
+        if holder is not None and holder.run_id:
+            yield RunId(holder.run_id)
 
 
 # ------------------------------------------------------------------ storing

@@ -28,7 +28,7 @@ from raftoral.ids import Millis, NodeId, Position
 from raftoral.machines import callbacks, mail, owners, queued_runs, restored_runs, runs
 from raftoral.machines.commands import MarkCallback, SetAside, Settle
 from raftoral.machines.retry import reuse
-from raftoral.owner import decisions
+from raftoral.owner import decisions, stalls
 from raftoral.owner.in_flight import InFlight
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.history import (
@@ -270,12 +270,16 @@ class MailArrived:
 
 @dataclass(frozen=True, slots=True)
 class SettlementRefused:
-    """The settlement from an earlier `Ready` was rejected with ``code``."""
+    """The settlement from an earlier `Ready` was rejected with ``code``.
+
+    ``overtaken`` is set if the group had a newer epoch or a longer history than this node has applied.
+    """
 
     settle: Settle
     round: int
     code: str
     why: str
+    overtaken: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,6 +372,7 @@ class RunOwner:
         "_postponed",
         "_proposed_park",
         "_refusal",
+        "_refusals",
         "_resumed",
         "_takers",
         "_taking",
@@ -382,6 +387,7 @@ class RunOwner:
         "replay",
         "run",
         "slow",
+        "stall",
         "stuck",
     )  # fmt: skip
 
@@ -408,6 +414,9 @@ class RunOwner:
         self.missing = ""
         self.slow = ""
         """Set to the reason if this node aborted a step that computed for too long. It is retried later."""
+        self.stall = ""
+        """Set to the reason if the run has stalled on this node; see `raftoral.owner.stalls`."""
+        self._refusals: stalls.Refusals | None = None
         self.leaving = False
         """Whether a handover or a migration of the run has been proposed."""
         self.held = False
@@ -599,6 +608,8 @@ class RunOwner:
             return  # The replay was built from a state that already contained these events.
         if run.fault != self.run.fault:
             self._proposed_park = None
+            if not run.fault:
+                self.stall, self._refusals = "", None  # It was cancelled, and must clean up.
         self.run = run
         if self.replay is None or self.replay.position != committed.base:
             return
@@ -683,6 +694,14 @@ class RunOwner:
                 self._discard_answer(path)
         if refusal.code not in RETRYABLE_CODES:
             self.stuck = f"the group rejected its events: {refusal.why}"
+        if refusal.overtaken or refusal.code not in ("early", "stale"):
+            self._refusals = None  # It says nothing about the events themselves.
+            return
+        self._refusals = stalls.count_refusal(
+            self._refusals, refusal.why, self.run.length, self.now()
+        )
+        if not self.stall and self._refusals.is_stalled(runs.clock(self._env.reader)):
+            self.stall = f"{stalls.REASON}the group keeps refusing its next event: {refusal.why}"
 
     def _discard_answer(self, path: str) -> None:
         """Discard an answer that is not in flight, and mark its wait for processing."""
@@ -705,6 +724,7 @@ class RunOwner:
         self._permits.clear()
         self._discard_in_flight()
         self._proposed_park = None
+        self.stall, self._refusals = "", None
         self.leaving = False
         self.mark_all()
 
@@ -720,9 +740,13 @@ class RunOwner:
             return NOTHING
         if self.stuck or self.missing:
             return self._hand_over(self.stuck or self.missing)
-        is_healthy = replay is not None and not (replay.bugs or self.slow) and self._losses == ()
+        is_healthy = (
+            replay is not None
+            and not (replay.bugs or self.slow or self.stall)
+            and self._losses == ()
+        )
         bug = "" if is_healthy else self.bug()
-        if bug and self.run.encrypted:
+        if bug and self.run.encrypted and bug != self.stall:
             bug = WITHHELD
         if self.run.restored and not bug:
             bug = self._restore_park_reason()
@@ -824,7 +848,34 @@ class RunOwner:
         if self.replay is None:
             return ""
         message = next(iter(self.replay.bugs.values()))[0] if self.replay.bugs else ""
+        message = message or self.stall
         return message or ("" if self._losses == () else self._crash_loop_reason(self.replay))
+
+    def neglected(self) -> str:
+        """Describe what this owner should do right away, or return an empty string if there is nothing.
+
+        In a healthy run, a result other than the empty string is momentary.
+        """
+        replay, run = self.replay, self.run
+        if replay is None or run.owner != self._me or queued_runs.lacks_permit(run):
+            return ""
+        if self.leaving or self.stuck or self.missing or self.stall or self._in_flight:
+            return ""
+        if replay.yielded or self._unsent:
+            return "its owner does not record its next event"
+        if run.status != runs.RUNNING:
+            return ""
+        if replay.waiting is None:
+            return "its code has not ended, but waits for nothing"
+        now = self.now()
+        for path, wait in replay.waits.items():
+            if path in self._attempts or path in self._permits or path in self._unrunnable:
+                continue
+            if not _is_unawaited(replay, wait) and stalls.is_due(
+                wait, self._env.reader, run.id, now
+            ):
+                return f"its owner does not act on step `{path}`, which is due"
+        return ""
 
     def _restore_park_reason(self) -> str:
         """Return a park reason if a restored run is about to start an ``at_most_once`` step, else an empty string."""
@@ -905,6 +956,9 @@ class RunOwner:
             if self._losses != ():
                 self._count_lost(wait)
             return decisions.decide(wait, self)
+        if self._refusals and self.run.cancel_asked and _is_unawaited(self.replay, wait):
+            # No other wait survives a cancellation. If the group refuses its timeout, that must not block the cleanup.
+            return decisions.Later()
         if not isinstance(wait, (UpdateWait, SignalWait)):
             return decisions.decide(wait, self)
         # The handler and the conversion of the payload run workflow code.
@@ -1296,6 +1350,8 @@ class RunOwner:
         """Return whether the run can be evicted, because it only waits for timers or external events."""
         if self.leaving or self._attempts or self._answers or self._in_flight or self._takers:
             return False
+        if self.stall or (self._refusals and self._marked):
+            return False  # A new replay would forget that the run makes no progress.
         if queued_runs.lacks_permit(self.run) or not self.run.owner:
             return True
         if self.replay is None:
@@ -1327,6 +1383,11 @@ class _Actions(NamedTuple):
 def _mailbox_of(wait: SignalWait | UpdateWait) -> str:
     kind = mail.SIGNAL if isinstance(wait, SignalWait) else mail.UPDATE
     return mail.mailbox_name(kind, wait.effect.name)
+
+
+def _is_unawaited(replay: Replay | None, wait: Wait) -> bool:
+    """Return whether a wait is a callback that no branch is blocked on."""
+    return isinstance(wait, CallbackWait) and replay is not None and not replay.is_awaited(wait)
 
 
 def _is_passive(wait: Wait) -> bool:

@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import restored_runs
+from raftoral.owner import stalls
 from raftoral.replay.describe import fields_text
 from raftoral.replay.notation import PYTHON
 from raftoral.replay.rewording import reworded
@@ -54,6 +55,9 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
         )
     if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
         then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."
+        return Why("parked", "It is parked", run.reason, then)
+    if run.status == "parked" and run.reason.startswith(stalls.REASON):
+        then = "This is a bug in Raftoral; please report it. Resume the run to try again, or cancel or terminate it."
         return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":
         then = "Nothing is compensated. It stays parked until you fix its code, resume it or cancel it."

@@ -21,6 +21,7 @@ from raftoral.runtime.control.forking import ForkService
 from raftoral.runtime.control.outbox import Outboxes
 from raftoral.runtime.control.queries import Queries
 from raftoral.runtime.control.requests import Requests
+from raftoral.runtime.control.stalled_queues import StalledQueues
 from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.definitions.canaries import Canaries
 from raftoral.runtime.definitions.deploying import DefinitionService
@@ -108,6 +109,7 @@ class Services:
         self._outboxes = Outboxes(self.routing, self.starts, self.lookup)
         self._schedule_runner = ScheduleRunner(self.routing, host.stamp_now)
         self._queue_leader = QueueLeader(self.routing, self.permits, host.stamp_now)
+        self._stalled_queues = StalledQueues(self.routing, self.lookup, host.stamp_now)
         self.ended_run_reporter = EndedRunReporter(
             self.routing, self.histories, loader.interceptors
         )
@@ -136,6 +138,7 @@ class Services:
             self._schedule_runner.leads(group, is_leader)
             self._count_enabler.leads(group, is_leader)
             self._queue_leader.leads(group, is_leader)
+            self._stalled_queues.leads(group, is_leader)
 
     def replaced(self, group: GroupId) -> None:
         """Called when an execution group's state was replaced, or the group was removed from this node."""
@@ -161,6 +164,7 @@ class Services:
         self.replica_checker.tick()
         self.permits.tick()
         self._queue_leader.tick()
+        self._stalled_queues.tick()
         self._count_enabler.tick()
         self._drafts.tick()
         self.canaries.tick()
@@ -174,6 +178,7 @@ class Services:
         self.replica_checker.close()
         self.permits.close()
         self._queue_leader.close()
+        self._stalled_queues.close()
         self.replays.close()
         self._drafts.close()
         self.canaries.close()

@@ -12,7 +12,7 @@ import logging
 from asyncio import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Unavailable
@@ -66,6 +66,9 @@ log = logging.getLogger("raftoral.executor")
 
 BATCH_MAX: Final = 256
 
+STALLED_RETRY_MS: Final = 10_000
+"""The delay before a stalled run repeats a proposal that failed."""
+
 
 @dataclass(slots=True)
 class CachedRun:
@@ -83,6 +86,8 @@ class CachedRun:
     """Whether an attempt ended without an outcome, so that the next attempt needs a new number."""
     incompatible_hash: str = ""
     """The meaning hash of an amendment that is incompatible with the run's history."""
+    retries: int = 0
+    """How often an action failed and was scheduled again. While this grows, the owner is at least trying."""
     vault: Vault | None = None
     """The run's plaintext values, if it is encrypted and this node has the codec."""
 
@@ -236,8 +241,10 @@ class Driver:
         return cached.core.ready()
 
     def _retry_soon(self, cached: CachedRun, path: str) -> None:
+        cached.retries += 1
         if not self._closed:
-            self._alarms.add(cached.id, path, Millis(self._port.now() + RETRY_MS))
+            delay = STALLED_RETRY_MS if cached.core.stall and cached.core.run.fault else RETRY_MS
+            self._alarms.add(cached.id, path, Millis(self._port.now() + delay))
 
     # -------------------------------------------------------------- activities
     def _enqueue(self, cached: CachedRun, wait: ComputeWait, since: Millis) -> None:
@@ -472,7 +479,11 @@ class Driver:
             results = response[1]
         for (cached, settle, round_number), result in zip(batch, results, strict=True):
             if result[0] == "refused":
-                cached.core.step(SettlementRefused(settle, round_number, result[1], result[2]))
+                code, why = result[1:3]
+                found: Sequence[Any] = result[3:]  # A stale one has the run's epoch and length.
+                core = cached.core
+                overtaken = bool(found) and (found[0] != settle.epoch or found[1] > core.run.length)
+                core.step(SettlementRefused(settle, round_number, code, why, overtaken))
                 self._retry_soon(cached, "")
 
     def _on_set_aside(self, cached: CachedRun, response: Result | RaftoralError) -> None:

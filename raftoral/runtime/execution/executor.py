@@ -7,6 +7,7 @@ and loads them again from their histories. It delegates to other modules of this
 - `driver` performs the owner's actions.
 - `decryption` prepares encrypted runs.
 - `version_changes` moves runs to other code.
+- `stall_check` finds runs that make no progress.
 - `evacuation` hands the runs over when this node leaves or stops.
 
 Invariants:
@@ -55,6 +56,7 @@ from raftoral.runtime.execution.driver import CachedRun, Driver, PendingSettleme
 from raftoral.runtime.execution.evacuation import Evacuation
 from raftoral.runtime.execution.replayer import Replayer
 from raftoral.runtime.execution.run_logs import log_fields, write_log
+from raftoral.runtime.execution.stall_check import StallCheck
 from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, pending_steps_of
 from raftoral.runtime.execution.vault import ENCRYPTED_EVENTS_MAX
 from raftoral.runtime.execution.version_changes import VersionChanges
@@ -184,6 +186,7 @@ class Executor:
         )
         self._decryptor = Decryptor(port, self._replayer, self._on_decrypted)
         self._versions = VersionChanges(node, port, loader, watchdog, self._driver)
+        self._stall_check = StallCheck(self.cached)
 
     # -------------------------------------------------------------- opening and closing
     def load(self) -> None:
@@ -608,6 +611,13 @@ class Executor:
             cached.lost_attempt = True
             if not cached.core.leaving:
                 self._driver.hand_over(cached, self._node, "it had to be rebuilt", planned=True)
+        elif self._published and (
+            cached.core.stall
+            or (cached.core.run.cancel_asked and run_id in self._stall_check.have_stalled)
+        ):
+            # Parking and cleaning up must not wait for the choice of a version, which may be what has stalled.
+            if not self._versions.move_to_amendment(cached):
+                self._driver.act(cached)
         elif (
             self._published
             and not self._versions.move_to_newest(cached)
@@ -658,6 +668,14 @@ class Executor:
             self._schedule_own()
             self._work()
         self._is_up = self._published and not evacuation.leaves
+        if self._loop.time() >= self._stall_check.due_at:
+            self._park_stalled_runs()
+
+    def _park_stalled_runs(self) -> None:
+        may_act = self._is_up and not self._agenda and self._port.connected()
+        for run_id in self._stall_check.check(self._loop.time(), may_act=may_act):
+            self._agenda.add(run_id)
+            self._work_soon()
 
     def _follow_old_runs(self) -> None:
         """Load other nodes' runs that are older than `YOUNG_S`, so that they are ready for a takeover."""

@@ -1,0 +1,90 @@
+"""Recognizes runs that make no progress although they wait for nothing external.
+
+Such a run is *stalled*. The cause is a bug in Raftoral, not in the workflow, so the run is parked with the reason
+instead of appearing to be running.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
+
+from raftoral.machines import callbacks, runs
+from raftoral.replay.waits import (
+    CallbackWait,
+    ChildWait,
+    ComputeWait,
+    SignalWait,
+    TimerWait,
+    TokenWait,
+    UpdateWait,
+    ValueWait,
+)
+
+if TYPE_CHECKING:
+    from raftoral.ids import Millis, RunId
+    from raftoral.kv import Reader
+    from raftoral.replay.waits import Wait
+
+REASON: Final = "it has stalled: "
+"""The prefix of the reason of every stalled run."""
+
+REFUSALS_MIN: Final = 100
+REFUSED_FOR_MS: Final = 30_000
+"""A run is stalled once the same refusal has been repeated this often, and for this long on the group's clock."""
+
+REFUSAL_GAP_MS: Final = 5_000
+"""A refusal this long after the previous one starts a new streak: the owner was not retrying in between."""
+
+
+class Refusals(NamedTuple):
+    """A streak of settlements that were refused for the reason ``why`` while the history had ``length`` events.
+
+    ``since`` and ``last`` are times on the owner's estimate of the group's clock.
+    """
+
+    why: str
+    length: int
+    since: Millis
+    last: Millis
+    number: int = 1
+
+    def is_stalled(self, applied_at: Millis) -> bool:
+        """Return whether the refusal is permanent. ``applied_at`` is the time of the last applied entry.
+
+        That time is used instead of the estimate, so that an owner whose clock is ahead only waits.
+        """
+        return self.number >= REFUSALS_MIN and applied_at >= self.since + REFUSED_FOR_MS
+
+
+def count_refusal(streak: Refusals | None, why: str, length: int, now: Millis) -> Refusals:
+    """Return the streak after one more refusal."""
+    if (
+        streak
+        and (streak.why, streak.length) == (why, length)
+        and now < streak.last + REFUSAL_GAP_MS
+    ):
+        return streak._replace(last=now, number=streak.number + 1)
+    return Refusals(why, length, now, now)
+
+
+def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
+    """Return whether the owner must act on a wait that has no work in flight. This runs no workflow code."""
+    match wait:
+        case ComputeWait():
+            return wait.not_before is None or wait.not_before <= now
+        case TimerWait():
+            return wait.due is None or wait.due <= now
+        case SignalWait():
+            has_mail = runs.oldest_mail(reader, run_id, wait.effect.name) is not None
+            return has_mail or (wait.due is not None and wait.due <= now)
+        case UpdateWait():
+            return runs.oldest_update(reader, run_id, wait.effect.name) is not None
+        case CallbackWait():
+            record = callbacks.find(reader, run_id, wait.path)
+            return record is None or bool(record.overdue(now))
+        case ValueWait() | TokenWait():
+            return True
+        case ChildWait():
+            return False
+        case _:
+            assert_never(wait)

@@ -1,0 +1,75 @@
+"""Periodically looks for cached runs whose owner has something to do and does not do it.
+
+The check is independent of the code that drives the runs, so that it also finds that code's bugs. It costs nothing
+per step, and examines a bounded number of runs at a time.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.owner import stalls
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftoral.ids import RunId
+    from raftoral.runtime.execution.driver import CachedRun
+
+CHECK_EVERY_S: Final = 5.0
+
+SIGHTINGS_MIN: Final = 7
+"""How many consecutive checks must find a run unchanged. Checks are counted, so a frozen process parks nothing."""
+
+RUNS_PER_CHECK: Final = 64
+"""How many runs one check examines, in addition to the suspects of the previous check."""
+
+
+class StallCheck:
+    """Finds the stalled runs in the cache of one executor."""
+
+    def __init__(self, cache: Mapping[RunId, CachedRun]) -> None:
+        self.due_at = 0.0
+        """The time of the next check, on the loop's clock."""
+        self.have_stalled: set[RunId] = set()
+        """The cached runs that have ever stalled on this node."""
+        self._cache = cache
+        self._unchecked: list[RunId] = []
+        self._suspects: dict[RunId, tuple[object, int]] = {}
+        """For each suspect, its state and the number of consecutive checks that found it in that state."""
+
+    def check(self, now: float, *, may_act: bool) -> list[RunId]:
+        """Mark the runs that have stalled, and return them.
+
+        ``may_act`` is false while something else explains a lack of progress, such as an election or a full disk.
+        """
+        self.due_at = now + CHECK_EVERY_S
+        suspects, self._suspects = self._suspects, {}
+        self.have_stalled = {each for each in self.have_stalled if each in self._cache}
+        if not may_act:
+            return []
+        unchecked = self._unchecked or [*self._cache]
+        batch, self._unchecked = unchecked[:RUNS_PER_CHECK], unchecked[RUNS_PER_CHECK:]
+        stalled = []
+        for run_id in dict.fromkeys((*suspects, *batch)):
+            cached = self._cache.get(run_id)
+            if cached is None or not (neglected := _neglected(cached)):
+                continue
+            run = cached.core.run
+            state = (run.epoch, run.length, run.beside, cached.retries, neglected)
+            previous, sightings = suspects.get(run_id, (None, 0))
+            sightings = sightings + 1 if state == previous else 1
+            if sightings < SIGHTINGS_MIN:
+                self._suspects[run_id] = state, sightings
+            else:
+                cached.core.stall = stalls.REASON + neglected
+                self.have_stalled.add(run_id)
+                stalled.append(run_id)
+        return stalled
+
+
+def _neglected(cached: CachedRun) -> str:
+    vault = cached.vault
+    if vault is not None and (vault.busy or vault.problem or vault.backlog):
+        return ""  # It waits for the codec.
+    return cached.core.neglected()
