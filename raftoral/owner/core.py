@@ -1333,7 +1333,12 @@ class RunOwner:
 
     def idle(self) -> bool:
         """Return whether the run has nothing in flight on this node, so that dropping it loses no work."""
-        yielded = self.replay is not None and self.replay.yielded
+        # A queued run proposes nothing before it is admitted.
+        yielded = (
+            self.replay is not None
+            and self.replay.yielded
+            and not queued_runs.lacks_permit(self.run)
+        )
         busy = self._attempts or self._answers or self._in_flight or self._takers or self._claimed
         return not (self.leaving or busy or yielded)
 
