@@ -1,0 +1,265 @@
+"""The owner takes messages in the order of the log, and refuses an update whose handler changes state."""
+
+import io
+import itertools
+import random
+from collections import OrderedDict, defaultdict, deque
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from pathlib import PurePosixPath
+
+import pytest
+
+from raftoral import (
+    Checkpoint,
+    Race,
+    ReceiveSignal,
+    Registry,
+    Sleep,
+    Update,
+    WorkflowFailed,
+    workflow,
+)
+from raftoral.codec import pack
+from raftoral.ids import Index, RunId, Version
+from raftoral.machines import commands
+from raftoral.owner.snapshot import Change, Snapshot
+from raftoral.replay.history import TimerFired, is_kind
+from raftoral.replay.rules import CURRENT
+from raftoral.testing import World
+from tests.runtime import executors
+
+R = RunId("r")
+
+
+@workflow("ordered", version=1)
+def ordered():
+    """Take four messages in races, once opened."""
+    yield from ReceiveSignal("open")
+    taken = []
+    for _ in range(4):
+        first = yield from Race(
+            None,
+            a=ReceiveSignal("a", int).timeout("1h"),
+            late=Sleep("1h"),
+            b=ReceiveSignal("b"),
+            u=Update("u"),
+        )
+        taken.append(first.name)
+    return "".join(taken)
+
+
+@workflow("waiting", version=1)
+def waiting():
+    """Wait for a signal with a timeout."""
+    return (yield from ReceiveSignal("a").timeout("1s"))
+
+
+@workflow("racing", version=1)
+def racing():
+    """Race a signal against a timer."""
+    return (yield from Race(None, late=Sleep("1s"), a=ReceiveSignal("a"))).value
+
+
+@workflow("cart", version=1)
+def cart():
+    """Collect two items, with a handler that changes state for some."""
+    items = []
+    total = yield from Checkpoint("total", [0])
+
+    def add(item):
+        if item == "append":
+            items.append(item)
+        elif item == "checkpoint":
+            total.value.append(1)
+            raise ValueError(item)
+        return len(items)
+
+    while len(items) < 2:
+        items.append((yield from Update("add", str, add)))
+    return [items, total.value]
+
+
+@pytest.mark.parametrize("names", ["buaa", "ubab", "aubu"])
+def test_the_oldest_message_wins_a_race(names):
+    """The order of the arms does not matter."""
+    world = World(Registry(workflows=[ordered]))
+    run = world.start(ordered)
+    for name in names:
+        (world.update if name == "u" else world.signal)(run, name, 1)
+    world.signal(run, "open")
+    world.run()
+    assert world.result(run) == names
+
+
+def start(cluster, flow):
+    """Start a run under the current rules."""
+    cluster.do(
+        commands.StartRun(R, flow.name, Version(1), "m", pack({}), Index(0), rules=CURRENT.number)
+    )
+
+
+@executors.run
+async def test_an_invalid_signal_does_not_hide_an_older_valid_one():
+    """The other mailboxes wait until it is set aside."""
+    async with executors.cluster(executors.registry(ordered)) as cluster:
+        start(cluster, ordered)
+        sent = [("a", "invalid"), ("a", 1), ("b", 1), ("a", 1), ("b", 1), ("open", 1)]
+        for number, (name, payload) in enumerate(sent):
+            cluster.do(commands.Signal(R, name, str(number), pack(payload), ordered=True))
+        await cluster.ended(R)
+        assert executors.end(cluster, R).value == "abab"
+
+
+@pytest.mark.parametrize("flow", [waiting, racing])
+def test_a_signal_that_overtakes_a_timer_is_received(flow):
+    """The signal commits while the timer's settlement is in flight."""
+
+    @executors.run
+    async def play():
+        async with executors.cluster(executors.registry(flow)) as cluster:
+            commit = cluster.commit
+
+            def overtaken(data):
+                command = commands.decode(data)
+                if any(is_kind(event, TimerFired) for event in getattr(command, "events", ())):
+                    commit(commands.Signal(R, "a", "s", pack(7), ordered=True).encode())
+                return commit(data)
+
+            cluster.commit = overtaken
+            start(cluster, flow)
+            await cluster.ended(R)
+            assert executors.end(cluster, R).value == 7
+
+    play()
+
+
+def test_an_update_that_changes_state_is_refused_without_a_trace():
+    """Also if the handler raises after the change."""
+    world = World(Registry(workflows=[cart]))
+    run = world.start(cart)
+    first, *refused, last = [
+        world.update(run, "add", item) for item in ("x", "append", "checkpoint", "y")
+    ]
+    world.run()
+    for update_id, variable in zip(refused, ("items", "total"), strict=True):
+        with pytest.raises(
+            WorkflowFailed, match=f"changed the workflow's state .through `{variable}`"
+        ):
+            world.answer(run, update_id)
+    assert [world.answer(run, first), world.answer(run, last)] == [0, 1]
+    assert world.result(run) == [["x", "y"], [0]]
+
+
+def test_a_handler_runs_once_and_may_use_what_is_older_than_the_run():
+    """The closure of the workflow's function is not the run's state."""
+    calls = []
+
+    @workflow("counted", version=1)
+    def counted():
+        yield from Update("add", int, lambda value: calls.append(value))
+
+    world = World(Registry(workflows=[counted]))
+    run = world.start(counted)
+    update_id = world.update(run, "add", 5)
+    world.run()
+    assert (world.answer(run, update_id), calls) == (None, [5])
+
+
+@dataclass(slots=True)
+class Slotted:
+    """State in a slot."""
+
+    value: int = 0
+
+
+@dataclass
+class Plain:
+    """State in an instance dictionary."""
+
+    items: list = field(default_factory=list)
+
+    @cached_property
+    def size(self):
+        """The number of items when first read."""
+        return len(self.items)
+
+    def add(self, item):
+        """Append an item."""
+        self.items.append(item)
+
+
+@pytest.mark.parametrize(
+    ("make", "change"),
+    [
+        (lambda: {"a": ([1],)}, lambda state: state["a"][0].pop()),
+        (lambda: OrderedDict(a=1, b=2), lambda state: state.move_to_end("a")),
+        (lambda: defaultdict(int), lambda state: state.update(a=1)),
+        (lambda: {1}, lambda state: state.add(2)),
+        (lambda: deque([1], 1), lambda state: state.append(2)),
+        (lambda: bytearray(b"a"), lambda state: state.extend(b"b")),
+        (Slotted, lambda state: setattr(state, "value", 1)),
+        (Plain, lambda state: state.add(1)),
+        (lambda: itertools.count(3, 2), next),
+    ],
+)
+def test_a_change_is_found_and_reverted(make, change):
+    """In each kind of container."""
+    state = make()
+    snapshot = Snapshot(lambda: state, None)
+    change(state)
+    assert snapshot.revert() == Change("state", reverted=True)
+    assert repr(state) == repr(make())
+
+
+def test_state_is_found_through_methods_partials_and_streams():
+    """A handler need not be a closure."""
+    plain, text, numbers = Plain(), io.StringIO(), random.Random(1)
+    for handler in (
+        plain.add,
+        plain.items.append,
+        partial(Plain.add, plain),
+        text.write,
+        numbers.choice,
+    ):
+        snapshot = Snapshot(handler, None)
+        handler("abc")
+        assert snapshot.revert().reverted
+    assert (plain, text.getvalue(), numbers.getstate()) == (
+        Plain(),
+        "",
+        random.Random(1).getstate(),
+    )
+
+
+def test_a_rebound_variable_is_reverted():
+    """The cell gets its old content."""
+    total = 1
+
+    def add():
+        nonlocal total
+        total += 1
+
+    snapshot = Snapshot(add, None)
+    add()
+    assert (snapshot.revert(), total) == (Change("total", reverted=True), 1)
+
+
+def test_an_advanced_generator_cannot_be_reverted():
+    """The owner then has to discard its replay."""
+    numbers = (each for each in range(3))
+    snapshot = Snapshot(lambda: numbers, None)
+    next(numbers)
+    assert snapshot.revert() == Change("numbers", reverted=False)
+
+
+def test_reading_is_no_change():
+    """Even where reading fills a cache or adds a default."""
+    counts, plain, path = defaultdict(int), Plain(), PurePosixPath("a/b")
+
+    def read():
+        return counts["new"], plain.size, str(path)
+
+    snapshot = Snapshot(read, None)
+    read()
+    assert (snapshot.revert(), counts) == (None, {})
