@@ -268,14 +268,15 @@ class World:
         self._counter += 1
         data = self._payload(run_id, "signal", name, payload)
         chosen = signal_id or f"signal-{self._counter}"
-        self.propose(commands.Signal(RunId(run_id), name, chosen, data))
+        self.propose(commands.Signal(RunId(run_id), name, chosen, data, ordered=True))
 
     def update(self, run_id: str, name: str, payload: object = None, *, update_id: str = "") -> str:
         """Send an update to a run. Return the update's id, for `answer`."""
         self._counter += 1
         data = self._payload(run_id, "update", name, payload)
         chosen = update_id or f"update-{self._counter}"
-        self.propose(commands.Update(RunId(run_id), name, chosen, data))
+        sent = mail.payload_digest(pack(EXACT_VALUES.data(payload), floats=True))
+        self.propose(commands.Update(RunId(run_id), name, chosen, data, sent=sent))
         return chosen
 
     def _payload(self, run_id: str, kind: str, name: str, payload: object) -> bytes:
