@@ -77,6 +77,7 @@ class Update(Effect[T]):
 
     In ``Update("add", Item, check)``, the handler ``check`` is a pure function of the value, an ``Item``. Its
     return value is the response to the sender. If it raises, the update is rejected and the run keeps waiting.
+    If it changes a variable of the workflow, the change is reverted and the update is rejected with ``ImpureHandler``.
     """
 
     __slots__ = ("handler", "key", "kind", "name")
