@@ -60,8 +60,10 @@ class ForkService:
         command = RetryRun(
             checked_id, generation, new_keys, self._is_thorough(), keeps_refusals=keeps_refusals
         ).encode()
-        result = await routing.propose_for_run(checked_id, command, by)
-        return int(result[2])
+        await routing.propose_for_run(checked_id, command, by)
+        return (
+            generation + 1
+        )  # A duplicate gets the same response, even if the run has continued since.
 
     def _is_thorough(self) -> bool:
         return self.starts.routing.supports("retry.thorough")

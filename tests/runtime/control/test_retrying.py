@@ -230,6 +230,15 @@ def test_a_token_that_may_only_act_retries(nodes):
         assert actor.retry(id) == 1
 
 
+def test_a_repeated_retry_gets_its_first_response(nodes):
+    """The run has reached a later generation meanwhile."""
+    id = nodes[0].start(pay, 0).id
+    for generation in (0, 1, 0):
+        assert nodes[0].wait(id, 30).status == "failed"
+        assert nodes[0].retry(id, generation=generation) == generation + 1
+    assert nodes[0].show(id).generation == 2
+
+
 def test_follow_yields_every_generation_from_any_position(nodes, client):
     """A reader in a finished generation gets the rest of it, and then the next ones."""
     id = client.start(rounds, 2).id
