@@ -364,7 +364,8 @@ class RunCalls(OperationCaller):
     ) -> int:
         """Retry a failed, cancelled or terminated run from the step that failed.
 
-        Compensated steps run again; other completed steps keep their results. If a compensation failed, the run
+        Compensated steps run again, and so does the clean-up that the run's end caused; children that the end closed
+        are revived. Other completed steps keep their results. If a compensation failed, the run
         resumes at that compensation and then ends with its original error. Failed children are retried too. A
         retried step keeps its idempotency key unless you pass ``new_keys``. All failures that the run did not
         recover from are retried together, and the deadlines and timeouts of open steps restart. Raises
@@ -380,6 +381,7 @@ class RunCalls(OperationCaller):
         """Start a new run from the first ``position`` events of another run, and return its handle.
 
         The new run continues from there, on the same version or on another ``version`` that can replay those events.
+        Raises `UsageError` if they hold the result of a step that the other run compensated afterwards.
         """
         return Run(self, await self._perform(ops.runs.Fork(id, position, new_id, version)))
 
