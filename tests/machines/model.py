@@ -73,7 +73,7 @@ class ModelSchedule:
     left_out: int = 0
     late: list[int] = field(default_factory=list)
     making_up: bool = False
-    asked: list[tuple[str, str]] = field(default_factory=list)
+    asked: list[tuple[str, str, str]] = field(default_factory=list)
 
 
 @dataclass
@@ -116,7 +116,7 @@ class ModelRun:
     parent: bytes = b""
     search: list[str] = field(default_factory=list)
     request: str = ""
-    asked: list[tuple[str, str]] = field(default_factory=list)
+    asked: list[tuple[str, str, str]] = field(default_factory=list)
     cells: dict[str, bytes] = field(default_factory=dict)
     children: dict[str, ModelChild] = field(default_factory=dict)
     callbacks: dict[str, ModelCallback] = field(default_factory=dict)
@@ -187,21 +187,27 @@ class Model:
         return "ok"
 
     @staticmethod
-    def once(owner: ModelRun | ModelSchedule, request: str, change: Callable[[], None]) -> None:
-        """Do what a request asks, once; tell it again what it was told. Ids are never forgotten."""
-        for known, no in owner.asked:
+    def once(owner: ModelRun | ModelSchedule, command: Any, change: Callable[[], None]) -> None:
+        """Do what a request asks, once; tell it again what it was told. Ids are never forgotten.
+
+        The commands here store no digest, so only a result that this operation cannot have is a conflict.
+        """
+        request = command.request
+        for known, no, tag in owner.asked:
             if request and known == request:
                 if no:
                     raise Kept(no)
+                if tag != command.tag and (tag, command.tag) != ("pause", "resume"):
+                    raise Kept("run_conflict")
                 return
         try:
             change()
         except No as no:
             if request and str(no) != "usage":
-                owner.asked.append((request, str(no)))
+                owner.asked.append((request, str(no), ""))
                 raise Kept(str(no)) from None
             raise
-        owner.asked.append((request, ""))
+        owner.asked.append((request, "", command.tag))
 
     def unknown(self, _command: Command) -> None:
         """Refuse what an execution group does not know."""
@@ -230,6 +236,8 @@ class Model:
                 other = known.ended is not None and not same
             failed = known.ended is not None and known.end != "completed"
             if command.request and command.request == known.request:
+                if (known.name, known.given) != (command.name, unpack(command.input)):
+                    raise No("run_conflict")
                 self.join(known, command)
                 return
             if command.policy == "reject":
@@ -634,7 +642,7 @@ class Model:
                 known.paused, known.waiting, known.late = True, 0, []
                 known.making_up = False
 
-        self.once(known, command.request, change)
+        self.once(known, command, change)
 
     def resumeschedule(self, command: commands.ResumeSchedule) -> None:
         """Resume."""
@@ -644,7 +652,7 @@ class Model:
             if known.paused:
                 known.paused, known.next = False, self.until(known.spec, command.next_at)
 
-        self.once(known, command.request, change)
+        self.once(known, command, change)
 
     def dropschedule(self, command: commands.DropSchedule) -> None:
         """Drop."""
@@ -761,7 +769,7 @@ class Model:
                 run.cancelled, run.fault = True, ""
                 self.append(run, history.CancelRequested(command.reason))
 
-        self.once(run, command.request, change)
+        self.once(run, command, change)
 
     def terminate(self, command: commands.Terminate) -> None:
         """End a run."""
@@ -775,7 +783,7 @@ class Model:
             self.end(run, event)
             self.append(run, event)
 
-        self.once(run, command.request, change)
+        self.once(run, command, change)
 
     def skipstep(self, command: commands.SkipStep) -> None:
         """Skip a compensation that is not over, of a step that is done."""
@@ -791,7 +799,7 @@ class Model:
                 raise No("usage")
             self.append(run, history.StepSkipped(command.step, command.reason))
 
-        self.once(run, command.request, change)
+        self.once(run, command, change)
 
     def pause(self, command: commands.Pause) -> None:
         """Pause."""
@@ -803,7 +811,7 @@ class Model:
                 run.paused = True
                 self.append(run, history.Paused(command.reason))
 
-        self.once(run, command.request, change)
+        self.once(run, command, change)
 
     def resume(self, command: commands.Resume) -> None:
         """Resume."""
@@ -816,7 +824,7 @@ class Model:
                 run.paused = False
                 self.append(run, history.Resumed())
 
-        self.once(run, command.request, change)
+        self.once(run, command, change)
 
     def park(self, command: commands.Park) -> None:
         """Note what is wrong with the code."""
@@ -832,6 +840,8 @@ class Model:
             self.going(run)
             run.seen[command.signal_id] = command.name
             run.mail.setdefault(command.name, []).append((command.signal_id, command.payload))
+        elif run.seen[command.signal_id] != command.name:
+            raise No("run_conflict")
 
     def update(self, command: commands.Update) -> None:
         """Deliver an update, once."""
@@ -841,6 +851,8 @@ class Model:
             run.answers[command.update_id] = (command.name, None)
             box = run.updates.setdefault(command.name, [])
             box.append((command.update_id, command.payload))
+        elif run.answers[command.update_id][0] != command.name:
+            raise No("run_conflict")
         elif run.answers[command.update_id][1] is None:
             self.going(run)
 
