@@ -1,0 +1,75 @@
+"""One whole node in memory, on the virtual loop of `tests.virtual`."""
+
+import asyncio
+import itertools
+import random
+from contextlib import asynccontextmanager
+
+from raftoral.ids import NodeId
+from raftoral.runtime.config import NodeConfig
+from raftoral.runtime.engine import Engine
+from raftoral.runtime.environment import Environment
+from raftoral.runtime.facade import Calls
+from raftoral.runtime.handlers import LocalTransport
+from raftoral.storage.memory import MemoryNodeStore
+from raftoral.transport.base import Local
+from tests.sim.stack.process import Unwatched
+from tests.transport.memory import MemoryNetwork, MemoryTransport
+
+
+class _Clock:
+    def __init__(self, loop):
+        self.monotonic = loop.time
+
+    def wall(self):
+        return 1_800_000_000_000 + int(self.monotonic() * 1_000)
+
+
+class _Alone(MemoryTransport):
+    def names_changed(self):
+        """Do nothing: there are no peers."""
+
+
+class VirtualNode(Calls):
+    """The methods of a node, for an engine on the caller's own loop."""
+
+    _transport = None
+
+    def __init__(self, engine, unique):
+        self.engine = engine
+        self._transport = LocalTransport(lambda: engine, lambda work: work)
+        self._unique = unique
+
+    async def _deploy_python(self, *_arguments, **_options):
+        raise AssertionError("the registry is fixed")
+
+    async def reaches(self, run_id, status, seconds=10):
+        """Return the view of a run once it has ``status``. Fails after ``seconds`` of virtual time."""
+        for _ in range(seconds * 2):
+            if (view := await self.show(run_id)).status == status:
+                return view
+            await asyncio.sleep(0.5)
+        raise AssertionError(f"not {status}: {view}")
+
+
+@asynccontextmanager
+async def virtual_node(registry):
+    """Run a node with one execution group."""
+    loop, numbers = asyncio.get_running_loop(), itertools.count()
+    config = NodeConfig(data="a disk in memory", listen="127.0.0.1:7400", groups=1)
+    clock, store = _Clock(loop), MemoryNodeStore()
+
+    def unique():
+        return f"{next(numbers):012}"
+
+    transport = _Alone(MemoryNetwork(clock.wall), Local("", NodeId(0), ""), config.listen)
+    environment = Environment(
+        clock, random.Random(1).randrange, unique, Unwatched(1e6), transport, lambda: store
+    )
+    engine = Engine(config, registry, loop, environment)
+    try:
+        await engine.start()
+        await asyncio.sleep(2)
+        yield VirtualNode(engine, unique)
+    finally:
+        await engine.stop()
