@@ -358,7 +358,6 @@ class RunOwner:
         "_attempts",
         "_caught_up",
         "_claimed",
-        "_corrupted",
         "_env",
         "_events_max",
         "_fired",
@@ -379,6 +378,7 @@ class RunOwner:
         "_unrunnable",
         "_unsent",
         "chain",
+        "corrupted",
         "decrypted",
         "ends_at_parts",
         "held",
@@ -439,8 +439,8 @@ class RunOwner:
         """The paths whose messages must wait until an older, invalid signal has been set aside."""
         self._fired: dict[str, None] = {}
         """The paths whose latest answer is `TimerFired`, under rules that let an older message win against it."""
-        self._corrupted = ""
-        """Why the replay is unusable once the refusal of the current update is committed."""
+        self.corrupted = ""
+        """Describes a change by an update's handler that could not be reverted; see `needs_reload`."""
         self._attempts: dict[str, ComputeWait] = {}
         self._permits: dict[str, bool] = {}
         """The steps that have requested a permit from a queue, and whether each holds one."""
@@ -622,7 +622,6 @@ class RunOwner:
                     self._answer_committed(path)
                 if path == self._taking:
                     self._taking = ""
-                    self.stuck, self._corrupted = self.stuck or self._corrupted, ""
             elif not ours:
                 # Events that this owner did not propose have displaced those in flight.
                 for key in [key for key, event in self._answers.items() if event == data]:
@@ -738,6 +737,8 @@ class RunOwner:
             return NOTHING
         if self.leaving or queued_runs.lacks_permit(self.run):
             return NOTHING
+        if self.corrupted and self.needs_reload():
+            return self._hand_over(self.corrupted)
         if self.stuck or self.missing:
             return self._hand_over(self.stuck or self.missing)
         is_healthy = (
@@ -1077,7 +1078,7 @@ class RunOwner:
                 self._add_answer_event(wait, decision.event)
                 self._unsent.update(others)
                 self._taking = path
-                self._corrupted = self._corrupted or decision.corrupts
+                self.corrupted = self.corrupted or decision.corrupts
                 return
             self._apply_decision(wait, decision, actions)
 
@@ -1330,6 +1331,13 @@ class RunOwner:
                     (wait, max(self._earliest_start(wait), *wait.owners_lost[-1:], Millis(0)))
                 )
         return found
+
+    def needs_reload(self) -> bool:
+        """Return whether the replay is `corrupted` and the update's refusal is no longer in flight.
+
+        The driver should then load the run again. If it does not, `ready` hands the run over.
+        """
+        return bool(self.corrupted) and not self._taking
 
     def idle(self) -> bool:
         """Return whether the run has nothing in flight on this node, so that dropping it loses no work."""

@@ -22,7 +22,7 @@ from raftoral import (
 )
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
-from raftoral.machines import commands
+from raftoral.machines import commands, mail
 from raftoral.owner.snapshot import Change, Snapshot
 from raftoral.replay.history import TimerFired, is_kind
 from raftoral.replay.rules import CURRENT
@@ -149,6 +149,25 @@ def test_an_update_that_changes_state_is_refused_without_a_trace():
             world.answer(run, update_id)
     assert [world.answer(run, first), world.answer(run, last)] == [0, 1]
     assert world.result(run) == [["x", "y"], [0]]
+
+
+@executors.run
+async def test_a_run_is_replayed_after_a_change_that_cannot_be_reverted():
+    """The code does not see that the handler advanced its generator."""
+
+    @workflow("numbered", version=1)
+    def numbered():
+        numbers = (each for each in range(3))
+        yield from Race(None, u=Update("u", int, lambda _: next(numbers)), end=ReceiveSignal("end"))
+        return next(numbers)
+
+    async with executors.cluster(executors.registry(numbered)) as cluster:
+        start(cluster, numbered)
+        cluster.do(commands.Update(R, "u", "u", pack(1), sent=b"digest"))
+        cluster.do(commands.Signal(R, "end", "end", pack(None), ordered=True))
+        await cluster.ended(R)
+        assert mail.answer_of(cluster.leader, R, "u")[1][0] == "ImpureHandler"
+        assert executors.end(cluster, R).value == 0
 
 
 def test_a_handler_runs_once_and_may_use_what_is_older_than_the_run():

@@ -606,7 +606,9 @@ class Executor:
             self.cached.move_to_end(run_id)
         if cached.vault is not None and not self._decryptor.catch_up(cached, cached.vault):
             return
-        if self._lost_attempts.get(run_id) == cached.core.run.epoch:
+        if cached.core.corrupted and cached.core.needs_reload():
+            self._regenerated(cached.core.run)
+        elif self._lost_attempts.get(run_id) == cached.core.run.epoch:
             # Only a new epoch gives the next attempt a new number.
             cached.lost_attempt = True
             if not cached.core.leaving:
