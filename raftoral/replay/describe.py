@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError
-from raftoral.replay.context import LAST_HEARTBEAT
+from raftoral.replay.context import LAST_HEARTBEAT, PROGRESS
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
     PARTS_TO_REDO,
@@ -192,7 +192,11 @@ def error_line(error: WorkflowFailed, notation: Notation = STORED) -> str:
 
 def fields_text(details: Mapping[str, Value], notation: Notation = STORED, error: str = "") -> str:
     """Format the fields of an error, except those that the engine added; empty if there are none."""
-    own = {key: each for key, each in details.items() if key not in (LAST_HEARTBEAT, PARTS_TO_REDO)}
+    own = {
+        key: each
+        for key, each in details.items()
+        if key not in (LAST_HEARTBEAT, PARTS_TO_REDO, PROGRESS)
+    }
     if own.get("outcome") == "unknown":
         del own["outcome"]
     return notation.value(own, "error", error, FIELDS_SHOWN) if own else ""

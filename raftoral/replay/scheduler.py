@@ -252,37 +252,43 @@ class Scheduler:
         generator = branch.generator
         assert generator is not None, "a branch is advanced once it has begun"
         token = current_scopes.set(branch.scopes)
+        # Nothing continues inside an `except` block, or later errors would get its exception as their context.
         try:
-            if isinstance(value, ContinueAsNew):
-                effect: Effect[Any] = value  # It was deferred until all compensations had finished.
+            try:
+                if isinstance(value, ContinueAsNew):
+                    effect: Effect[Any] = value  # It waited for all compensations to finish.
+                else:
+                    effect = generator.send(value) if error is None else generator.throw(error)
+                while True:
+                    try:
+                        result, error = self._handle_effect(branch, effect), None
+                    except NonDeterminismError:
+                        raise
+                    except (RaftoralError, Cancelled) as refused:
+                        error = refused
+                    if error is not None:
+                        branch.scopes.may_unwind = True
+                        effect = generator.throw(error)
+                        continue
+                    if branch.blocked is not None or result is _LATER or self.ended:
+                        return
+                    if self._lockstep and branch.outbox:
+                        self._hold(branch, partial(self._resume, branch, result))
+                        return
+                    effect = generator.send(result)
+            except StopIteration as stop:
+                value, error = stop.value, None
+            except NonDeterminismError:
+                raise
+            except (Exception, SystemExit, GeneratorExit, Cancelled) as failure:
+                # No exception from a workflow may escape into the node's loop.
+                value, error = None, failure
+            if error is not None and self.is_bug(error):
+                self._suspend_on_bug(branch, error)
             else:
-                effect = generator.send(value) if error is None else generator.throw(error)
-            while True:
-                try:
-                    result = self._handle_effect(branch, effect)
-                except NonDeterminismError:
-                    raise
-                except (RaftoralError, Cancelled) as refused:
-                    branch.scopes.may_unwind = True
-                    effect = generator.throw(refused)
-                    continue
-                if branch.blocked is not None or result is _LATER or self.ended:
-                    return
-                if self._lockstep and branch.outbox:
-                    self._hold(branch, partial(self._resume, branch, result))
-                    return
-                effect = generator.send(result)
-        except StopIteration as stop:
-            self._finish(branch, stop.value, None)
-        except NonDeterminismError:
-            raise
-        except (Exception, SystemExit, GeneratorExit, Cancelled) as failure:
-            # No exception from a workflow may escape into the node's loop.
-            if self.is_bug(failure):
-                self._suspend_on_bug(branch, failure)
-            else:
-                self._finish(branch, None, failure)
+                self._finish(branch, value, error)
         finally:
+            error = None  # Break a cycle: the error's traceback references this frame.
             current_scopes.reset(token)
 
     def is_bug(self, error: BaseException) -> bool:
