@@ -100,6 +100,8 @@ NEEDS: Final = {
     "queue.compared": 4,
     "event:retry.omitted": 4,
     "event:part.stray": 4,
+    "refusestart": 4,
+    "notbegun.cause": 4,
     # These set the format, so they are written only when every node can read it.
     "form.format": OLDEST,
     "form.replicas": OLDEST,

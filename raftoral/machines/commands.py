@@ -390,6 +390,24 @@ class OutboxDone(Command):
 
 
 @command
+class RefuseStart(Command):
+    """Record that a start for which nobody waits was refused, with the name and the message of the error.
+
+    The other fields are as in `StartRun`, but ``version`` may be 0 and ``input`` is unchecked. Idempotent.
+    """
+
+    tag = "refusestart"
+    run_id: RunId
+    name: str
+    version: Version
+    input: bytes
+    parent: bytes
+    cause: str
+    message: str
+    retention: Millis
+
+
+@command
 class ChildEnded(Command):
     """Report a child's end to its parent. Accepted only while the child requested at index ``asked`` is open."""
 
@@ -512,11 +530,13 @@ class NotBegun(Command):
     """Report that outbox message ``number`` started no run: the run existed already, or cannot start.
 
     The schedule then stops counting it as fired. Accepted only while the message is in the outbox. The command
-    shares an entry with the message's `OutboxDone`, so a duplicate changes nothing.
+    shares an entry with the message's `OutboxDone`, so a duplicate changes nothing. If the start was refused,
+    ``cause`` is the name of the error.
     """
 
     tag = "notbegun"
     number: int
+    cause: str = ""
 
 
 # ------------------------------------------------------------------ queues
@@ -968,7 +988,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     StartRun, Settle, Many, Cancel, Terminate, SkipStep, Pause, Resume, Park, RetryRun, Adopt, Forget,
     Signal, SetAside, Update, CompleteCallback, BeatCallback, MarkCallback,
     Delivered, Passed, OutboxDone, ChildEnded,
-    PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun,
+    PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun, RefuseStart,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
     SetReplicas, Promoted,

@@ -25,6 +25,7 @@ from raftoral.machines import (
     outbox,
     owners,
     queues,
+    refused_starts,
     retention,
     runs,
     scheduled_runs,
@@ -106,6 +107,7 @@ class Execution:
 _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] = {
     commands.Settle: settling.settle,
     commands.StartRun: generations.start,
+    commands.RefuseStart: refused_starts.record,
     commands.Cancel: lifecycle.cancel,
     commands.Terminate: lifecycle.terminate,
     commands.SkipStep: lifecycle.skip,

@@ -139,6 +139,8 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
             f"run {run.id} is at generation {run.generation}, not {command.generation}; "
             "check its current state",
         )
+    if run.unstarted:
+        raise Refused("run_conflict", f"run {run.id} never started, so it cannot be retried")
     if run.live or run.status == COMPLETED:
         raise Refused(
             "run_conflict",

@@ -173,6 +173,8 @@ class Run(NamedTuple):
     """Whether the end of its history may be lost; see `raftoral.machines.restored_runs`."""
     kept_until: Millis = NEVER
     """The group's age before which none of it is purged: earlier generations had a longer ``retention``."""
+    unstarted: bool = False
+    """Whether it only records that its start was refused; see `raftoral.machines.refused_starts`."""
 
     @property
     def live(self) -> bool:

@@ -95,6 +95,7 @@ class Schedule:
     - ``waiting``: the time of the run that is waiting.
     - ``fired``, ``left_out``: the number of runs started, and of times skipped.
     - ``missed``: the missed times that run one after another, oldest first. The first may belong to ``current``.
+    - ``refused``: the last start that was refused: its run id, the name of the error, and ``fired`` after it.
     """
 
     id: str
@@ -109,6 +110,7 @@ class Schedule:
     fired: int = 0
     left_out: int = 0
     missed: list[Millis] = field(default_factory=list)
+    refused: list[Any] = field(default_factory=list)
 
     @property
     def plan(self) -> Spec:
@@ -163,6 +165,7 @@ def put(context: CommandContext, command: commands.PutSchedule) -> Result:
     new = replace(
         new,
         spec=command.spec,
+        refused=[],
         revision=context.index,
         next_at=_checked_next_time(spec, command.next_at),
     )
@@ -329,13 +332,17 @@ def _is_busy(context: CommandContext, schedule: Schedule) -> bool:
 
 
 def not_started(context: CommandContext, command: commands.NotBegun) -> Result:
-    """Decrement a schedule's ``fired`` count for a message that started no run."""
+    """Decrement a schedule's ``fired`` count for a message that started no run, and record a refusal."""
     message = outbox.find(context.txn, command.number)
     parent = parent_of(message.parent) if isinstance(message, Begin) else None
     existing = None if parent is None or parent.path else find(context.txn, parent.id)
     if existing is None or not existing.fired:  # Its parent is a run, or a deleted schedule.
         return ["ok", "dropped"]
-    _store(context, replace(existing, fired=existing.fired - 1), existing)
+    new = replace(existing, fired=existing.fired - 1)
+    if command.cause and isinstance(message, Begin):
+        refused = [message.run_id, command.cause[:TEXT_LENGTH_MAX], new.fired]
+        new = replace(_count_skipped(new), refused=refused)
+    _store(context, new, existing)
     return ["ok", "told"]
 
 
@@ -457,7 +464,10 @@ def _store(context: CommandContext, new: Schedule, old: Schedule | None) -> None
             context.txn.delete(keyspace.due_key(before, new.id))
         if after is not None:
             context.txn.put(keyspace.due_key(after, new.id), b"")
-    context.txn.put(keyspace.schedule_key(new.id), pack_record(astuple(new)[1:]))
+    fields = astuple(new)[
+        1 : None if new.refused else -1
+    ]  # Release 0.4 does not know the last field.
+    context.txn.put(keyspace.schedule_key(new.id), pack_record(fields))
     context.events.append(ScheduleChanged(new.id))
 
 
@@ -484,6 +494,17 @@ def find(reader: Reader, schedule: str) -> Schedule | None:
     """Return a schedule, or None."""
     data = reader.get(keyspace.schedule_key(schedule))
     return None if data is None else _decode(schedule, data)
+
+
+def last_refusal(reader: Reader, schedule: Schedule) -> tuple[str, str] | None:
+    """Return the run id and the error name of a refused start, unless the schedule has started a run since."""
+    if not schedule.refused:
+        return None
+    run_id, cause, fired = schedule.refused
+    if schedule.fired == fired + 1:  # The next start counts as fired while it is still in flight.
+        pending = (each for _, each in outbox.messages(reader) if isinstance(each, Begin))
+        fired += any(each.run_id.startswith(f"{schedule.id}@") for each in pending)
+    return (run_id, cause) if schedule.fired <= fired else None
 
 
 def by_id(reader: Reader, after: str = "") -> Iterator[Schedule]:

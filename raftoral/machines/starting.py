@@ -52,7 +52,7 @@ LIVE_RUNS_MAX: Final = 200_000
 def start(context: CommandContext, command: commands.StartRun) -> Result:
     """Start a run, or join the existing run with that id."""
     parent = parent_of(command.parent)
-    _check_id(command.run_id, parent)
+    check_id(command.run_id, parent)
     check_slot(context.txn, command.run_id)
     if command.policy not in POLICIES and (
         command.policy not in (RESUME, RESUME_ANEW, RESTART) or parent is None
@@ -115,7 +115,8 @@ def _replace(context: CommandContext, old: Run) -> None:
     runs.keep_generation(context.txn, old, old.ended_age)
 
 
-def _check_id(run_id: str, parent: Parent | None) -> None:
+def check_id(run_id: str, parent: Parent | None) -> None:
+    """Raise `UsageError` if a run with this parent cannot have this id."""
     if parent is None or not parent.path:
         runs.check_run_id(run_id)
         if parent is not None and not run_id.startswith(f"{parent.id}@"):
@@ -194,6 +195,8 @@ def _new_run(
 
 def _should_replace(existing: Run, command: commands.StartRun) -> bool:
     """Return True to replace an existing run and False to join it; raise `Refused` on a conflict."""
+    if existing.unstarted:
+        return True
     request, sent = runs.split_start(existing.request)
     if command.request and command.request == request:
         same_input = has_same_input(existing, command)

@@ -277,7 +277,8 @@ class ScheduleView:
     ``current`` is the run that the next run must wait for, and ``waiting_at`` is the scheduled time of the run
     that is waiting. ``fired`` counts the runs started, and ``left_out`` the times skipped. ``missed`` counts the
     times that passed while the group had no leader and whose runs have yet to start. In the list of all
-    schedules, ``recent`` holds the last seven runs, newest last. ``warning`` is set if the actual times differ
+    schedules, ``recent`` holds the last seven runs, newest last. ``warning`` is set if the last start was
+    refused, or if the actual times differ
     from what ``when`` and ``zone`` suggest.
     """
 

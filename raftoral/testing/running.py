@@ -6,6 +6,7 @@ is therefore the same as on a cluster.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack
 
 from raftoral.convert import flow_result, result_as
-from raftoral.errors import UsageError
+from raftoral.errors import UnknownDefinition, UsageError
 from raftoral.ids import Millis
 from raftoral.lang.compile import compile_source
 from raftoral.lang.render import render_all
@@ -216,6 +217,7 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
         START_TIME if clock is None else Millis(millis_since_epoch(clock)),
         options.get("seed", 0),
         *_collect_workflows(workflow, options),
+        has_all_workflows="registry" in options,
     )
 
 
@@ -249,6 +251,7 @@ class Plan(Generic[R]):
     seed: int
     registry: Registry
     definitions: tuple[Definition, ...]
+    has_all_workflows: bool = False
 
     def run(self, prepare: Callable[[World, Mocks], None] | None = None) -> Tested[R]:
         """Run the plan in a new `World`. ``prepare`` is called before the run starts."""
@@ -262,6 +265,7 @@ class Plan(Generic[R]):
             world.start(self.workflow.name, self.input, version=self.workflow.version, run_id=RUN)
             self._schedule(world)
             world.run()
+            self._report_refused_starts(world)
             return Tested(
                 world.status(RUN),
                 tuple(world.history(RUN)),
@@ -278,6 +282,14 @@ class Plan(Generic[R]):
             if (history := world.exported(RUN)) is not None:
                 RECENT.append((history, self.workflow))
             world.close()
+
+    def _report_refused_starts(self, world: World) -> None:
+        """Raise if a child could not start. Only warn if the test may have left its workflow out on purpose."""
+        for run_id, error in world.refused_starts.items():
+            message = f"run {run_id} cannot start: {error}"
+            if self.has_all_workflows or not isinstance(error, UnknownDefinition):
+                raise UsageError(message)
+            warnings.warn(f"{message}; add it to `children`", stacklevel=4)
 
     def _result_type(self) -> Any:
         return flow_result(self.workflow.function) if isinstance(self.workflow, Workflow) else Any

@@ -35,7 +35,16 @@ from raftoral.errors import (
 )
 from raftoral.ids import SLOTS, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue, Overlay
-from raftoral.machines import callbacks, children, commands, events, mail, outbox, runs
+from raftoral.machines import (
+    callbacks,
+    children,
+    commands,
+    events,
+    mail,
+    outbox,
+    refused_starts,
+    runs,
+)
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.context import Refused
 from raftoral.machines.execution import Execution
@@ -188,6 +197,8 @@ class World:
         self._queue = AttemptQueue()
         self._rejoins = False
         self._crashes = 0
+        self.refused_starts: dict[str, RaftoralError] = {}
+        """The error of each start that was refused while no parent waited for it, by run id."""
         self.propose(commands.OwnSlots(b"\xff" * (SLOTS // 8)))
         self.propose(commands.Publish(_NODE, "world"))
 
@@ -588,6 +599,10 @@ class World:
             definition = self._definition(message.name, message.version)
             input_value = self._loader.checked_input(definition, unpack(message.input))
         except RaftoralError as error:
+            record = refused_starts.command_for(self._store, message, error, commands.RETENTION_MS)
+            if record is not None:
+                self.refused_starts[message.run_id] = error
+                return record.encode()
             refused = children.start_rejected(message, failure_of(error))
             return None if refused is None else refused.encode()
         return self._start_command(
@@ -605,7 +620,7 @@ class World:
                     self._open(run)
                     for data in runs.history(self._store, run.id):
                         self.settled(run.id, decode(data))
-                case events.Settled(run, base, added):
+                case events.Settled(run, base, added) if not run.unstarted:
                     live = self._live.get(run.id)
                     if live is not None:
                         live.core.step(Committed(run, base, added))
@@ -745,7 +760,7 @@ class World:
         return view and with_children(view, self._exported_child)
 
     def _exported(self, run_id: str) -> HistoryView | None:
-        if runs.find(self._store, RunId(run_id)) is None:
+        if (run := runs.find(self._store, RunId(run_id))) is None or run.unstarted:
             return None
         return exported(
             run_id, self.definition_of(run_id), self.history(run_id), self.times(run_id)

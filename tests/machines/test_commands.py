@@ -52,6 +52,7 @@ EVERY: list[Command] = [
     commands.ScheduledLive("nightly", RunId("nightly@x")),
     commands.ReportEnd(RunId("s@1"), "s"),
     commands.NotBegun(7),
+    commands.RefuseStart(RunId("s@1"), "w", Version(0), b"", b"", "InvalidInput", "why", Millis(1)),
     commands.PutQueue("emails", 10, 100, 60_000, 1, True, "q-1"),
     commands.AskPermits(
         NodeId(2), "boot1x1", 3, [1], [2, 3], ["a", "b"], ["", "x"], [5, 1], [7, 8], ["old"], "r-1"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from raftoral.errors import NonDeterminismError, ResultExpired, Unavailable, UnknownRun, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, Index, Position, RunId, Version
@@ -19,6 +19,7 @@ from raftoral.replay.history import ChildEnded, ChildRequested, MailReceived, Si
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.base.sealing import is_encrypted
 from raftoral.runtime.control import refusals
+from raftoral.runtime.visibility.lookup import is_unstarted
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -29,6 +30,11 @@ if TYPE_CHECKING:
     from raftoral.runtime.history.histories import Histories
     from raftoral.runtime.views import HistoryView, RunView
     from raftoral.runtime.visibility.lookup import Lookup
+
+UNSTARTED: Final = (
+    "its start was refused. Correct the cause, then start the workflow yourself, or use "
+    "`raftoral schedule backfill` for a scheduled run"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +85,8 @@ class ForkService:
         """Explain why a retry cannot help, and what to do instead. Return "" if it may help."""
         if not run.ended or run.status == runs.COMPLETED:
             return ""
+        if is_unstarted(run):
+            return UNSTARTED
         topology = self.starts.routing.topology
         if catalog.state_of(topology, run.name, run.version).state == catalog.REMOVED:
             return (
@@ -173,6 +181,8 @@ class ForkService:
         Raises `UsageError` if the source later compensated a step whose result the fork would keep.
         """
         source, events, times = await self.histories.prefix(source_id, position)
+        if is_unstarted(await self.lookup.show(source.id)):
+            raise UsageError(f"run {source.id} cannot be forked: {UNSTARTED}")
         definition = await self.starts.definitions.find(source.name, version or source.version)
         checked_id = runs.check_run_id(run_id)
         whole = await self.histories.stored(source.id, local=False, generation=source.generation)

@@ -27,7 +27,8 @@ from raftoral.errors import (
     Unavailable,
     UnknownRun,
 )
-from raftoral.machines import children, outbox, queued_runs
+from raftoral.ids import Millis
+from raftoral.machines import children, outbox, queued_runs, refused_starts
 from raftoral.machines.commands import (
     Delivered,
     Grant,
@@ -35,12 +36,15 @@ from raftoral.machines.commands import (
     NotBegun,
     OutboxDone,
     Passed,
+    RefuseStart,
 )
 from raftoral.machines.outbox import Begin, Say
 from raftoral.owner.core import WITHHELD
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import sealed_in
 from raftoral.runtime.base.routing import refusal_of
+from raftoral.runtime.visibility.lookup import is_unstarted
+from raftoral.values import millis_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -289,17 +293,27 @@ class _Lane:
             if await self._exists(begin.run_id):
                 return _Finished(number)
             if encrypted and isinstance(error, InvalidInput):
-                return _refused(number, begin, InvalidInput(f"its input does not fit; {WITHHELD}"))
-            return _refused(number, begin, error)
+                error = InvalidInput(f"its input does not fit; {WITHHELD}")
+            return await self._refuse(number, begin, error)
         start = replace(start, restored=begin.restored)
         return Delivered(self._source.group, number, self._source.low(), start.encode())
 
+    async def _refuse(self, number: int, begin: Begin, error: RaftoralError) -> _Finished:
+        """Return the outcome of a start that cannot succeed, after recording it if no parent will get its error."""
+        routing = self._source.routing
+        if not routing.supports(RefuseStart.tag):
+            return _refused(number, begin, error)
+        keep = Millis(millis_of(self._source.starts.config.retention))
+        command = refused_starts.command_for(routing.state(self._source.group), begin, error, keep)
+        if command is not None:
+            await routing.propose(routing.group_of(begin.run_id), command.encode())
+        return _refused(number, begin, error, cause=type(error).__name__)
+
     async def _exists(self, run_id: RunId) -> bool:
         try:
-            await self._source.lookup.show(run_id)
+            return not is_unstarted(await self._source.lookup.show(run_id))
         except (UnknownRun, ResultExpired):
             return False
-        return True
 
     async def _deliver(self, deliveries: list[Delivered]) -> list[Result]:
         if not deliveries:
@@ -325,14 +339,16 @@ class _Finished(NamedTuple):
     follow_ups: Sequence[Command] = ()
 
 
-def _refused(number: int, message: Message, error: RaftoralError) -> _Finished:
+def _refused(number: int, message: Message, error: RaftoralError, *, cause: str = "") -> _Finished:
     """Return the outcome of a message that its receiver has rejected permanently."""
     if isinstance(message, Say):
         log.debug("message %d was rejected by %s: %s", number, message.to, error)
         return _Finished(number)
     log.warning("run %s cannot start: %s", message.run_id, error)
     follow_ups = children.start_rejected(message, failure_of(error))
-    return _Finished(number, [NotBegun(number), *([] if follow_ups is None else [follow_ups])])
+    return _Finished(
+        number, [NotBegun(number, cause), *([] if follow_ups is None else [follow_ups])]
+    )
 
 
 def _size(message: Message) -> int:

@@ -26,7 +26,7 @@ from raftoral.errors import (
     UnknownSchedule,
     UsageError,
 )
-from raftoral.ids import Index, Millis
+from raftoral.ids import Index, Millis, RunId
 from raftoral.machines import management, runs, scheduled_runs, schedules
 from raftoral.machines.commands import (
     Backfill,
@@ -46,7 +46,7 @@ from raftoral.values import instant_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftoral.ids import GroupId, NodeId, RunId
+    from raftoral.ids import GroupId, NodeId
     from raftoral.machines.command_codec import Command
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
@@ -105,7 +105,11 @@ class Schedules:
 
     def _view(self, record: schedules.Schedule) -> ScheduleView:
         state = self._routing.state(self._routing.group_of(record.id))
-        return _view(record, record.current or scheduled_runs.first(state, record.id))
+        view = _view(record, record.current or scheduled_runs.first(state, record.id))
+        if (refusal := schedules.last_refusal(state, record)) is None:
+            return view
+        warnings = (_refusal_warning(record.plan.name, *refusal), view.warning)
+        return replace(view, warning="; ".join(filter(None, warnings)))
 
     async def _decrypted(self, view: ScheduleView) -> ScheduleView:
         try:
@@ -360,8 +364,8 @@ class Schedules:
         for run_id in run_ids:
             if not await self._lookup.wait_until_exists(run_id, self._routing.timeout_s):
                 raise Unavailable(
-                    f"run {run_id} has not started yet; if it does not start, the log of the node "
-                    "that leads the schedule's group says why"
+                    f"run {run_id} has not started yet; if it does not start, `raftoral show` or "
+                    "the log of the node that leads the schedule's group says why"
                 )
         return run_ids
 
@@ -373,6 +377,8 @@ class Schedules:
         for _ in range(ATTEMPTS_MAX):
             view = await self.show(schedule)
             due_times = times(view)
+            if due_times:
+                await self._check_start(view)
             command = Backfill(
                 schedule, Index(view.revision), [*due_times], self._tracks_live_runs(view.spec)
             )
@@ -384,6 +390,17 @@ class Schedules:
         raise ScheduleConflict(
             f"schedule {schedule} was changed by other requests at the same time; try again"
         )
+
+    async def _check_start(self, view: ScheduleView) -> None:
+        """Raise if the start of one of a schedule's runs would be refused."""
+        spec = view.spec
+        if self._routing.encryption.is_on:
+            return  # The error could quote the plaintext of the input.
+        try:
+            await self._starts.command(RunId(view.id), spec.name, spec.version or None, spec.input)
+        except InvalidInput as error:
+            what = f"the input of schedule {view.id} no longer fits workflow {spec.name}"
+            raise InvalidInput(what).quoting(str(error)) from None
 
     async def _propose(self, schedule: str, command: Command) -> None:
         await self._routing.propose(self._routing.group_of(schedule), command.encode())
@@ -408,6 +425,15 @@ def _view(record: schedules.Schedule, current: str) -> ScheduleView:
     )
 
 
+def _refusal_warning(name: str, run_id: str, cause: str) -> str:
+    """Describe a refused start without the error's message, which may quote the input."""
+    why = {
+        "InvalidInput": f"its input does not fit workflow {name}",
+        "UnknownDefinition": f"workflow {name} has no version that it may start",
+    }.get(cause, cause)
+    return f"its last run did not start: {why}. See `raftoral show {run_id}`"
+
+
 def _spec_view(spec: Spec) -> SpecView:
     return SpecView(
         name=spec.name,
@@ -425,4 +451,4 @@ def _spec_view(spec: Spec) -> SpecView:
 def _view_of(data: Value) -> ScheduleView:
     """Decode a peer's view of a schedule, and derive the warning, which earlier releases do not send."""
     view = read_response(ScheduleView, data)
-    return replace(view, warning=warning_of(view.spec.when, view.spec.zone))
+    return replace(view, warning=view.warning or warning_of(view.spec.when, view.spec.zone))

@@ -27,6 +27,7 @@ from raftoral.machines import (
     search,
 )
 from raftoral.machines.children import parent_of
+from raftoral.machines.refused_starts import START_REFUSED
 from raftoral.owner.core import WITHHELD
 from raftoral.registry import catalog
 from raftoral.registry.definition import declared_errors
@@ -202,12 +203,11 @@ class Lookup:
 
         async def poll() -> bool | None:
             try:
-                await self.show(run_id, local=True)
+                return not is_unstarted(await self.show(run_id, local=True)) or None
             except UnknownRun:
                 return None
             except ResultExpired:
-                pass
-            return True
+                return True
 
         topic = Topic(self._routing.group_of(run_id), run_id, STATE)
         return bool(await self._subscriptions.until(topic, poll, timeout))
@@ -414,6 +414,11 @@ def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> Attem
         name[:ERROR_LENGTH_MAX],
         traceback="" if failure is None else failure.traceback,
     )
+
+
+def is_unstarted(view: RunView) -> bool:
+    """Return whether a run only records that its start was refused; see `raftoral.machines.refused_starts`."""
+    return not view.epoch and view.error is not None and view.error.name == START_REFUSED
 
 
 def _watched_fields(view: RunView) -> tuple[object, ...]:

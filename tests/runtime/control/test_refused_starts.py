@@ -1,0 +1,75 @@
+"""A start that is refused while nobody waits for it is reported."""
+
+from datetime import datetime
+
+import pytest
+
+from raftoral import BlockingNode, Flow, Now, Registry, StartWorkflow, workflow
+from raftoral.errors import InvalidInput, UsageError
+from raftoral.testing import run
+from tests.waiting import until
+
+
+@workflow("notify", version=1)
+def notify(to: str) -> Flow[None]:
+    """Do nothing much."""
+    yield from Now()
+
+
+@workflow("parent", version=1)
+def parent(name: str, to: object) -> Flow[str]:
+    """Start a child by name, and end."""
+    return (yield from StartWorkflow("child", name, to))
+
+
+@pytest.fixture(scope="module")
+def node():
+    """Return a node with both workflows."""
+    with BlockingNode(Registry(workflows=[parent, notify]), listen="127.0.0.1:0") as started:
+        yield started
+
+
+@pytest.mark.parametrize(
+    ("name", "to", "cause"), [("absent", "a", "UnknownDefinition"), ("notify", 5, "InvalidInput")]
+)
+def test_a_refused_child_is_a_failed_run(node, name, to, cause):
+    """It needs attention, and nothing can continue it."""
+    child = node.run(parent, name, to)
+    until(lambda: child in [each for row in node.attention().causes for each in row.examples])
+    view = node.show(child)
+    assert (view.error.name, view.error.details) == ("StartRefused", {"cause": cause})
+    assert len(node.history(child).events) == 2
+    with pytest.raises(UsageError, match="its start was refused"):
+        node.retry(child)
+    with pytest.raises(UsageError, match="its start was refused"):
+        node.fork(child, 1, new_id="copy")
+
+
+def test_a_schedule_says_why_it_starts_nothing(node):
+    """Once the cause is corrected, the refused time can be started after all."""
+    node.deploy('workflow sum version 1 (a: int) { log "1" }')
+    node.put_schedule("often", "sum", {"a": 1}, when="every 1s")
+    node.deploy('workflow sum version 2 (a: int, b: int) { log "2" }')
+    until(lambda: node.schedule("often").warning)
+    node.pause_schedule("often")
+    view = node.schedule("often")
+    assert view.left_out
+    assert "its input does not fit workflow sum" in view.warning
+    with pytest.raises(InvalidInput, match="no longer fits"):
+        node.trigger_schedule("often")
+    refused = node.list(where='workflow == "sum" and status == "failed"')[0].id
+    node.deploy('workflow sum version 3 (a: int) { log "3" }')
+    at = datetime.fromisoformat(refused.partition("@")[2])
+    assert node.backfill_schedule("often", at, at) == [refused]
+    assert node.wait(refused).status == "completed"
+    until(lambda: not node.schedule("often").warning)
+
+
+def test_a_test_reports_a_refused_child():
+    """A test without a registry may have left the child out on purpose."""
+    with pytest.raises(UsageError, match="run/0/child cannot start"):
+        run(parent, "notify", 5, children=[notify])
+    with pytest.raises(UsageError, match="no workflow absent"):
+        run(parent, "absent", "a", registry=Registry(workflows=[notify]))
+    with pytest.warns(UserWarning, match="add it to `children`"):
+        assert run(parent, "absent", "a").status == "completed"
