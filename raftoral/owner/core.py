@@ -957,7 +957,8 @@ class RunOwner:
             if self._losses != ():
                 self._count_lost(wait)
             return decisions.decide(wait, self)
-        if self._refusals and self.run.cancel_asked and _is_unawaited(self.replay, wait):
+        is_refused = self._refusals is not None and self._refusals.length == self.run.length
+        if is_refused and self.run.cancel_asked and _is_unawaited(self.replay, wait):
             # No other wait survives a cancellation. If the group refuses its timeout, that must not block the cleanup.
             return decisions.Later()
         if not isinstance(wait, (UpdateWait, SignalWait)):
