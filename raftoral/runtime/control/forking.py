@@ -87,12 +87,6 @@ class ForkService:
             return ""
         if is_unstarted(run):
             return UNSTARTED
-        topology = self.starts.routing.topology
-        if catalog.state_of(topology, run.name, run.version).state == catalog.REMOVED:
-            return (
-                f"version {run.version} of {run.name} was removed. Deploy it again first; or "
-                f"{refusals.RESTART}, on the current version"
-            )
         view = await self.histories.stored(run.id, local=False, generation=run.generation)
         events = [*map(decode, view.events)]
         try:
