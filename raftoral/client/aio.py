@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from contextlib import contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import aiohttp
 import httpx
 from yarl import URL
 
-from raftoral.client.wire import WireError
+from raftoral.client.wire import WireError, inherited
+from raftoral.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Iterator
@@ -25,31 +27,54 @@ _BUFFERED_BYTES: Final = 16 * 1024
 """Requests up to this size are written without waiting for the server to read them."""
 
 
+class _Pool(NamedTuple):
+    """One loop's connections to one node. They are closed on that loop when the last reference is dropped."""
+
+    session: aiohttp.ClientSession
+    base: URL
+    closing: AsyncGenerator[None]
+    process: int
+
+
 class AiohttpWire:
-    """Sends requests on the caller's event loop."""
+    """Sends requests on the caller's event loop. Each loop, and so each thread and process, has its own connections."""
 
     def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._sessions: dict[Address, tuple[aiohttp.ClientSession, URL, AsyncGenerator[None]]] = {}
+        self._pools: dict[tuple[asyncio.AbstractEventLoop, Address], _Pool] = {}
+
+    async def _pool(self, to: Address) -> _Pool:
+        """Return the running loop's connections to a node."""
+        loop = asyncio.get_running_loop()
+        pool = self._pools.get((loop, to))
+        if pool is not None and pool.process == os.getpid() and not pool.session.closed:
+            return pool
+        for key, other in self._pools.copy().items():
+            if other.process == os.getpid():
+                if not key[0].is_running():
+                    self._pools.pop(key, None)  # A request in flight keeps its own reference.
+            elif key[0] is loop:
+                raise UsageError(
+                    "this event loop was used before a fork, so it reads the connections of another process; "
+                    "use a new loop after the fork, for example with `asyncio.run`"
+                )
+        session = _session(to)
+        pool = _Pool(session, URL(to.base).with_user(None), _closing(session), os.getpid())
+        self._pools[loop, to] = pool
+        await anext(pool.closing)
+        return pool
 
     async def send(self, to: Address, request: Request) -> Response:
         """Send a request, and return the response once its headers have arrived."""
-        if (loop := asyncio.get_running_loop()) is not self._loop:
-            self._loop, self._sessions = loop, {}  # A session belongs to one loop.
-        if to not in self._sessions:
-            session = _session(to)
-            self._sessions[to] = session, URL(to.base).with_user(None), _closing(session)
-            await anext(self._sessions[to][2])
-        session, base, _ = self._sessions[to]
+        pool = await self._pool(to)
         # aiohttp has no timeout for writing.
         is_large = len(request.body or b"") > _BUFFERED_BYTES
         with _map_errors():
             async with asyncio.timeout(
                 request.timeout + request.read_timeout if is_large else None
             ):
-                response = await session.request(
+                response = await pool.session.request(
                     request.method,
-                    URL(str(base).rstrip("/") + request.target, encoded=True),
+                    URL(str(pool.base).rstrip("/") + request.target, encoded=True),
                     headers=request.headers,
                     data=request.body,
                     allow_redirects=False,
@@ -57,22 +82,26 @@ class AiohttpWire:
                         connect=request.timeout, sock_read=request.read_timeout
                     ),
                 )
-        return _Response(response)
+        return _Response(response, pool)
 
     async def sleep(self, seconds: float) -> None:
         """Sleep without blocking the loop."""
         await asyncio.sleep(seconds)
 
     async def close(self) -> None:
-        """Close the connections."""
-        sessions, self._sessions = self._sessions, {}
-        for _, _, closing in sessions.values():
-            await closing.aclose()
+        """Close this loop's connections. Other loops close theirs when their requests in flight have ended."""
+        pools, self._pools = self._pools, {}
+        for (loop, _), pool in pools.copy().items():
+            if pool.process != os.getpid():
+                inherited.append(pool)
+            elif loop is asyncio.get_running_loop():
+                await pool.closing.aclose()
 
 
 class _Response:
-    def __init__(self, response: aiohttp.ClientResponse) -> None:
+    def __init__(self, response: aiohttp.ClientResponse, pool: _Pool) -> None:
         self._response = response
+        self._pool = pool  # Keeps the connection open.
         self.status = response.status
         self.media_type = response.headers.get("content-type", "")
 

@@ -7,6 +7,7 @@ aiohttp wire is in `raftoral.client.aio`.
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeVar
@@ -112,14 +113,47 @@ class Wire(Protocol):
         ...
 
 
+inherited: Final[list[object]] = []
+"""The connections that this process inherited by a fork. They are the parent's, so they are never finalized here."""
+
+
+class _Supplied:
+    """Confines an application's transport to the first process that uses it, since it cannot be recreated."""
+
+    def __init__(self, transport: object) -> None:
+        self._has_connections = not isinstance(transport, httpx.MockTransport)
+        self._process: int | None = None
+
+    @property
+    def is_inherited(self) -> bool:
+        return self._has_connections and self._process not in (None, os.getpid())
+
+    def claim(self) -> None:
+        if self.is_inherited:
+            raise UsageError(
+                "this client's `transport` was used before a fork, so its connections belong to another "
+                "process; create the transport and the client after the fork"
+            )
+        self._process = os.getpid()
+
+
 class BlockingWire:
-    """Sends requests in the caller's thread. Thread-safe."""
+    """Sends requests in the caller's thread. Thread-safe, and a forked process opens its own connections."""
 
     def __init__(self, nodes: list[Address], transport: httpx.BaseTransport | None = None) -> None:
         # Use bare transports, because `httpx.Client` writes every request to the application's log.
         self._http = {to: transport or _transport(to) for to in nodes}
+        self._process = os.getpid()
+        self._supplied = None if transport is None else _Supplied(transport)
 
     async def send(self, to: Address, request: Request) -> Response:
+        if self._supplied is not None:
+            self._supplied.claim()
+        elif self._process != os.getpid():
+            # No lock, since a fork could copy it while held. Threads that race here each create a usable pool.
+            inherited.append(self._http)
+            self._http = {each: _transport(each) for each in self._http}
+            self._process = os.getpid()
         with _map_errors():
             return _BlockingResponse(self._http[to].handle_request(_for_httpx(to, request)))
 
@@ -127,6 +161,8 @@ class BlockingWire:
         time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop to block
 
     async def close(self) -> None:
+        if self._supplied.is_inherited if self._supplied else self._process != os.getpid():
+            return
         for http in self._http.values():
             http.close()
 
@@ -134,6 +170,7 @@ class BlockingWire:
 class _BlockingResponse:
     def __init__(self, response: httpx.Response) -> None:
         self._response = response
+        self._process = os.getpid()
         self.status = response.status_code
         self.media_type: str = response.headers.get("content-type", "")
 
@@ -145,9 +182,12 @@ class _BlockingResponse:
         with _map_errors():
             for chunk in self._response.iter_bytes():
                 yield chunk
+                if self._process != os.getpid():  # The stream reconnects, as after any break.
+                    raise WireError("broken", OSError("it was opened before a fork"))
 
     async def close(self) -> None:
-        self._response.close()
+        if self._process == os.getpid():
+            self._response.close()
 
 
 class TransportWire:
@@ -155,8 +195,10 @@ class TransportWire:
 
     def __init__(self, transport: httpx.AsyncBaseTransport) -> None:
         self._http = transport
+        self._supplied = _Supplied(transport)
 
     async def send(self, to: Address, request: Request) -> Response:
+        self._supplied.claim()
         with _map_errors():
             return _AsyncResponse(await self._http.handle_async_request(_for_httpx(to, request)))
 
@@ -166,7 +208,8 @@ class TransportWire:
         await asyncio.sleep(seconds)
 
     async def close(self) -> None:
-        await self._http.aclose()
+        if not self._supplied.is_inherited:
+            await self._http.aclose()
 
 
 class _AsyncResponse(_BlockingResponse):
