@@ -26,8 +26,8 @@ def end_if_too_long(run: Run, events: Sequence[history.Event], size: int) -> Run
     The hard limit is twice the normal one. Compensations are exempt, so that a saga can always finish.
     """
     if (
-        run.length + len(events) <= 2 * history.HISTORY_EVENTS_MAX
-        and run.size + size <= 2 * history.HISTORY_BYTES_MAX
+        run.length + len(events) <= 2 * run.capacity * history.HISTORY_EVENTS_MAX
+        and run.size + size <= 2 * run.capacity * history.HISTORY_BYTES_MAX
     ) or all(getattr(event, "path", "").startswith("undo/") for event in events):
         return None
     return RunEnded("terminated", history.too_long())
@@ -49,7 +49,8 @@ def append_events(context: CommandContext, old: Run, run: Run, events: list[byte
 
 
 def _is_full(run: Run) -> bool:
-    return run.length >= history.HISTORY_EVENTS_MAX or run.size >= history.HISTORY_BYTES_MAX
+    events, size = history.HISTORY_EVENTS_MAX, history.HISTORY_BYTES_MAX
+    return run.length >= run.capacity * events or run.size >= run.capacity * size
 
 
 def is_short(length: int, size: int) -> bool:

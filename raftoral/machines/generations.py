@@ -116,6 +116,7 @@ def store_history(
     run = run._replace(
         length=Position(0), size=0, warned=False, full=False, losses=(), planned=(), beside=0
     )
+    run = run._replace(capacity=history.capacity_of(events))
     for event, at in zip(events, times, strict=True):
         run = runs.append(context.txn, run, [encode(event, floats=True)], at)
     run = run._replace(losses=losses, planned=losses)
@@ -244,7 +245,7 @@ def _retry_ended(
     if thorough:
         scheduled_runs.notify_live(context, next_run)
         if not cut.retries_compensations:
-            _renew_limits(context, events, kept_times)
+            _renew_limits(context, events, kept_times, truncation.next_capacity(old_events))
     rebuild(context, next_run, events)
     if cut.retries_compensations:
         events.append(history.CompensationsRetried())
@@ -274,8 +275,13 @@ def _losses_until_end(context: CommandContext, run: Run) -> tuple[Millis, ...]:
     return (*earlier, run.ended_at)[-owners.LOSSES_KEPT :]
 
 
-def _renew_limits(context: CommandContext, events: list[Event], times: list[Millis]) -> None:
-    """Restart the time limits of open steps, by modifying ``events`` and ``times`` before they are stored."""
+def _renew_limits(
+    context: CommandContext, events: list[Event], times: list[Millis], capacity: int = 1
+) -> None:
+    """Restart the time limits of open steps, by modifying ``events`` and ``times`` before they are stored.
+
+    Also raise the limits of the history to ``capacity``.
+    """
     open_steps = truncation.open_steps(events)
     is_needed, renewed_at = truncation.has_open_timer(events), 0
     for position, event in reversed([*enumerate(events)]):
@@ -286,7 +292,10 @@ def _renew_limits(context: CommandContext, events: list[Event], times: list[Mill
             idle = max(0, context.now - max(times[position], renewed_at))
             events[position] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
             is_needed = True
-    if is_needed:
+    if capacity > history.capacity_of(events):
+        events.append(history.LimitsRenewed(capacity))
+        times.append(context.now)
+    elif is_needed:
         events.append(history.LimitsRenewed())
         times.append(context.now)
 

@@ -175,6 +175,8 @@ class Run(NamedTuple):
     """The group's age before which none of it is purged: earlier generations had a longer ``retention``."""
     unstarted: bool = False
     """Whether it only records that its start was refused; see `raftoral.machines.refused_starts`."""
+    capacity: int = 1
+    """By how much retries have multiplied the limits of its history."""
 
     @property
     def live(self) -> bool:

@@ -660,7 +660,8 @@ class RunOwner:
         events, size = self.run.length + len(self._answers), size + self.run.size
         if self._answers:
             size += sum(map(len, self._answers.values()))
-        if events < PARTS_EVENTS_MAX and size <= PARTS_BYTES_MAX:
+        capacity = self.run.capacity
+        if events < capacity * PARTS_EVENTS_MAX and size <= capacity * PARTS_BYTES_MAX:
             return None
         return LimitExceeded(
             f"with {self.run.length:,} events and {self.run.size:,} bytes the history takes no more parts of "

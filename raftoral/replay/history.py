@@ -60,6 +60,9 @@ HISTORY_BYTES_MAX: Final = 8 * 1024 * 1024
 The workflow may then use the same amount again to clean up. Compensations are stored regardless of the limits.
 """
 
+CAPACITY_MAX: Final = 4
+"""The most by which retries multiply those limits. A retry copies the whole history in one log entry."""
+
 HISTORY_TOO_LONG: Final = "HistoryTooLong"
 """The name of the failure raised at the limit. It also terminates a run that reaches twice the limit."""
 
@@ -282,7 +285,12 @@ class CompensationsRetried(NamedTuple):
 
 
 class LimitsRenewed(NamedTuple):
-    """The run was retried or forked: the deadlines and timeouts of its open steps restart."""
+    """The run was retried or forked: the deadlines and timeouts of its open steps restart.
+
+    A ``capacity`` above 1 multiplies the limits of the history from here on.
+    """
+
+    capacity: int = 1
 
 
 class AttemptClaimed(NamedTuple):
@@ -593,6 +601,11 @@ def is_log(data: bytes) -> bool:
     return data.startswith(_HEADS[Logged], 1)
 
 
+def capacity_of(events: Iterable[Event]) -> int:
+    """Return by how much retries have multiplied the limits of a history."""
+    return max((each.capacity for each in events if isinstance(each, LimitsRenewed)), default=1)
+
+
 def too_long() -> Failure:
     """Return the failure for a history that has reached its limit."""
     message = (
@@ -773,8 +786,10 @@ def _is_valid(event: Event) -> bool:
             return True
         case StepSkipped(str(), str()) | CancelRequested(str()) | Paused(str()):
             return True
-        case Resumed() | HistoryFull() | CompensationsRetried() | LimitsRenewed():
+        case Resumed() | HistoryFull() | CompensationsRetried():
             return True
+        case LimitsRenewed(int(capacity)):
+            return type(capacity) is int and 1 <= capacity <= CAPACITY_MAX
         case ContinuedAsNew(dict() | list()):
             return True
         case RunEnded("failed" | "cancelled" | "terminated", value):

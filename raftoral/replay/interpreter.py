@@ -331,9 +331,10 @@ class Replay(Scheduler):
         self._deferred_end = partial(self._finish, self.root, *self._ended_with)
         self._run_ready()
 
-    def _on_renewed(self, _event: LimitsRenewed, data: bytes) -> None:
+    def _on_renewed(self, event: LimitsRenewed, data: bytes) -> None:
         """Clear the due times of time limits, so that the owner restarts their timers. Plain sleeps are unaffected."""
         self._pending.advance_past(data)
+        self._pending.capacity = max(self._pending.capacity, event.capacity)
         steps_in = Counter(path.rpartition("/")[0] for path in self._paths)
         for path, wait in self.waits.items():
             if isinstance(wait, TimerWait):

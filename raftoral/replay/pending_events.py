@@ -31,7 +31,8 @@ class Outbox:
     """The yielded events that the history lacks, in order, and the current length and size of the history."""
 
     __slots__ = (
-        "_lines", "_lookahead", "_recorded", "_sequence", "_sources", "entries", "last_input", "position", "size",
+        "_lines", "_lookahead", "_recorded", "_sequence", "_sources", "capacity", "entries", "last_input",
+        "position", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -39,6 +40,8 @@ class Outbox:
         self.last_input = Position(0)
         """The position of the last event that the code did not yield, which is the event that resumed the code."""
         self.size = 0
+        self.capacity = 1
+        """By how much retries have multiplied the limits of the history."""
         self.entries: dict[int, bytes] = {}
         self._lines: dict[int, str] = {}
         self._sources: dict[int, object] = {}
@@ -76,8 +79,8 @@ class Outbox:
         """Raise ``HistoryTooLong`` if another event of ``size`` bytes would exceed the history's hard limit."""
         # Reserve two events: `HistoryFull` and the end.
         if (
-            self.position + len(self.entries) >= 2 * HISTORY_EVENTS_MAX - 2
-            or self.size + size > 2 * HISTORY_BYTES_MAX
+            self.position + len(self.entries) >= 2 * self.capacity * HISTORY_EVENTS_MAX - 2
+            or self.size + size > 2 * self.capacity * HISTORY_BYTES_MAX
         ):
             raise as_error(too_long())
 

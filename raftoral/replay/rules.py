@@ -53,6 +53,8 @@ class Rules:
     """Whether the owner may store failed attempts outside the history, so that they do not fill it."""
     marks_stray_parts: bool = True
     """Whether a part records that its attempt did not continue from the step's newest part."""
+    extends_full_history: bool = True
+    """Whether a retry continues a run that its full history ended, and doubles the limits of that history."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -60,6 +62,7 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    extends_full_history=False,
     omits_failures=False,
     marks_stray_parts=False,
     accounts_for_mail=False,

@@ -12,7 +12,9 @@ from raftoral.errors import UsageError
 from raftoral.machines.retry import causes
 from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
 from raftoral.replay.history import (
+    CAPACITY_MAX,
     EVENT_BYTES_MAX,
+    HISTORY_TOO_LONG,
     ActivityEnded,
     AttemptState,
     CallbackEnded,
@@ -23,14 +25,18 @@ from raftoral.replay.history import (
     ExternalOpened,
     ExternalResult,
     ForwardProgress,
+    HistoryFull,
     Remembered,
     RunEnded,
+    RunStarted,
     StepEnd,
     StepSkipped,
     TimerCleared,
     TimerStarted,
+    capacity_of,
     sealed_in,
 )
+from raftoral.replay.rules import rules_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -100,6 +106,7 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     - If a step's failure ended the run, the cut drops that failure, everything after it, and the step's earlier
       attempts.
     - If the run was cancelled, it drops everything from the cancellation request on.
+    - If a full history ended the run, it drops everything from `HistoryFull` on; see `next_capacity`.
     - If steps were compensated as a result, it drops everything from the first of those steps on.
     - Results that arrived from outside for steps that remain open are kept.
     - Failed compensations are retried before anything else.
@@ -130,11 +137,33 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     return _cut_at(events, cut_at, {repeated})
 
 
+def next_capacity(events: Sequence[Event]) -> int:
+    """Return the capacity of an ended run's history after a retry: doubled if the full history ended the run."""
+    return capacity_of(events) * (1 if _extended_at(events) is None else 2)
+
+
+def _extended_at(events: Sequence[Event]) -> int | None:
+    """Return the position of the `HistoryFull` that ended a run, if a retry may raise its limits; else None."""
+    match events[0], events[-1]:
+        case RunStarted(rules=rules), RunEnded("failed" | "terminated", [name, *_]) if (
+            name == HISTORY_TOO_LONG
+            and rules_of(rules).extends_full_history
+            and capacity_of(events) < CAPACITY_MAX
+        ):
+            full = (at for at, event in enumerate(events) if isinstance(event, HistoryFull))
+            return next(full, None)
+        case _:
+            return None
+
+
 def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
     """Return the cut before all the causes of the run's end."""
     end = len(events) - 1
     undone = {path for path, ok in compensated(events).items() if ok}
-    if last.status == "failed":
+    if (full_at := _extended_at(events)) is not None:
+        cut_at = full_at
+        blame = causes.blame_stop(events, undone, cut_at)
+    elif last.status == "failed":
         failure = _packed(last.value)
         blame = causes.blame_failure(
             events,
