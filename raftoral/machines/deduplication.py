@@ -37,7 +37,7 @@ _RESULTS: Final = {
     "pauseschedule": ("paused",),
     "resumeschedule": ("resumed",),
 }
-"""The possible results of each command. They tell operations apart where no digest was stored, before format 4."""
+"""The possible results of each command. They distinguish operations where no digest was stored, before format 4."""
 
 
 class Request(Protocol):

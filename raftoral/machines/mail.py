@@ -280,7 +280,7 @@ def arrival(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
 
 # ------------------------------------------------------------------ retrying
 def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> None:
-    """Remove the updates that an ended run never responded to, because their senders were told `RunEnded`."""
+    """Remove the updates that an ended run never responded to, because their senders got `RunEnded`."""
     for update_id, seen in [*UPDATE.pending(txn, run_id)]:
         if seen.ok is None and (seen.log_index or of_any_format):
             txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
@@ -343,7 +343,7 @@ def unread(reader: Reader, run: Run, limit: int | None = None) -> list[str]:
 def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     """Return whether a signal arrived between a timer that let the code return and the commit of that result.
 
-    No code could have received such a signal, so its sender is told `RunEnded`.
+    No code could have received such a signal, so its sender gets `RunEnded`.
     """
     seen = SIGNAL.find(reader, run.id, signal_id) if run.status == runs.COMPLETED else None
     if seen is None or not seen.after_timer or seen.after_timer[0] != run.generation:
