@@ -88,8 +88,8 @@ def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:
         elif field.name == "timeout":
             changes[field.name] = min(value, wait_s)
         elif field.name == "result_ms" and value:
-            caller.require("read")
-            changes[field.name] = min(value, int(wait_s * 1000))
+            # Waiting needs the scope `read`. Without it, the run is only started.
+            changes[field.name] = min(value, int(wait_s * 1000)) if "read" in caller.scopes else 0
     return op.replace(**changes)
 
 

@@ -98,6 +98,8 @@ def run(
         refuse('--input must be a JSON object such as {"order_id": "o-1"}, or a list of arguments')
     if policy not in POLICIES:
         refuse(f"--policy must be one of {', '.join(POLICIES)}, not {policy!r}")
+    from raftoral.errors import Forbidden
+
     chosen: Any = policy
     with client(node) as http:
         started = http.start_run(
@@ -111,9 +113,16 @@ def run(
             priority=priority,
         )
         if wait or timeout is not None:
-            _print_result(http, _wait_for_end(http, started.id, timeout), as_json, timeout)
+            try:
+                view = _wait_for_end(http, started.id, timeout)
+            except Forbidden as error:
+                fail(f"run {started.id} was started, but cannot be waited for: {error}")
+            _print_result(http, view, as_json, timeout)
         elif as_json:
-            _json(started.status())
+            try:
+                _json(started.status())
+            except Forbidden:  # A start needs only the scope `act`.
+                _json({"id": started.id})
         else:
             print(started.id)
 
@@ -140,6 +149,8 @@ def _print_result(http: Client, view: RunView, as_json: bool, timeout: float | N
     if as_json:
         _json(view)
     elif view.status == "completed":
+        if view.hidden and not http.describe(view.name, view.version).returns_nothing:
+            fail(f"run {view.id} has completed, but its result needs the scope values")
         _json(view.result)
     if view.status == "completed":
         return
@@ -152,7 +163,7 @@ def _print_result(http: Client, view: RunView, as_json: bool, timeout: float | N
     if not view.ended:
         fail(
             f"run {view.id} has not ended after {timeout:g} s: {_status_line(view, notation)}. "
-            f"It continues; `raftoral show {view.id}` shows its status"
+            f"It continues; `raftoral show {shlex.quote(view.id)}` shows its status"
         )
 
 
@@ -299,12 +310,14 @@ def _main_fields(
 ) -> Iterator[tuple[str, str]]:
     """Yield the most important fields of a run: its status, the cause, and suggested commands."""
     from raftoral.runtime.explanations import why
+    from raftoral.runtime.views import HIDDEN_VALUE
 
     yield "run", view.id
     yield "workflow", f"{view.name} version {view.version}"
     yield "status", _status_line(view, notation)
     if view.status == "completed":
-        yield "result", notation.value(view.result, "result", columns=TEXT_MAX)
+        result = notation.value(view.result, "result", columns=TEXT_MAX)
+        yield "result", HIDDEN_VALUE if view.hidden else result
     if view.error is not None:
         yield "error", _error_line(view)
         if view.error.details:

@@ -157,6 +157,7 @@ def put(
 def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Show one schedule."""
     from raftoral.cli import render
+    from raftoral.runtime.views import HIDDEN_VALUE
 
     with client(node) as http:
         view = http.schedule(schedule)
@@ -167,7 +168,7 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
     lines = [
         ("schedule", view.id),
         ("workflow", _workflow(view)),
-        ("input", render.json_text(spec.input)),
+        ("input", HIDDEN_VALUE if view.hidden else render.json_text(spec.input)),
         ("when", f"{spec.when} ({spec.zone}), overlap {spec.overlap}"),
         ("next", f"paused: {view.reason}" if view.paused else _timestamp(view.next_at) or "never"),
         ("fired", f"{view.fired} times, {view.left_out} skipped"),

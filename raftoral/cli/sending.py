@@ -13,6 +13,7 @@ from raftoral.cli.options import (
     Url,
     client,
     fail,
+    print_error,
     read_json,
     read_text,
     refuse,
@@ -65,6 +66,7 @@ def update(
     Exits with 1 if the run rejects it, or does not respond in time.
     """
     from raftoral.cli import render
+    from raftoral.runtime.operations.runs import ResponseHidden
 
     value = read_json(payload, "--payload")
     with client(node) as http:
@@ -72,6 +74,9 @@ def update(
             result = http.update(run_id, name, value, id=update_id, timeout=timeout)
         except TimeoutError as error:
             fail(str(error))
+        except ResponseHidden as error:
+            print_error(str(error))
+            return
     render.json(result)
 
 

@@ -21,12 +21,12 @@ from raftoral.client.wire import (
     finished,
 )
 from raftoral.convert import from_plain
-from raftoral.errors import UsageError
+from raftoral.errors import Forbidden, UsageError
 from raftoral.runtime.blocking import BlockingCalls, with_arguments
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.operations import responses, runs
 from raftoral.runtime.operations.arguments import seconds
-from raftoral.runtime.runs import result_in, result_kind
+from raftoral.runtime.runs import result_kind
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Iterator, Sequence
@@ -64,8 +64,13 @@ class _Remote(Calls):
         # Any other state may come from a stale replica, if the node did not wait.
         if view.status != "completed" or view.reason:
             remaining = None if timeout is None else timeout - (time.monotonic() - started_at)
-            view = await self.wait(view.id, remaining, or_parked=True)
-        return result_in(view, result_kind(op.code), timeout)
+            try:
+                view = await self.wait(view.id, remaining, or_parked=True)
+            except Forbidden as error:
+                raise Forbidden(
+                    f"run {view.id} was started, but its result needs the scopes read and values: {error}"
+                ) from None
+        return await self._result_in(view, result_kind(op.code), timeout)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         raise UsageError(

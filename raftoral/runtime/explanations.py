@@ -12,6 +12,7 @@ from raftoral.replay.describe import fields_text
 from raftoral.replay.notation import PYTHON
 from raftoral.replay.rewording import reworded
 from raftoral.replay.waiting import Awaited, limit_text, timeouts, waiting_text
+from raftoral.runtime.views import HIDDEN_VALUE
 
 if TYPE_CHECKING:
     from raftoral.replay.notation import Notation
@@ -97,6 +98,7 @@ def _awaited(step: StandingView) -> Awaited:
 def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
     if run.error is None:
         result = "" if run.result is None else notation.value(run.result, "result", columns=200)
+        result = HIDDEN_VALUE if run.hidden else result
         return Why("completed", "It completed", result, f"It ended {ago}.")
     name, message = run.error.name, run.error.message
     if run.status != "failed":

@@ -10,6 +10,7 @@ import time
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
@@ -24,7 +25,7 @@ from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime import operations as ops
 from raftoral.runtime.operations.arguments import arguments_of, checked, instance_of, seconds
 from raftoral.runtime.pagination import Cursors, Page, place_of
-from raftoral.runtime.runs import Run, result_kind
+from raftoral.runtime.runs import Run, result_in, result_kind
 from raftoral.security.tokens import digest_of, new_token
 from raftoral.textfiles import NotText, read_text
 
@@ -105,6 +106,17 @@ class RunCalls(OperationCaller):
 
     async def _result(self, op: ops.runs.Start, timeout: float | None) -> Any:
         return await (await self._start_run(op)).result(timeout)
+
+    async def _result_in(self, view: RunView, kind: Any, timeout: float | None) -> Any:
+        """Return the result from the view that a wait returned. A result that is declared as None is no secret."""
+        if view.hidden and view.status == "completed":
+            if kind in (None, type(None)):
+                return None
+            with suppress(Forbidden, UnknownDefinition):
+                describe = ops.definitions.Describe(view.name, view.version)
+                if kind is Any and (await self._perform(describe)).returns_nothing:
+                    return None
+        return result_in(view, kind, timeout)
 
     async def _warn_of_options(
         self, op: ops.runs.Start, args: Sequence[object], **options: object
@@ -315,11 +327,20 @@ class RunCalls(OperationCaller):
         """Send an update to a run and return its response. Updates with the same ``id`` are handled only once.
 
         ``returns`` is the type to convert the response to; without it, objects are returned as plain data.
+        Without the scope ``values``, the update is handled and then `Forbidden` is raised, unless ``returns`` is None.
 
         Raises `InvalidInput` like `signal`, `UpdateRefused` if the workflow's handler rejects the update,
         `RunEnded` if the run ends before it responds, and `TimeoutError` after ``timeout`` seconds.
         """
-        response = await self._perform(ops.runs.Update(run_id, update, payload, id, timeout, by))
+        try:
+            response = await self._perform(
+                ops.runs.Update(run_id, update, payload, id, timeout, by)
+            )
+        except ops.runs.ResponseHidden as error:
+            if returns in (None, type(None)):
+                return None
+            error.add_note("Pass returns=None if you do not need the response.")
+            raise
         return result_as(response, returns)
 
     async def cancel(

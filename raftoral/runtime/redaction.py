@@ -91,6 +91,8 @@ def _rules(kind: type) -> list[tuple[str, Callable[[Any], Any]]]:
 
 def _rule(field: Field[Any], hint: Any, mark: Mark | PublicKeys | None) -> Callable[[Any], Any]:
     """Return the function that redacts one field. A hidden field becomes an empty value of its type."""
+    if field.name == "hidden":  # Lets the caller tell an emptied field from an empty value.
+        return lambda _: True
     if mark is Mark.PUBLIC:
         return _public
     if isinstance(mark, PublicKeys):

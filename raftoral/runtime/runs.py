@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftoral.convert import result_as, result_type
-from raftoral.errors import RunParked, WorkflowFailed
+from raftoral.errors import Forbidden, RunParked, WorkflowFailed
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -33,10 +33,11 @@ class Run(Generic[R]):
 
         Raises `WorkflowFailed` if the run failed, or was cancelled or terminated (the error is then named
         ``Cancelled`` or ``Terminated``). Raises `RunParked` if the run cannot continue because its code has a bug
-        or is missing on every node, and `TimeoutError` after ``timeout`` seconds (the run continues).
+        or is missing on every node, and `TimeoutError` after ``timeout`` seconds (the run continues). Raises
+        `Forbidden` if the run completed and the caller lacks the scope ``values``.
         """
         view = await self._node.wait(self.id, timeout, or_parked=True)
-        result: R = result_in(view, self._kind, timeout)
+        result: R = await self._node._result_in(view, self._kind, timeout)  # noqa: SLF001
         return result
 
     async def status(self) -> RunView:
@@ -121,9 +122,11 @@ def result_in(view: RunView, kind: Any, timeout: float | None) -> Any:
         error = view.error
         raise WorkflowFailed(
             error.name,
-            error.message,
+            "the reason needs the scope values" if view.hidden else error.message,
             {name: result_as(each) for name, each in error.details.items()},
             where=error.where,
             traceback=error.traceback,
         )
+    if view.hidden:
+        raise Forbidden(f"run {view.id} has completed, but its result needs the scope values")
     return result_as(view.result, kind)

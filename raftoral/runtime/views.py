@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from dataclasses import astuple, dataclass, field, fields, replace
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftoral.runtime.marks import Public, Secret  # noqa: TC001 - read at run time
 from raftoral.runtime.peer_records import read_response
@@ -149,6 +149,8 @@ class RunView:
 
     ``unread`` lists the messages that the run has not received, as ``signal NAME (ID)`` or ``update NAME (ID)``.
     `show` lists all of them; other calls list up to twenty, and only for a run that has ended.
+
+    ``hidden`` means that the caller lacks the scope ``values``, so ``result`` and the run's other data are empty.
     """
 
     id: Public[str]
@@ -179,6 +181,7 @@ class RunView:
     unassigned: Public[bool] = False
     retry_refusal: Public[str] = field(default="", compare=False)
     unread: Secret[list[str]] = field(default_factory=list)
+    hidden: Public[bool] = False
 
     @property
     def blocked(self) -> bool:
@@ -191,6 +194,10 @@ class RunView:
     def ended(self) -> bool:
         """Whether the run has ended."""
         return self.status in ("completed", "failed", "cancelled", "terminated")
+
+
+HIDDEN_VALUE: Final = "hidden: it needs the scope values"
+"""What is displayed in place of a value that the caller may not see."""
 
 
 def is_unassigned(status: str, reason: str) -> bool:
@@ -279,7 +286,8 @@ class ScheduleView:
     times that passed while the group had no leader and whose runs have yet to start. In the list of all
     schedules, ``recent`` holds the last seven runs, newest last. ``warning`` is set if the last start was
     refused, or if the actual times differ
-    from what ``when`` and ``zone`` suggest.
+    from what ``when`` and ``zone`` suggest. ``hidden`` means that the caller lacks the scope ``values``, so the
+    input and ``reason`` are empty.
     """
 
     id: Public[str]
@@ -296,10 +304,11 @@ class ScheduleView:
     missed: Public[int] = 0
     recent: Public[list[RecentView]] = field(default_factory=list, compare=False)
     warning: Public[str] = ""
+    hidden: Public[bool] = False
 
     def plain(self) -> dict[str, Any]:
-        """Return the fields as maps, without ``recent`` and ``warning``."""
-        return {**_fields_except(self, "recent", "warning"), "spec": self.spec.plain()}
+        """Return the fields as maps, without ``recent``, ``warning`` and ``hidden``."""
+        return {**_fields_except(self, "recent", "warning", "hidden"), "spec": self.spec.plain()}
 
 
 class Steps(NamedTuple):
@@ -616,6 +625,11 @@ class WorkflowView:
     raises: Public[list[str]]
     schemas: Public[dict[str, Any]]
     picture: Public[str]
+
+    @property
+    def returns_nothing(self) -> bool:
+        """Whether the workflow declares that its result is always None."""
+        return bool(self.schemas.get("result") == {"type": "null"})
 
 
 @dataclass(frozen=True, slots=True)

@@ -299,6 +299,7 @@ def test_an_update_that_is_not_answered_is_no_error() -> None:
     assert asker(node)("POST", "/v1/runs/r/updates/add", json={"wait_ms": 5}).json() == {
         "answered": False,
         "value": None,
+        "hidden": False,
     }
 
     def use(client: Client) -> None:

@@ -94,10 +94,14 @@ class RetryResult(SimpleNamespace):
 
 @_response
 class UpdateResult(SimpleNamespace):
-    """The run's response to an update. If ``answered`` is false, resend the update with the same id."""
+    """The run's response to an update. If ``answered`` is false, resend the update with the same id.
+
+    ``hidden`` means that the caller lacks the scope ``values``, so ``value`` is null whatever the response was.
+    """
 
     answered: Public[bool]
     value: Secret[Any] = None
+    hidden: Public[bool] = False
 
 
 @_response

@@ -328,6 +328,10 @@ class Signal(Operation[None], route="POST /v1/runs/{id}/signals/{name}", scope="
         return "signal", self.run_id, self.signal
 
 
+class ResponseHidden(Forbidden):
+    """A run handled an update, but the caller may not see the response."""
+
+
 class Update(
     Operation[Any],
     route="POST /v1/runs/{id}/updates/{name}",
@@ -360,6 +364,10 @@ class Update(
             raise TimeoutError(
                 f"run {self.run_id} has not responded to update {self.id} within {self.timeout} s; "
                 "send it again with the same id"
+            )
+        if response.hidden:
+            raise ResponseHidden(
+                f"run {self.run_id} has handled the update {self.update}, but its response needs the scope values"
             )
         return response.value
 

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime
 from typing import Annotated, Self, get_args
 
-from raftoral.errors import UnknownSchedule
+from raftoral.errors import Forbidden, UnknownSchedule
 from raftoral.runtime.operations import responses
 from raftoral.runtime.operations.arguments import (
     CalendarTime,
@@ -68,6 +68,8 @@ class DropSchedule(Operation[None], route="DELETE /v1/schedules/{id}", scope="op
             return self.replace(revision=(await perform(ShowSchedule(self.id))).revision)
         except UnknownSchedule:
             return None
+        except Forbidden:
+            return self  # Without the scope `read`, the node picks the revision.
 
 
 class PauseSchedule(
