@@ -306,7 +306,12 @@ class _Lane:
         keep = Millis(millis_of(self._source.starts.config.retention))
         command = refused_starts.command_for(routing.state(self._source.group), begin, error, keep)
         if command is not None:
-            await routing.propose(routing.group_of(begin.run_id), command.encode())
+            to = routing.group_of(begin.run_id)
+            response = (await routing.propose(to, Many([command.encode()]).encode()))[1][0]
+            if response[0] != "ok":
+                if response[1] in RETRYABLE_CODES:
+                    raise Unavailable(f"group {to} cannot record the refusal yet: {response[2]}")
+                log.warning("the refusal of run %s is not recorded: %s", begin.run_id, response[2])
         return _refused(number, begin, error, cause=type(error).__name__)
 
     async def _exists(self, run_id: RunId) -> bool:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from datetime import timedelta
 from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 from zlib import crc32
 
@@ -23,6 +25,7 @@ from raftoral.ids import GroupId, Index, Millis, NodeId, RunId, Version
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines import commands, execution, management, outbox, runs
 from raftoral.machines.placement import slot_of
+from raftoral.machines.refused_starts import START_REFUSED
 from raftoral.replay.history import (
     CancelRequested,
     ChildEnded,
@@ -72,6 +75,7 @@ class World:
     def __init__(self, groups: int, seed: int, loss: float = 0.0) -> None:
         self.chance = Random(seed)
         self.loss = loss
+        self.config = SimpleNamespace(retention=timedelta(days=7))
         self.count = groups
         self.knows_groups = True
         self.topology = MemoryKeyValue()
@@ -183,12 +187,13 @@ class World:
             policy, parent,
         )  # fmt: skip
 
-    async def show(self, run_id: str) -> runs.Run:
-        """Show a run."""
+    async def show(self, run_id: str) -> SimpleNamespace:
+        """Show as much of a run as the outbox reads."""
         run = self.find(run_id)
         if run is None:
             raise UnknownRun(run_id)
-        return run
+        error = SimpleNamespace(name=START_REFUSED) if run.unstarted else None
+        return SimpleNamespace(epoch=run.epoch, error=error)
 
     # -------------------------------------------------------------- the owners
     def find(self, run_id: str) -> runs.Run | None:
