@@ -444,6 +444,11 @@ class ForkRun:
         sent = (("debugger", payload) for each, payload in self.updates if each == name)
         return self._replayed_update or next(sent, None)
 
+    def is_marked_abandoned(self, path: str) -> bool:
+        """A fork has no group to propose the mark to, so it applies immediately."""
+        wait = self.replay.waits.get(path)
+        return isinstance(wait, CallbackWait) and wait.abandoned
+
     def last_beat(self, path: str) -> Millis:
         opened = (
             time
