@@ -14,7 +14,7 @@ from contextlib import contextmanager, nullcontext
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.errors import UsageError
+from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.registry.interceptors import Interceptor
 from raftoral.replay import history as h
 from raftoral.replay.describe import describe_call
@@ -75,9 +75,21 @@ class Tracing(Interceptor):
             return
         name, run = f"{message.kind} {message.name}", self._sampled(context_of(message.run))
         with self._tracer.start_as_current_span(
-            name, context, trace.SpanKind.PRODUCER, links=[trace.Link(run)]
+            name,
+            context,
+            trace.SpanKind.PRODUCER,
+            links=[trace.Link(run)],
+            record_exception=False,
+            set_status_on_exception=False,
         ) as sent:
-            yield
+            try:
+                yield
+            except Exception as error:
+                # Only the name: the message may quote the values of an encrypted run.
+                kind = error.name if isinstance(error, WorkflowFailed) else type(error).__name__
+                sent.set_status(trace.StatusCode.ERROR, kind)
+                sent.add_event("exception", {"exception.type": kind})
+                raise
         in_run = trace.set_span_in_context(trace.NonRecordingSpan(run))
         self._tracer.start_span(
             name, in_run, trace.SpanKind.CONSUMER, links=[trace.Link(sent.get_span_context())]

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
+import pytest
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftoral import Compute, Flow, Node, Registry, WorkflowFailed, activity, workflow
 from raftoral.otel import Tracing
+from raftoral.registry.interceptors import Sending
 
 
 @activity("card.charge")
@@ -105,3 +107,22 @@ def test_the_settings_of_the_sdk_apply_to_the_spans_of_runs(
     short = spans(ATTRIBUTE_VALUE_LENGTH_LIMIT="4")[0]
     assert short.attributes["raftoral.workflow"] == "orde"
     assert short.events[0].attributes["exception.message"] == "the "
+
+
+@pytest.mark.parametrize(
+    ("error", "name"),
+    [
+        (WorkflowFailed("Declined", "card-4111"), "Declined"),
+        (ValueError("card-4111"), "ValueError"),
+    ],
+)
+def test_the_span_of_a_failed_call_has_only_the_name_of_its_error(error, name) -> None:
+    """The message may quote an encrypted value."""
+    exporter = InMemorySpanExporter()
+    headers = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+    sending = Tracing(SimpleSpanProcessor(exporter)).send(Sending("update", "a", "pay", headers))
+    with pytest.raises(type(error)), sending:
+        raise error
+    (span,) = exporter.get_finished_spans()
+    assert (span.status.is_ok, span.status.description) == (False, name)
+    assert "card-4111" not in span.to_json()
