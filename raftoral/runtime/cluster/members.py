@@ -237,9 +237,10 @@ class Members:
 
     def _has_accurate_clock(self, node: NodeId) -> bool:
         """Return whether a peer's clock is close enough to the median for it to lead."""
-        ahead = self._host.clock_offsets().get(node)
-        median = self._host.peer_clocks.off_by()
-        return ahead is not None and abs(ahead - median) <= self._host.config.clock_off_max_ms
+        ahead_of_us = self._host.clock_offsets().get(node)
+        # Unlike `off_by(node)`, the sum is not 0 with a single peer, when either clock may be the wrong one.
+        own, limit = self._host.peer_clocks.off_by(), self._host.config.clock_off_max_ms
+        return ahead_of_us is not None and abs(ahead_of_us + own) <= limit
 
     def _can_spare(self, status: Status, node: NodeId) -> bool:
         """Return whether a majority of the voters responds, both with and without ``node``."""

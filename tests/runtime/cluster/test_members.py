@@ -337,3 +337,17 @@ def test_a_cluster_at_rest_is_looked_at_once_a_second() -> None:
         count(node)
     cluster.run(10)
     assert 0 < max(looks.values()) < 20
+
+
+@pytest.mark.parametrize("own_ms", [-8_000, 8_000])
+@pytest.mark.parametrize(("factor", "is_accurate"), [(0, True), (2, False)])
+def test_a_peers_clock_is_compared_with_the_median_whatever_ours_says(
+    own_ms: int, factor: int, is_accurate: bool
+) -> None:
+    """Our own clock is off, but by less than the limit of ten seconds."""
+    cluster = Topology(1)
+    cluster.grow(5)
+    node, peer = cluster.nodes[NodeId(1)], cluster.nodes[NodeId(2)]
+    node.clock.ahead_ms, peer.clock.ahead_ms = own_ms, factor * own_ms
+    cluster.run(2)
+    assert node.manager._members._has_accurate_clock(peer.id) is is_accurate
