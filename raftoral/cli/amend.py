@@ -46,7 +46,7 @@ def amend(
     pairs = list(_read_workflows(file))
     with client(node) as http:
         deployed = {(view.name, view.version): view.meaning_hash for view in http.definitions()}
-        changed = 0
+        changed = []
         for code, local in pairs:
             definition = local.in_format(http.status().format) if local.reach else local
             deployed_hash = deployed.get((definition.name, definition.version))
@@ -55,8 +55,10 @@ def amend(
             if deployed_hash == definition.meaning_hash:
                 continue
             count = _count_compatible(http, code, definition, other_undo=other_undo)
+            changed.append((definition, deployed_hash, count))
+        # Only now, so that a refusal of one workflow leaves all of them unchanged.
+        for definition, deployed_hash, count in changed:
             http.amend(definition, deployed_hash, signature=signature_of(sign, [definition]))
-            changed += 1
             condition = (
                 " once their nodes are restarted with it" if definition.kind == "python" else ""
             )

@@ -5,12 +5,13 @@ from __future__ import annotations
 import platform
 import sys
 import time
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from raftoral.cli import nodes
-from raftoral.cli.options import DEFAULT_URL, AsJson, Url, client, fail
+from raftoral.cli.options import DEFAULT_URL, AsJson, Url, after_change, client, fail
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -137,13 +138,18 @@ def replicas(
     with client(node) as http:
         if count is not None:
             http.set_replicas(count)
-        view, reported = http.status(), 0
-        while count is not None and not no_wait and (remaining := _count_resizing(view)):
-            if remaining != reported:
-                reported = remaining
-                print(f"groups left to resize: {remaining}", file=sys.stderr, flush=True)
-            time.sleep(0.5)
-            view = http.status()
+        with nullcontext() if count is None else after_change():
+            view, reported = http.status(), 0
+            while count is not None and not no_wait and (remaining := _count_resizing(view)):
+                if remaining != reported:
+                    reported = remaining
+                    print(f"groups left to resize: {remaining}", file=sys.stderr, flush=True)
+                time.sleep(0.5)
+                view = http.status()
+            _print_replicas(view, as_json)
+
+
+def _print_replicas(view: ClusterView, as_json: bool) -> None:
     from raftoral.cli import render
 
     if as_json:
@@ -189,7 +195,11 @@ def upgrade(finish: Finish = False, node: Url = DEFAULT_URL, as_json: AsJson = F
     with client(node) as http:
         if finish:
             http.finish_upgrade()
-        view = http.status()
+        with after_change() if finish else nullcontext():
+            _print_releases(http.status(), as_json)
+
+
+def _print_releases(view: ClusterView, as_json: bool) -> None:
     from raftoral.cli import render
 
     if as_json:

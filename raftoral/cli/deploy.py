@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from itertools import chain, groupby
@@ -257,7 +258,8 @@ def _canary_hints(http: Client, deployed: Sequence[DefinitionView]) -> Iterator[
         elif view.percent == 100:
             yield f"{version} takes all new runs, since no older version is active"
         else:
-            yield f"{version} takes {view.percent} % of the new runs. Watch it: raftoral versions compare {view.name}"
+            compare = f"raftoral versions compare {shlex.quote(view.name)}"
+            yield f"{version} takes {view.percent} % of the new runs. Watch it: {compare}"
             yield from pinned_callers(views, view.name)
 
 
@@ -430,7 +432,7 @@ def _warnings(
         newer = max((number for other, number in given if other == name), default="VERSION")
         yield (
             f"{name} version {version} has live runs, such as {example.id}, and {problem}. Keep it in "
-            f"the Registry, or migrate them: `raftoral migrate {name} --from {version} --to {newer}`"
+            f"the Registry, or migrate them: `raftoral migrate {shlex.quote(name)} --from {version} --to {newer}`"
         )
 
 

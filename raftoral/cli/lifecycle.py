@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from shlex import quote
 from typing import Annotated
 
 import typer
@@ -33,7 +34,7 @@ def cancel(
     with client(node) as http:
         http.cancel(run_id, reason=reason, request=request)
     report_success(
-        f"run {run_id} is being cancelled; `raftoral show {run_id}` shows when it has ended",
+        f"run {run_id} is being cancelled; `raftoral show {quote(run_id)}` shows when it has ended",
         as_json,
     )
 
@@ -89,7 +90,9 @@ def pause(
     """
     with client(node) as http:
         http.pause(run_id, reason=reason, request=request)
-    report_success(f"run {run_id} is paused; `raftoral resume {run_id}` continues it", as_json)
+    report_success(
+        f"run {run_id} is paused; `raftoral resume {quote(run_id)}` continues it", as_json
+    )
 
 
 def resume(
@@ -162,6 +165,11 @@ def fork(
 
     Prints the id of the new run. A fork cannot keep a step that the other run compensated afterwards.
     """
+    from raftoral.errors import Forbidden
+
     with client(node) as http:
         forked = http.fork(run_id, at, new_id=new_id, version=version)
-        report_success(forked.id, as_json, forked.status() if as_json else None)
+        try:
+            report_success(forked.id, as_json, forked.status() if as_json else None)
+        except Forbidden:  # A fork needs only the scope `operate`.
+            report_success(forked.id, as_json, {"id": forked.id})

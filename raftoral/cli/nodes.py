@@ -112,6 +112,8 @@ def _await_removal(
     timeout: float | None,
 ) -> None:
     """Wait until a node has left the cluster, printing its progress."""
+    from raftoral.errors import Unauthenticated
+
     label = f"node {leaving.id} ({leaving.name})"
     if no_wait:
         print(f"{label} is leaving the cluster; `raftoral nodes` shows the progress")
@@ -125,7 +127,10 @@ def _await_removal(
             )
             return
         with client(f"http://{others[0]}") as other:
-            _poll_until_removed(url, other, leaving, timeout)
+            try:
+                _poll_until_removed(url, other, leaving, timeout)
+            except Unauthenticated as error:  # This node's socket needed no token.
+                fail(f"{label} is leaving the cluster, but its progress cannot be shown: {error}")
     else:
         _poll_until_removed(url, http, leaving, timeout)
     print(f"{label} has left the cluster")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import typer
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from datetime import datetime
 
     from raftoral.client.clients import Client
@@ -166,6 +166,17 @@ def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:
         return sign(key, [each.encode() for each in definitions])
     except UsageError as error:
         refuse(str(error))
+
+
+@contextmanager
+def after_change() -> Iterator[None]:
+    """Read what a command reports after its change. The change was made, so a missing scope is only a warning."""
+    from raftoral.errors import Forbidden
+
+    try:
+        yield
+    except Forbidden as error:
+        print_error(f"the change was made, but its effects cannot be shown: {error}")
 
 
 def print_error(message: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, TypeAlias
@@ -38,7 +39,7 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if rows:
         render.table(columns, rows)
     for view in report.rollbacks:
-        print(f"{rollback_line(view)}. See `raftoral versions compare {view.name}`")
+        print(f"{rollback_line(view)}. See `raftoral versions compare {shlex.quote(view.name)}`")
 
 
 def top(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections import Counter
 from pathlib import Path  # noqa: TC003 - typer reads the annotations
 from typing import TYPE_CHECKING, Annotated
@@ -17,6 +18,7 @@ from raftoral.cli.options import (
     Sign,
     Url,
     Where,
+    after_change,
     client,
     has_subcommand,
     refuse,
@@ -168,7 +170,8 @@ def activate(
         )  # fmt: skip
         share = "new runs take it" if percent == 100 else f"{percent} % of the new runs take it"
         print(f"{version} is active; {share}")
-        _print_unaffected(http, name)
+        with after_change():
+            _print_unaffected(http, name)
 
 
 def _print_unaffected(http: Client, name: str) -> None:
@@ -187,7 +190,7 @@ def _print_unaffected(http: Client, name: str) -> None:
         if version > current and not shares.get(version) and shares[current]:
             print(
                 f"{name}@{version} takes no new runs. {number:,} are live: "
-                f"raftoral migrate {name} --from {version} --to {current}"
+                f"raftoral migrate {shlex.quote(name)} --from {version} --to {current}"
             )
     for line in pinned_callers(views, name):
         print(line)
@@ -205,7 +208,7 @@ def retire(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     """Start no new runs on a version; its live runs continue."""
     _set_state(node, version, "retiring", note)
     print(f"{version} takes no new runs")
-    with client(node) as http:
+    with client(node) as http, after_change():
         _print_unaffected(http, name_and_version(version)[0])
 
 

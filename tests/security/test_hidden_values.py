@@ -4,6 +4,8 @@ import asyncio
 import io
 import json
 import os
+import re
+import shlex
 from contextlib import redirect_stderr, redirect_stdout
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -155,3 +157,49 @@ def test_a_schedule_is_dropped_without_the_scope_read(node):
         client.drop_schedule("dropped")
         client.drop_schedule("dropped")
     assert "dropped" not in [each.id for each in node.schedules()]
+
+
+@pytest.mark.parametrize(("verb", "version"), [("activate", 1), ("retire", 2)])
+def test_a_change_of_version_succeeds_without_the_scope_read(node, verb, version):
+    """The command warns that it cannot list what is unaffected."""
+    for each in (1, 2):
+        node.deploy(f"workflow to_{verb} version {each} () -> int {{\n  return {each}\n}}\n")
+    done = command(node, "operate", "versions", verb, f"to_{verb}@{version}")
+    assert (done.exit_code, node.run(f"to_{verb}")) == (0, 1)
+    assert "the change was made" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("change", "read"), [("replicas 3", "replicas"), ("upgrade --finish", "upgrade")]
+)
+def test_a_change_of_the_cluster_succeeds_without_the_scope_read(node, change, read):
+    """The form of the command that only reads is still refused."""
+    assert command(node, "admin", *change.split()).exit_code == 0
+    assert command(node, "admin", read).exit_code == 2
+
+
+def test_a_fork_prints_its_id_without_the_scope_read(node):
+    """As JSON too."""
+    node.run("quiet", id="original")
+    done = command(node, "operate", "fork", "original", "--at", "1", "--id", "copy", "--json")
+    assert (done.exit_code, json.loads(done.stdout)) == (0, {"id": "copy"})
+
+
+def test_amend_changes_nothing_if_it_is_refused_for_one_workflow(node, tmp_path):
+    """The second workflow has a live run, whose replay needs the scope values."""
+    source = "".join(f"workflow {name} version 1 () {{\n  sleep 1h\n}}\n" for name in ("a", "b"))
+    node.deploy(source)
+    node.start("b")
+    (file := tmp_path / "both.rwf").write_text(source.replace("1h", "2h"))
+    assert command(node, "read,operate", "amend", str(file)).exit_code == 2
+    assert "1h" in node.definition("a").source
+
+
+def test_suggested_commands_quote_the_id(node):
+    """A shell reads it as one word."""
+    run_id = "it's $(one); word"
+    waits = ("run", "asked", "--wait", "--timeout", "0.01", "--id")
+    for words in (waits, ("pause",), ("cancel",)):
+        done = command(node, "all", *words, run_id)
+        (hint,) = re.findall(r"`raftoral (.*?)`", done.stdout + done.stderr)
+        assert shlex.split(hint)[1:] == [run_id]

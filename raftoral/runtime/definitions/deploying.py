@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.errors import CorruptionError, DefinitionRefused, LimitExceeded, UnknownDefinition
@@ -309,7 +310,7 @@ def _unknown_message(reader: Reader, name: str, version: int | None) -> str:
         if version is None:
             return (
                 f"no version of workflow {name} is active, so it accepts no new runs. To activate "
-                f"one: `raftoral versions activate {name}@{newest}`"
+                f"one: `raftoral versions activate {shlex.quote(name)}@{newest}`"
             )
         return f"workflow {name} has no version {version}; the newest is {newest}"
     deployed = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Final
 
@@ -37,7 +38,7 @@ def describe_divergence(
     if found := _explain(error, begin, history, watchdog):
         lines += [found.words, *(f"  {each}" for each in found.differences)]
     lines.append(
-        f"to investigate: `raftoral history {run_id} --export run.rhx`, then `raftoral replay run.rhx`"
+        f"to investigate: `raftoral history {shlex.quote(run_id)} --export run.rhx`, then `raftoral replay run.rhx`"
     )
     return "\n".join(lines)
 
