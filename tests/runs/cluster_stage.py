@@ -49,6 +49,14 @@ class _Loop(ProcessLoop):
     run_in_executor = JumpingLoop.run_in_executor
 
 
+def _close_workflows(engine):
+    """Close the generators of a dead process. The garbage collector would resume them outside their runs."""
+    for executor in engine.executors.values():
+        for cached in executor.cached.values():
+            if cached.core.replay is not None:
+                cached.core.replay.close()
+
+
 class Member:
     """One node: a disk, and the process that currently runs on it, if any."""
 
@@ -125,6 +133,8 @@ class Member:
             return
         self.loop.die()
         self.threads.close()
+        if self.engine is not None:
+            self.cluster.events.after(0, _close_workflows, self.engine)
         self.loop = self.engine = None
         self.operations_left = 0
         self.cluster.network.leave(self.transport)

@@ -154,11 +154,11 @@ class _Printer:
     def _work(self, name, options, _parts, _kept):
         if not options.get("own_key"):
             return [f"compute {name} = {_call('work', options)}"]
-        # The run's id and the time stand in for Python's `Uuid`. A branch's number keeps keys apart.
+        # The step's place in the story and the time stand in for Python's `Uuid`.
         call = _call("work", {**options, "own_key": "KEY"}).replace("KEY", f"{{{name}_key}}")
         return [
             f"compute {name}_now = now()",
-            f'let {name}_key = "{{self.id}} {{self.generation}} {name} {{{name}_now}}{self._items}"',
+            f'let {name}_key = "{self._label} {name} {{{name}_now}}{self._items}"',
             f"compute {name} = {call} key {name}_key",
         ]
 
