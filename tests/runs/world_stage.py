@@ -21,7 +21,7 @@ from raftoral.testing import Takes, World
 from tests.runs import checks
 from tests.runs.calm import calm
 from tests.runs.player import Player
-from tests.runs.record import EXPIRED, History
+from tests.runs.record import History
 from tests.runs.services import ERRORS, SERVICES, Token
 from tests.runs.virtual_stage import EPOCH_MS, VirtualStage
 
@@ -160,8 +160,8 @@ class _Calls:
         return self._view(run)
 
     async def list(self, limit):
-        self.world()
-        return [*map(self._view, self.histories)][:limit]
+        refused = self.world().refused_starts
+        return [*map(self._view, {**self.histories, **refused})][:limit]
 
 
 class WorldStage(VirtualStage):
@@ -191,8 +191,9 @@ class WorldPlayer(Player):
 
     async def history(self, run, generation=None):
         """Return the events of a generation, as the world has reported them."""
-        self.node.world()
-        generations = self.node.histories.get(run, [EXPIRED])
+        world = self.node.world()
+        # A refused start is stored as a failed run, without being reported.
+        generations = self.node.histories.get(run) or [(world.events(run), world.times(run))]
         events, times = generations[-1 if generation is None else generation]
         return History([*events], [*times])
 
