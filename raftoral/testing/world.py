@@ -135,6 +135,8 @@ class LiveRun:
     core: RunOwner
     attempts: dict[str, Attempt] = field(default_factory=dict)
     ready_attempts: deque[ComputeWait] = field(default_factory=deque)
+    calling: str = ""
+    """The path of the attempt whose activity is being called. The run continues while that records a part."""
 
 
 class _Crash(BaseException):
@@ -422,8 +424,10 @@ class World:
             raise error
         if live.ready_attempts:
             wait = live.ready_attempts.popleft()
-            if (attempt := self._start_attempt(live, wait)) is not None:
+            live.calling = wait.path
+            if (attempt := self._start_attempt(live, wait)) is not None and live.calling:
                 live.attempts[wait.path] = attempt
+            live.calling = ""
             return True
         return self._handle_ready(live) or self._end_attempt(live)
 
@@ -435,12 +439,10 @@ class World:
         for path, at in ready.wake:
             heapq.heappush(self._timers, (at, (live.core.run.id, path)))
         for path in ready.drop:
-            live.attempts.pop(path, None)
-            self._queue.remove(live.core.run.id, path)
+            self._drop_attempt(live, path)
         for path, cut in ready.stop:
-            if cut or path not in live.attempts:
-                live.attempts.pop(path, None)
-                self._queue.remove(live.core.run.id, path)
+            if cut or (path not in live.attempts and path != live.calling):
+                self._drop_attempt(live, path)
                 live.core.step(AttemptEnded(path, as_error(STOPPED)))
         for wait in ready.begin:
             self._enqueue(live, wait)
@@ -462,6 +464,14 @@ class World:
         return ready != NOTHING
 
     # -------------------------------------------------------------- activities
+    def _drop_attempt(self, live: LiveRun, path: str) -> None:
+        """Forget a step's attempt, whether it is queued, ready to start, being called or in flight."""
+        self._queue.remove(live.core.run.id, path)
+        live.ready_attempts = deque(each for each in live.ready_attempts if each.path != path)
+        live.attempts.pop(path, None)
+        if live.calling == path:
+            live.calling = ""
+
     def _start_attempt(self, live: LiveRun, wait: ComputeWait) -> Attempt | None:
         """Call the activity now; the outcome applies when its duration has passed. None if the run paused."""
         run = live.core.run
