@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from itertools import product
 from traceback import format_tb
 from typing import TYPE_CHECKING, Any, Final
 
@@ -130,11 +131,17 @@ class Encryption:
         attributes = dict(zip(view.attributes, cells, strict=True))
         return replace(view, result=result, error=error, attributes=attributes, reason=reason)
 
-    def searched(self, cells: dict[str, bytes]) -> dict[str, bytes]:
-        """Convert packed checkpoint values to the form under which encrypted runs are indexed."""
+    def searched(self, cells: dict[str, bytes]) -> list[dict[str, bytes]]:
+        """Return each form of packed checkpoint values under which an encrypted run can be indexed.
+
+        One of the `plain_cells` is encrypted too if it was set before the run's version made it searchable.
+        """
         sealer = self.sealer()
-        plain = sealer.plain_cells
-        return {path: data if path in plain else sealer.bare(data) for path, data in cells.items()}
+        forms = [
+            (data, sealer.bare(data)) if path in sealer.plain_cells else (sealer.bare(data),)
+            for path, data in cells.items()
+        ]
+        return [dict(zip(cells, values, strict=True)) for values in product(*forms)]
 
     async def serve_private(self, handler: Callable[..., Awaitable[Any]], body: object) -> Any:
         """Handle one of `PRIVATE_CALLS`: decrypt its arguments, and return its outcome encrypted."""

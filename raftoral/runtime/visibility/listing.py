@@ -96,10 +96,11 @@ class Listing:
             )
         views = await self._scan(groups, run_filter, where, limit, start_after)
         if run_filter.cells and encryption.is_on:
-            sealed = replace(run_filter, cells=encryption.searched(run_filter.cells))
-            if sealed != run_filter:
-                views += await self._scan(groups, sealed, where, limit, start_after)
-                views = sorted(views, key=_place, reverse=True)[:limit]
+            for cells in encryption.searched(run_filter.cells):
+                if cells != run_filter.cells:
+                    sealed = replace(run_filter, cells=cells)
+                    views += await self._scan(groups, sealed, where, limit, start_after)
+            views = sorted(views, key=_place, reverse=True)[:limit]
         return views
 
     async def _scan(

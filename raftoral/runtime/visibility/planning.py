@@ -109,17 +109,17 @@ def _facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes]:
 
 def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:
     """Return the facets of the runs whose checkpoint equals one of ``values``; None if the index is unusable."""
-    if sealer is not None and path in sealer.plain_cells:
-        sealer = None
+    is_sealed = sealer is not None and path not in sealer.plain_cells
     try:
         packed = [
             pack(form, floats=True)
             for value in values
-            for form in _stored_forms(value, is_sealed=sealer is not None)
+            for form in _stored_forms(value, is_sealed=is_sealed)
         ]
     except (RaftoralError, ArithmeticError):
         return None
-    # Runs from before encryption was enabled have unencrypted checkpoints.
+    # Runs from before encryption was enabled have unencrypted checkpoints, and a plain one is encrypted if it was
+    # set before it became searchable.
     sealed = [] if sealer is None else map(sealer.bare, packed)
     return [search.facet(path, data) for data in (*packed, *sealed)]
 
