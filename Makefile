@@ -82,8 +82,9 @@ corpora: $(STAMP) ## other projects' test data for systems like this one
 sim: $(STAMP)    ## one simulated cluster: make sim SEED=7 TRACE=steps.ndjson; NODES=50: how groups are spread
 	@$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED)) $(if $(TRACE),--trace $(TRACE)) $(if $(LAYER),--layer $(LAYER)) $(if $(NODES),--spread $(NODES))
 
-mutants: $(STAMP) ## planted bugs: does the simulator catch each?
+mutants: $(STAMP) ## planted bugs: do the simulator and the checker of runs catch each?
 	@$(BIN)/python -m tests.sim --mutants
+	@$(BIN)/python -m tests.runs --mutants
 
 soak: $(STAMP)   ## simulated clusters for MINUTES=20; LAYER=routine, workflows or groups: whole nodes
 	@$(BIN)/python -m tests.sim --minutes $(MINUTES) $(if $(LAYER),--layer $(LAYER))
@@ -97,7 +98,7 @@ vscode:          ## pack the extension for VS Code as build/raftoral.vsix (needs
 	cd build/vscode && npm install --silent --ignore-scripts && npx vsce package --allow-missing-repository --out ../raftoral.vsix
 
 fuzz: $(STAMP)   ## random .rwf programs: make fuzz MINUTES=10; LAYER=runs: whole runs
-	@$(BIN)/python -m $(if $(filter runs,$(LAYER)),tests.runs,tests.lang.fuzz) --minutes $(if $(filter file,$(origin MINUTES)),10,$(MINUTES)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m $(if $(filter runs,$(LAYER)),tests.runs --jobs $(JOBS),tests.lang.fuzz) --minutes $(if $(filter file,$(origin MINUTES)),10,$(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 fuzz-api: $(STAMP) ## three minutes of requests that schemathesis makes from /openapi.json
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group fuzz

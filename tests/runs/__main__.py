@@ -18,6 +18,7 @@ from functools import partial
 from tests.runs.checks.resources import LEFT_BOOKED
 from tests.runs.fuzzing import fuzz
 from tests.runs.generator import generate
+from tests.runs.mutants import hunt_all
 from tests.runs.player import play
 from tests.runs.shrinking import shrink
 from tests.runs.story import dumps
@@ -40,6 +41,7 @@ def _parser():
     add("--seed", type=int, help="play only this story, and print what happened")
     add("--story", type=json.loads, metavar="JSON", help="the same for a story as it is printed")
     add("--law", default="", help="with --seed or --story: shrink for the law that has this text")
+    add("--mutants", nargs="?", const="", metavar="NAME", help="plant bugs, and count the caught")
     return parser
 
 
@@ -83,6 +85,8 @@ def main(arguments):
         laws = _explain(given.story or generate(given.seed), given.law, given.shrink)
         say(summary(1, {law: [given.seed] for law in laws}))
         return int(bool(laws))
+    if given.mutants is not None:
+        return int(not hunt_all(given.mutants, given.first or 0, say))
     first = time.time_ns() % 1_000_000_000 if given.first is None else given.first
     say(f"seeds from {first} on")
     deadline = None if given.stories else time.time() + given.minutes * 60

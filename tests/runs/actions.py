@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from raftoral import WorkflowFailed
+from raftoral.cli.compatibility import shapes
 from tests.runs.checks import accounting, advice, agreement
 from tests.runs.flows import FLOW, V1, V1_AMENDED, V2
 
@@ -36,6 +37,10 @@ def _is_unsuccessful(view):
     return view.ended and view.status != "completed"
 
 
+def _waits_for_callback(view):
+    return not view.ended and any(each.kind == "callback" for each in view.standing)
+
+
 def _compensations(view):
     return [each.path for each in view.standing if "undo/" in each.path and not view.ended]
 
@@ -49,8 +54,10 @@ def _options(action, *names):
 async def signal(player, action, run):
     """Send the signal ``name``."""
     name, payload = action.get("name", "a"), player.payload()
-    call = player.node.signal(run, name, payload, **_options(action, "id", "by"))
-    await player.ask("signal", run, call, action=action, name=name, payload=payload)
+    message_id = action.get("id", f"m{len(player.record.requests)}")
+    call = player.node.signal(run, name, payload, id=message_id, **_options(action, "by"))
+    fields = {"name": name, "payload": payload, "message_id": message_id}
+    await player.ask("signal", run, call, action=action, **fields)
 
 
 @performs("update", on=_is_live)
@@ -67,10 +74,11 @@ async def update(player, action, run):
     await asyncio.sleep(0.002)
 
 
-@performs("complete", "reject", "beat")
-async def callback(player, action, token=None):
-    """Use the token of a callback; ``who`` counts from the newest one."""
-    node, tokens, do = player.node, player.services.tokens, action["do"]
+@performs("complete", "reject", "beat", on=_waits_for_callback)
+async def callback(player, action, run, token=None):
+    """Use the token of one of a run's callbacks; ``who`` also counts these, from the newest one."""
+    node, do = player.node, action["do"]
+    tokens = [each for each in player.services.tokens if each.run == run]
     if not tokens:
         return
     token, payload = token or tokens[-1 - action.get("who", 0) % len(tokens)], player.payload()
@@ -207,7 +215,11 @@ async def canary(player, action):
 
 @performs("amend")
 async def amend(player, _action):
-    """Correct the code of version 1, and restart the node with it."""
+    """Do what `raftoral amend` does, if the live runs replay on the corrected version 1, and restart with it."""
+    live = [view for view in await player.views() if not view.ended and view.version == 1]
+    histories = [(await player.node.history(view.id), 1) for view in live]
+    if any(shape.divergence for shape in shapes(histories, V1_AMENDED)):
+        return
     call = player.node.amend(player.definition(V1_AMENDED), player.definition(V1).meaning_hash)
     request = await player.ask("amend", "", call)
     if request.outcome == "ok" and player.workflows[1] is V1:

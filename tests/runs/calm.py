@@ -90,4 +90,4 @@ async def _feed(player, view):
             limited = any(each.path == wait.path and (each.due or each.beat) for each in opened)
             tokens = [each for each in player.services.tokens if each[:2] == (view.id, wait.path)]
             if tokens and not limited:
-                await actions.callback(player, {"do": "complete"}, tokens[-1])
+                await actions.callback(player, {"do": "complete"}, view.id, tokens[-1])

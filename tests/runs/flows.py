@@ -278,9 +278,14 @@ def _parallel(name, options, parts, version):
 
 def _each(name, options, parts, version):
     """Execute the only part for each of two items."""
-    by = (lambda item: f"i{item}") if options.get("named") else None
-    limit = options.get("limit")
-    each = ForEach(name, range(2), lambda _: follow(parts[0], version), by=by, limit=limit)
+
+    def branch(_item):
+        return follow(parts[0], version)
+
+    if options.get("named"):
+        each = ForEach(name, range(2), branch, by=lambda n: f"i{n}", limit=options.get("limit"))
+    else:
+        each = _limited(ForEach(name, range(2), branch), options)
     return _flat((yield from each))
 
 

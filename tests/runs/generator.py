@@ -38,7 +38,13 @@ THEMES = (
     "queued work pause resume retry cancel terminate start_again set_queue crash generations",
     "work book queue tries set_queue pause cancel retry crash restart timeout deadline firm plain race",
     "book try regret race enough undo firm plain cancel retry skip fork fail crash",
-    "book regret fail undo skip retry tries",
+    "book book regret fail skip skip cancel crash",
+    "book book regret fail undo retry retry filter once",
+    "launch launch deploy set_version retention signal reuse",
+    "book parallel each enough tolerate race fail work cancel retry crash",
+    "callback callback beat reject heartbeat cancel fork migrate",
+    "work heartbeat part tries crash restart pause fork",
+    "schedule nap signal cancel deploy set_version survey reuse crash",
     "lease race parallel work plain firm tries cancel retry terminate fail crash pause",
     "signal update tally either generations race retry cancel terminate fork crash fail reuse",
     "callback complete reject beat timeout heartbeat race generations retry terminate fail pause restart",
@@ -47,16 +53,18 @@ THEMES = (
     "work part once tries timeout heartbeat firm plain pause crash restart retry migrate",
     "canary launch fail bug newest call start set_version migrate survey",
 )
-"""Features that share state in the product. Most stories take about half of one such set."""
+"""Features that share state in the product. Most stories take half or more of one such set."""
 
 COMPANIONS = {
     "signal": ("signal",),
     "update": ("update",),
     "tally": ("update",),
     "either": ("signal", "signal", "update"),
-    "callback": ("complete",),
+    "callback": ("complete", "reject", "beat"),
+    "schedule": ("schedule", "schedule"),
     "pause": ("resume",),
     "canary": ("launch", "launch"),
+    "skip": ("cancel", "skip"),
 }
 """The actions without which a feature does little."""
 
@@ -90,7 +98,8 @@ class _Generator:
         groups, actions = self.some(GROUPS, 1, 4), self.some(ACTIONS, 1, 5)
         options = self.some(OPTIONS, 0, 6)
         if self.maybe(0.8):
-            theme = [each for each in random.choice(THEMES).split() if self.maybe(0.6)]
+            share = random.choice((0.5, 0.6, 0.9))
+            theme = [each for each in random.choice(THEMES).split() if self.maybe(share)]
             leaves = leaves[:1] + [each for each in theme if each in LEAVES]
             groups = groups[:1] + [each for each in theme if each in GROUPS]
             actions = actions[:1] + [each for each in theme if each in ACTIONS]
@@ -98,6 +107,7 @@ class _Generator:
         if self.maybe(0.25):
             actions += ["retry", random.choice(("cancel", "terminate", "retry"))]
         actions += [other for each in leaves + actions for other in COMPANIONS.get(each, ())]
+        leaves += ["book"] * ("skip" in actions or "undo" in options)
         # These take time, so that runs live long enough to meet the callers.
         leaves += [random.choice(("work", "book", "nap"))] * 2
         self.without = without
@@ -191,8 +201,12 @@ class _Generator:
             case "book":
                 options = self.step(parts=("same", "fresh"))
                 if self.uses("undo"):
-                    return options | {"undo": self.step(SCRIPTS[:4], parts=())}
-                return options | self.pick(0.3, refusals=random.choice((1, 4)))
+                    return options | {
+                        "undo": self.step(SCRIPTS[:4] + SCRIPTS[6:7] * 3, 0.7, parts=())
+                    }
+                return options | self.pick(
+                    0.8 if "skip" in self.actions else 0.3, refusals=random.choice((1, 4, 6))
+                )
             case "nap" | "until":
                 return {"s": random.choice(SPANS)}
             case "fail" if "canary" in self.actions:
@@ -205,7 +219,7 @@ class _Generator:
             case "either":
                 return self.pick(0.3, update=True)
             case "callback":
-                limits = [each for each in ("timeout", "heartbeat") if self.uses(each)]
+                limits = [each for each in ("timeout", "heartbeat") if self.maybe(0.5)]
                 return {each: random.choice((2.2, 2.2, 3.3)) for each in limits}
             case "call" | "start":
                 options = self.pick(0.2, at=1, named=True)
@@ -215,20 +229,20 @@ class _Generator:
                     options |= random.choice(({"of": "nothing"}, {"at": 2}))
                 return options
             case "race":
-                return self.pick(0.25, named=True, limit=2)
+                return self.pick(0.3, named=True, limit=2)
             case "parallel" | "each":
-                return self.pick(0.3, named=True, limit=1)
+                return self.pick(0.5, named=True, limit=1)
             case "enough" | "tolerate":
-                options = self.pick(0.3, named=True, limit=1, failures=0, percent=50)
+                options = self.pick(0.4, named=True, limit=1, failures=0, percent=50)
                 return options | self.pick(0.5, each=True)
             case _:
                 return {}
 
-    def step(self, scripts=SCRIPTS, parts=("same", "same", "fresh", "big")):
+    def step(self, scripts=SCRIPTS, scripted=0.4, parts=("same", "same", "fresh", "big")):
         random = self.random
         options = {
             "takes": random.choice(SPANS),
-            **self.pick(0.4, script=[*random.choice(scripts)]),
+            **self.pick(scripted, script=[*random.choice(scripts)]),
         }
         if self.uses("tries"):
             options |= {"tries": random.randint(2, 3), **self.pick(0.3, backoff=True, policy=True)}
@@ -242,8 +256,11 @@ class _Generator:
         options |= {each: True for each in ("once", "firm", "plain") if self.uses(each)}
         limits = {"timeout": 1.6, "deadline": 2.6, "heartbeat": 2.4}
         if limits := {name: limit for name, limit in limits.items() if self.uses(name)}:
-            options |= {**limits, "takes": min(options["takes"], 1), **self.pick(0.5, beats=True)}
-        return options
+            options |= {
+                **limits,
+                "takes": min(options["takes"], 1),
+            }
+        return options | self.pick(0.4, beats=True)
 
     # -------------------------------------------------------------- actions
     def all_actions(self):
@@ -265,7 +282,9 @@ class _Generator:
         action |= self.pick(0.4, who=self.random.randrange(1, 6)) | self.pick(0.15, blind=True)
         if "reuse" in self.options:
             action["id"] = self.random.choice("xy")
-        if do in ("retry", "start_again", "skip"):
+        elif self.maybe(0.4):
+            action["id"] = f"id{self.random.randrange(10**6)}"
+        if do in ("retry", "start_again", "skip", "complete", "reject", "beat"):
             action |= self.pick(0.7, patient=True)
         return action
 
@@ -276,21 +295,28 @@ class _Generator:
                 return {"name": random.choice("aab"), **self.pick(0.2, by="ann")}
             case "update":
                 name = random.choice("ut") if "tally" in self.leaves else "u"
-                return {"name": name, **self.pick(0.2, unwelcome=True, by="ann", timeout=2)}
+                return {
+                    "name": name,
+                    **self.pick(0.25, unwelcome=True, timeout=2),
+                    **self.pick(0.5, by="ann"),
+                }
             case "cancel" | "terminate" | "pause" | "skip":
-                return self.pick(0.4, by="ann", reason="because")
+                return self.pick(0.6, by="ann", reason="because")
             case "resume":
                 return self.pick(0.3, by="ann")
             case "retry":
                 return self.pick(0.25, new_keys=True, twice=True, by="ann")
             case "fork":
-                return {"position": random.randrange(12), **self.pick(0.25, version=2)}
+                return {
+                    "position": random.randrange(12),
+                    **self.pick(0.4, version=random.choice((1, 2))),
+                }
             case "start_again":
                 return {"policy": random.choice(("retry_failed", *get_args(Policy)))}
             case "launch":
                 options = {"call": random.choice(("start", "start_run", "run"))}
                 options["policy"] = random.choice(get_args(Policy))
-                return options | self.pick(0.3, version=1, named=True)
+                return options | self.pick(0.4, version=1, named=True)
             case "migrate":
                 return self.pick(0.25, version=1, other_undo=True)
             case "canary":

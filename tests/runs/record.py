@@ -38,6 +38,7 @@ class Request:
     name: str = ""
     """The name of the message, or the path of the step."""
     payload: str = ""
+    message_id: str = ""
     ended: int | None = None
     outcome: Literal["ok", "refused", "unknown"] = "unknown"
     value: Any = None

@@ -108,7 +108,8 @@ class Usage:
             for owner, name, function in _methods()
             if not isinstance(inspect.getattr_static(owner, name), staticmethod)
         ]
-        wrapped += [(owner, "__iter__", self._executing(owner.__iter__)) for owner in effects()]
+        executors = [each for each in (raftoral.Effect, *effects()) if "__iter__" in vars(each)]
+        wrapped += [(owner, "__iter__", self._executing(owner.__iter__)) for owner in executors]
         with ExitStack() as stack:
             for owner, name, wrapper in wrapped:
                 stack.enter_context(patch.object(owner, name, wrapper))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from raftoral import ResultExpired, RunConflict, UpdateRefused
+from raftoral import ResultExpired, RunConflict, RunEnded, UpdateRefused
 from raftoral.replay import history as h
 from tests.runs.record import NEVER
 from tests.runs.story import trees
@@ -149,7 +149,7 @@ def messages_arrive_once(record):
 
 
 def messages_are_not_lost(record):
-    """An acknowledged message is received, in the order of its name, or is shown as unread."""
+    """An acknowledged message is not skipped, and is received in the order of its name."""
     for run, view in _whole(record):
         received, sent = _received(record, run), _sent(record, run)
         for n, request in enumerate(sent):
@@ -164,32 +164,53 @@ def messages_are_not_lost(record):
                     yield f"accounting/{do}s overtake each other", f"{run} {received}"
             elif {*later} & {*received} or (do == "update" and view.status == "completed"):
                 yield f"accounting/an acknowledged {do} is lost", f"{run} {payload} {received}"
-            elif do == "signal" and view.ended and not view.set_aside:
-                yield "accounting/an unread signal is not shown", f"{run} {payload}"
+
+
+def unread_signals_are_shown(record):
+    """A run that has ended lists exactly the acknowledged signals that it has not received."""
+    for run, view in _whole(record):
+        received = _received(record, run)
+        signals = [each for each in _sent(record, run) if each.do == "signal"]
+        unread = {"ok": set(), "unknown": set(), "refused": set()}
+        for each in signals:
+            if each.payload not in received:
+                # A signal that arrives just as the code returns is refused, and listed too.
+                outcome = "unknown" if isinstance(each.value, RunEnded) else each.outcome
+                unread[outcome].add(f"signal {each.name} ({each.message_id})")
+        shown = {each for each in view.unread if each.startswith("signal")}
+        if view.ended and (missing := unread["ok"] - shown):
+            yield "accounting/an unread signal is not shown", f"{run} {missing}"
+        if view.ended and (extra := shown - unread["ok"] - unread["unknown"]):
+            yield "accounting/a received or refused signal is shown as unread", f"{run} {extra}"
+
+
+def updates_are_refused_for_a_cause(record):
+    """Only an unwelcome update is refused by its handler, and one whose handler changes state says so."""
+    for request in record.requests:
+        impure = request.name == "t" and "changed the workflow's state" in str(request.value)
+        if isinstance(request.value, UpdateRefused) and not (impure or "!" in request.payload):
+            yield "accounting/an update is refused without a cause", f"{request.value!r}"
 
 
 def races_take_the_older_message(record):
-    """Of two signals that wait when a race looks for them, the older one wins."""
-    for run, _ in _whole(record):
-        received = _received(record, run)
-        sent = [each for each in _sent(record, run) if each.do == "signal" and each.outcome == "ok"]
-        payloads = [each.payload for each in sent]
-        for event in record.events(run, h.SignalReceived):
-            if "either" not in event.path or event.value not in payloads:
-                continue
-            if _has_update_arm(record, event.path):
-                continue
-            taken = received[: received.index(event.value)]
-            if any(older not in taken for older in payloads[: payloads.index(event.value)]):
-                yield "accounting/a race takes the younger signal", f"{run} {received}"
-
-
-def _has_update_arm(record, path):
-    return any(
-        f"{name}[" in path
+    """Of the signals that wait when a race of two names looks for them, the oldest one wins."""
+    with_update = tuple(
+        f"{name}["
         for kind, name, options, *_ in trees(record.story)
         if kind == "either" and options.get("update")
     )
+    for run, _ in _whole(record):
+        received = _received(record, run)
+        signals = [each for each in _sent(record, run) if each.do == "signal"]
+        payloads = [each.payload for each in signals if each.outcome == "ok"]
+        for event in record.events(run, h.SignalReceived):
+            of_signals = "either" in event.path and not any(
+                each in event.path for each in with_update
+            )
+            if of_signals and event.value in payloads:
+                taken = received[: received.index(event.value)]
+                if any(older not in taken for older in payloads[: payloads.index(event.value)]):
+                    yield "accounting/a race takes the younger signal", f"{run} {received}"
 
 
 def messages_reach_the_code(record):
@@ -238,8 +259,9 @@ def steps_are_settled_once(record):
             call for call in record.services.calls if (call.run, call.service) == (run, "work")
         ]
         for n, history in enumerate(histories):
+            retries = len(history.of(h.CompensationsRetried))
             for path, times in Counter(each.path for each in history.of(h.ActivityEnded)).items():
-                if times > 1:
+                if times > 1 + retries * ("undo/" in path):
                     yield "accounting/a step is settled twice", f"{run} {path}"
             until = min((each.times[-1] for each in histories[n:] if each.continued), default=NEVER)
             done = {
@@ -259,6 +281,8 @@ def steps_are_settled_once(record):
 LAWS = (
     messages_arrive_once,
     messages_are_not_lost,
+    unread_signals_are_shown,
+    updates_are_refused_for_a_cause,
     races_take_the_older_message,
     messages_reach_the_code,
     callbacks_end_as_acknowledged,

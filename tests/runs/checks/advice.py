@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from raftoral import RunEnded
+from raftoral import RunConflict, RunEnded
 from raftoral.cli.runs import _next_commands
 
 
 def check_offer(player, request):
     """A command that `raftoral show` offered just before is not refused."""
-    if request.outcome != "refused" or request.before is None or request.id:
+    if request.outcome != "refused" or request.before is None:
         return
+    if request.id and isinstance(request.value, RunConflict):
+        return  # The id belongs to another request.
     offered = any(f"raftoral {request.do} " in line for line in _next_commands(request.before))
     if offered and not isinstance(request.value, RunEnded):
         player.report(f"advice/{request.do} is offered and refused", request.value)

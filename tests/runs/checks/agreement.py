@@ -54,9 +54,9 @@ async def check_listings(player):
 async def _counts(player, views):
     node = player.node
     for by in ("status", "version"):
-        counts = {
-            getattr(row, by): row.runs for row in await node.count("workflow", by) if row.runs
-        }
+        counts = Counter()
+        for row in await node.count("workflow", by):
+            counts[getattr(row, by)] += row.runs
         if counts != Counter(getattr(view, by) for view in views):
             yield f"agreement/count by {by} differs from list", f"{counts} {[*map(_state, views)]}"
     steps = await node.count("step")
@@ -80,8 +80,10 @@ async def _attention(player, views):
 
 
 async def _shown(player, views):
-    searchable = any(view.version == 2 for view in views)
-    tagged = _ids(await player.node.list(attributes={"tag": "t"}, limit=1000)) if searchable else []
+    tagged = filtered = []
+    if any(view.version == 2 for view in views):
+        tagged = _ids(await player.node.list(attributes={"tag": "t"}, limit=1000))
+        filtered = _ids(await player.node.list(where='checkpoints.tag == "t"', limit=1000))
     for listed in views:
         view, history = await player.show(listed.id), await player.history(listed.id)
         if view is None or len(history.events) != view.events:
@@ -91,7 +93,7 @@ async def _shown(player, views):
         if view.ended != isinstance(history.events[-1], h.RunEnded):
             yield "agreement/the status differs from the history", _state(view)
         has_tag = any(each.path == "tag" for each in history.of(h.CellSet))
-        if view.version == 2 and has_tag and view.id not in tagged:
+        if view.version == 2 and has_tag and not (view.id in tagged and view.id in filtered):
             yield "agreement/a search misses a run", view.id
         closed = tuple(f"{each.path}[" for each in history.of(h.BranchesClosed))
         over = {each.path for each in history.of(STEP_ENDS)}
@@ -113,12 +115,14 @@ async def _filters(player, views):
     node = player.node
     for status in get_args(Status):
         expected = _ids(view for view in views if view.status == status)
-        if _ids(await node.list(status, FLOW, 1000)) != expected:
+        if _ids(await node.list(status, limit=1000)) != expected:
             yield "agreement/list by status differs from list", status
-        if sum(row.runs for row in await node.count(where=f"status={status}")) != len(expected):
+        if sum(row.runs for row in await node.count(where=f'status == "{status}"')) != len(
+            expected
+        ):
             yield "agreement/a filtered count differs from list", status
     if _ids(await node.list(name=FLOW, version=1, limit=1000)) != _ids(
-        view for view in views if view.version == 1
+        view for view in views if (view.name, view.version) == (FLOW, 1)
     ):
         yield "agreement/list by version differs from list", _ids(views)
     if views:
@@ -130,8 +134,8 @@ async def _filters(player, views):
             yield "agreement/list by time differs from list", f"{found} {distances}"
     page = await node.list(limit=1)
     paged = [*page]
-    while page.next:
-        page = await node.list(limit=1, after=page.next)
+    while page:
+        page = await node.list(limit=1, after=page.after)
         paged += page
     if _ids(paged) != _ids(views):
         yield "agreement/pages differ from list", _ids(paged)
@@ -139,8 +143,9 @@ async def _filters(player, views):
 
 async def _streams(player, views):
     node = player.node
-    async with aclosing(node.changes(where=f"workflow={FLOW}", limit=100)) as changes:
-        if len(views) < 100 and _ids(await anext(changes)) != _ids(views):
+    flows = [view for view in views if view.name == FLOW]
+    async with aclosing(node.changes(where=f'workflow == "{FLOW}"', limit=100)) as changes:
+        if len(views) < 100 and _ids(await anext(changes)) != _ids(flows):
             yield "agreement/changes differs from list", _ids(views)
     for view in views if "retention" not in player.story else ():
         if _state(await node.show(view.id, local=True)) != _state(view):
@@ -158,15 +163,12 @@ async def _cluster(player, _views):
     node = player.node
     deployed = {each.version: each for each in await node.definitions() if each.state != "removed"}
     for version, view in deployed.items():
-        definition, described = (
-            await node.definition(FLOW, version),
-            await node.describe(FLOW, version),
-        )
+        definition = await node.definition(FLOW, version)
         code = player.definition(player.workflows[version])
         if not view.meaning_hash == definition.meaning_hash == code.meaning_hash:
             yield "agreement/a definition differs from its code", view
-        if described.version != version or any(await node.missing([code])):
-            yield "agreement/a deployed version is not described or is missing", view
+        if any((await node.missing([code]))[0].values()):
+            yield "agreement/a deployed version is missing", view
     if "schedule" in player.story and [each.id for each in await node.schedules()] != ["s"]:
         yield "agreement/schedules misses a schedule", ""
     if _ids(await node.nodes()) != _ids((await node.status()).nodes):
@@ -269,7 +271,13 @@ async def check_replay(player):
     def end(view):
         return view.status, view.result, view.error and view.error.name
 
-    replayable = [view for view in record.views.values() if view.status != "terminated"]
+    # A run that has ended need not replay on code that was amended later.
+    amended_at = max((each.ended for each in record.accepted(None, "amend")), default=0)
+    replayable = [
+        view
+        for view in record.views.values()
+        if view.status != "terminated" and view.ended_at > amended_at
+    ]
     for number, view in enumerate(replayable[:2]):
         count = len(calls)
         try:

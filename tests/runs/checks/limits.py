@@ -32,8 +32,9 @@ def attempts_keep_their_policy(record):
     for calls in _steps(record):
         first, options = calls[0], calls[0].options
         revivals = _revivals(record, first.run)
-        # A plain function keeps running after its timeout.
-        abandoned = options.get("plain") and {"timeout", "heartbeat", "deadline"} & {*options}
+        # A plain function keeps running after its timeout, and after the end of its run.
+        limited = {"timeout", "heartbeat", "deadline"} & {*options}
+        abandoned = options.get("plain") and (limited or revivals)
         for one, other in pairwise(calls):
             if other.started + record.slack_ms < (one.ended or NEVER) and not abandoned:
                 yield "limits/two attempts of a step run at once", first.key

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from raftoral.owner import stalls
+
 
 def parked_for(record, view):
     """Return the cause of parking that the story accounts for, or None."""
-    if view.status != "parked":
+    if view.status != "parked" or stalls.REASON in view.reason:
         return None
     if "owners in a row" in view.reason and record.outages:
         return "lost owners"
     if "KeyError" in view.reason:
         return "bug"
-    if record.accepted(None, "amend"):
+    if "history has" in view.reason and record.accepted(None, "amend"):
         return "amended code"
     return None
 

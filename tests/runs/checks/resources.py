@@ -6,6 +6,7 @@ Only `terminate`, `skip` and a failed compensation excuse a leak.
 from __future__ import annotations
 
 import asyncio
+import re
 
 from raftoral.replay import history as h
 from tests.runs.record import arguments
@@ -48,7 +49,12 @@ def _may_leave_bookings(record, run):
     if record.views[run].status == "cancelled" and len(generations) > 1:
         return True  # The cancellation may have arrived at `ContinueAsNew`, after the saga.
     given_up = record.accepted(run, "skip") or "CompensationFailed" in str(histories)
-    return given_up or _is_terminated(record, run)
+    # A group that tolerates failures reports a failed compensation to the code, as an outcome.
+    tolerated = any(
+        not each.ok and re.fullmatch(r".*undo/.*(tolerate|enough)\d+\[.*", each.path)
+        for each in record.events(run, h.ActivityEnded)
+    )
+    return given_up or tolerated or _is_terminated(record, run)
 
 
 def bookings_are_kept_or_released(record):
