@@ -8,6 +8,7 @@ SEED   ?=
 LAYER  ?=
 TRACE  ?=
 NODES  ?=
+PLACES ?= node,cluster,world,rwf
 MINUTES ?= 20
 JOBS   ?= 2
 RUNS   ?= 100000
@@ -97,8 +98,8 @@ vscode:          ## pack the extension for VS Code as build/raftoral.vsix (needs
 	rm -rf build/vscode && mkdir -p build && cp -r grammar/editors/vscode build/ && cp LICENSE build/vscode/
 	cd build/vscode && npm install --silent --ignore-scripts && npx vsce package --allow-missing-repository --out ../raftoral.vsix
 
-fuzz: $(STAMP)   ## random .rwf programs: make fuzz MINUTES=10; LAYER=runs: whole runs
-	@$(BIN)/python -m $(if $(filter runs,$(LAYER)),tests.runs --jobs $(JOBS),tests.lang.fuzz) --minutes $(if $(filter file,$(origin MINUTES)),10,$(MINUTES)) $(if $(SEED),--seed $(SEED))
+fuzz: $(STAMP)   ## random .rwf programs: make fuzz MINUTES=10; LAYER=runs: whole runs, in PLACES=node=30000,cluster
+	@$(BIN)/python -m $(if $(filter runs,$(LAYER)),tests.runs --jobs $(JOBS) --places $(PLACES),tests.lang.fuzz) --minutes $(if $(filter file,$(origin MINUTES)),10,$(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 fuzz-api: $(STAMP) ## three minutes of requests that schemathesis makes from /openapi.json
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group fuzz

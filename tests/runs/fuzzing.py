@@ -10,7 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 
 from tests.runs.generator import generate
-from tests.runs.player import play
+from tests.runs.places import PLACES
 from tests.runs.surface import Usage
 
 
@@ -25,17 +25,25 @@ class Totals:
     """In how many stories each part of the public surface succeeded."""
     outcomes: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The number of requests, by action and outcome."""
+    comparisons: Counter[str] = field(default_factory=Counter)
+    """How the comparisons of runs with those of one node have ended."""
 
     def add(self, other):
         """Add the sums of other stories."""
         self.stories += other.stories
         self.used += other.used
         self.outcomes += other.outcomes
+        self.comparisons += other.comparisons
         for law, seeds in other.broken.items():
             self.broken[law] += seeds
 
 
-def play_seeds(seeds, deadline=None, say=None):
+def again(seed, place):
+    """Return the line that says how to play a story again."""
+    return f"again: make fuzz LAYER=runs PLACES={place} SEED={seed}"
+
+
+def play_seeds(seeds, deadline=None, say=None, place="node"):
     """Play the stories of these seeds, or those that start before a `time.time` deadline."""
     totals = Totals()
     with Usage().recording() as usage:
@@ -43,13 +51,14 @@ def play_seeds(seeds, deadline=None, say=None):
             if deadline is not None and totals.stories and time.time() >= deadline:
                 break
             try:
-                record = play(generate(seed))
+                record = PLACES[place](generate(seed))
             except BaseException as error:
-                error.add_note(f"again: make fuzz LAYER=runs SEED={seed}")
+                error.add_note(again(seed, place))
                 raise
             totals.stories += 1
             totals.used.update(usage.take(record))
             totals.outcomes.update((each.do, each.outcome) for each in record.requests)
+            totals.comparisons += record.comparisons
             for law in record.laws:
                 if say and law not in totals.broken:
                     say(f"seed {seed}: {law}")
@@ -57,16 +66,14 @@ def play_seeds(seeds, deadline=None, say=None):
     return totals
 
 
-def fuzz(first, count, deadline, jobs, say):
+def fuzz(first, count, deadline, jobs, say, place):
     """Play the seeds from ``first`` on in ``jobs`` processes, until a count or a deadline is reached."""
     last = first + (count or 1 << 60)
     shares = [range(first + job, last, jobs) for job in range(jobs)]
     if jobs == 1:
-        return play_seeds(shares[0], deadline, say)
+        return play_seeds(shares[0], deadline, say, place)
     totals = Totals()
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
-        for share in pool.map(
-            play_seeds, shares, itertools.repeat(deadline), itertools.repeat(say)
-        ):
+        for share in pool.map(play_seeds, shares, *map(itertools.repeat, (deadline, say, place))):
             totals.add(share)
     return totals

@@ -224,6 +224,10 @@ class Player:
         return self.node.put_schedule("s", FLOW, self.input(), when=when, **options)
 
     # -------------------------------------------------------------- the node
+    def code(self, workflow):
+        """Return what histories are replayed on for one of the workflows of `tests.runs.flows`."""
+        return workflow
+
     def definition(self, workflow):
         """Return what is deployed for one of the workflows of `tests.runs.flows`."""
         return python_definition(workflow)

@@ -122,6 +122,8 @@ class RwfPlayer(Player):
         """Return the compiled `source`."""
         return compiled(self.source(workflow))
 
+    code = definition
+
     def registry(self, _workflows):
         """Return a registry without workflows."""
         return super().registry(())

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 
 from raftoral import ResultExpired, RunConflict, RunEnded, UpdateRefused
 from raftoral.replay import history as h
+from tests.runs.checks.agreement import STALE_S
 from tests.runs.record import NEVER
 from tests.runs.story import trees
 
@@ -73,9 +75,12 @@ def check_callback(player, request, before):
 async def check_queue(player, request, limits):
     """Acknowledged limits are those of the queue."""
     if request.outcome == "ok" and not _is_repeat(player.record, request, "queue", "hold"):
-        (queue,) = [each for each in await player.node.queues() if each.name == limits.name]
-        if queue.concurrency != limits.concurrency:
-            player.report("accounting/set_queue has no effect", queue)
+        for delay in (0, STALE_S):  # `queues` is a list, and another node may respond to it.
+            await asyncio.sleep(delay)
+            listed = {each.name: each.concurrency for each in await player.node.queues()}
+            if (limits.name, limits.concurrency) in listed.items():
+                return
+        player.report("accounting/set_queue has no effect", listed)
 
 
 async def check_schedule(player, request):
