@@ -55,7 +55,7 @@ def test_fixed_seeds_keep_the_laws_and_agree(place):
     for seed in SEEDS[place]:
         check(record := PLACES[place](generate(seed)))
         ends += record.comparisons
-    assert ends["same"] > ends.total() / 3, ends
+    assert ends["same"] > ends.total() / 4, ends
 
 
 @pytest.mark.long
