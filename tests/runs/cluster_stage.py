@@ -1,4 +1,4 @@
-"""Three simulated nodes that crash, behind the public methods of `Node`.
+"""Three simulated nodes that crash, used through the public methods of `Node`.
 
 The clock, the network and the disks are those of `tests.sim`. Each node has an event loop of its own, so a crash
 is atomic: it can fall inside a write, a sync or a send, and nothing of the process runs after it. Callers are on
@@ -226,7 +226,7 @@ class _Client(Node):
         return await self._with_engine(lambda engine: Handlers(engine).call(sent))
 
     async def stream(self, op):
-        """Yield the items from one node. If it dies before the first item, ask another."""
+        """Yield the items from one node. If it dies before the first item, try another."""
 
         async def first_item(engine):
             items = Handlers(engine).stream(op)
@@ -323,7 +323,7 @@ class ClusterStage:
 
 
 class ClusterPlayer(Player):
-    """Besides the crashes in its story, it kills nodes at random moments while callers carry on."""
+    """Besides the crashes in its story, it kills nodes at random moments while callers continue."""
 
     def __init__(self, story, stage):
         super().__init__(story, stage)
