@@ -209,7 +209,7 @@ _DEFINED_AS: Final = {"current_attempt": "current"}
 def __getattr__(name: str) -> Any:
     """Import a public name on first access."""
     if name in _DEPRECATED:
-        return __getattr__(import_module("raftoral.deprecated").renamed(name))
+        return __getattr__(import_module("raftoral.deprecated").resolve_renamed(name))
     if name in __all__:
         for module_name in ("raftoral.client.clients",) if name in _CLIENTS else _MODULES:
             module = import_module(module_name)

@@ -17,10 +17,10 @@ _registered: dict[int, tuple[int, int]] = {}
 
 def close_in_forks(file: int) -> None:
     """Close the descriptor ``file`` in every process that is forked from this one while it is open."""
-    _registered[file] = _identity(file)
+    _registered[file] = _device_and_inode(file)
 
 
-def _identity(file: int) -> tuple[int, int]:
+def _device_and_inode(file: int) -> tuple[int, int]:
     status = os.fstat(file)
     return status.st_dev, status.st_ino
 
@@ -31,7 +31,7 @@ def _close() -> None:
     devnull = os.open(os.devnull, os.O_RDWR)
     for file, identity in _registered.items():
         with suppress(OSError):
-            if _identity(file) == identity:
+            if _device_and_inode(file) == identity:
                 # Redirect instead of closing, because the object that owns the descriptor will close it again. Do
                 # not unlock it: parent and child share the lock.
                 os.dup2(devnull, file, inheritable=False)

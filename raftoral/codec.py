@@ -22,7 +22,7 @@ import msgpack
 import msgspec
 
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
-from raftoral.tagged import Tagged, TaggedList, TaggedMap, flat, normalized, payload_of, tagged
+from raftoral.tagged import Tagged, TaggedList, TaggedMap, flatten, normalize, payload_of, tagged
 from raftoral.values import (
     EXACT,
     INT_MAX,
@@ -48,8 +48,8 @@ ITEMS_MAX: Final = 100_000
 MEDIA_TYPE: Final = "application/msgpack"
 """The HTTP content type of this encoding."""
 TAGS_HEADER: Final = "raftoral-tags"
-"""Header sent by clients that understand tags. Responses to other clients are `untagged`."""
-NO_TAGS: Final = "extension 6"
+"""Header sent by clients that understand tags. Responses to other clients are `strip_tags`."""
+TAGS_REJECTED_TEXT: Final = "extension 6"
 """Substring of the error with which a node rejects tags, including nodes of releases without tags."""
 
 # Share one buffer: `packb` allocates a new 256 KiB buffer on every call. This is thread-safe because packing runs
@@ -82,10 +82,10 @@ class Sealed:
 
 def pack_sealed(digest: bytes, data: bytes) -> bytes:
     """Return the same bytes as ``pack(Sealed(digest, data))``."""
-    inside = _SEAL + digest + data
-    if _SEAL_HEAD <= len(inside) < 256:
-        return b"\xc7%c%c%b" % (len(inside), _SEALED, inside)  # MessagePack's "ext 8" format.
-    packed: bytes = _pack(msgpack.ExtType(_SEALED, inside))
+    payload = _SEAL + digest + data
+    if _SEAL_HEAD <= len(payload) < 256:
+        return b"\xc7%c%c%b" % (len(payload), _SEALED, payload)  # MessagePack's "ext 8" format.
+    packed: bytes = _pack(msgpack.ExtType(_SEALED, payload))
     return packed
 
 
@@ -94,16 +94,16 @@ def may_be_sealed(data: bytes) -> bool:
     return _SEAL in data
 
 
-def bare(data: bytes) -> bytes:
+def normalize_packed(data: bytes) -> bytes:
     """Normalize packed bytes for comparison: remove tags, and reduce each `Sealed` to its digest."""
     if data.startswith(_UNSORTED) and (flat_map := _unpack_flat(data)) is not None:
         return _pack_sorted(flat_map)
-    data = _transform(data, normalized)
+    data = _transform(data, normalize)
     if _SEAL not in data:
         return data
 
-    def keep_digest(code: int, inside: bytes) -> msgpack.ExtType:
-        return msgpack.ExtType(code, inside[:_SEAL_HEAD] if code == _SEALED else inside)
+    def keep_digest(code: int, payload: bytes) -> msgpack.ExtType:
+        return msgpack.ExtType(code, payload[:_SEAL_HEAD] if code == _SEALED else payload)
 
     try:
         return cast("bytes", msgpack.packb(msgpack.unpackb(data, ext_hook=keep_digest)))
@@ -116,9 +116,9 @@ def is_tagged(data: bytes) -> bool:
     return data.find(_MARK_BYTES) >= 0  # Faster than `in`, which first tries the operand as an int.
 
 
-def untagged(data: bytes) -> bytes:
-    """Convert packed bytes to the form that releases before format 3 can read. See `raftoral.tagged.flat`."""
-    return _transform(data, partial(flat, packable=True))
+def strip_tags(data: bytes) -> bytes:
+    """Convert packed bytes to the form that releases before format 3 can read. See `raftoral.tagged.flatten`."""
+    return _transform(data, partial(flatten, packable=True))
 
 
 def _transform(data: bytes, change: Callable[[Any], Any]) -> bytes:
@@ -274,8 +274,8 @@ def _canonical(value: Any, depth: int, floats: bool) -> Any:
             raise _Unstorable(f"has {len(value):,} items; one list or map may have {ITEMS_MAX:,}")
         if not value:
             return value
-        inside = _canonical_map if kind is dict else _canonical_list
-        return inside(value, depth + 1, floats)
+        canonicalize = _canonical_map if kind is dict else _canonical_list
+        return canonicalize(value, depth + 1, floats)
     if floats and kind is float and isfinite(value):
         return value
     return _canonical_tagged(value, depth) if isinstance(value, Tagged) else _to_ext(value)
@@ -393,10 +393,10 @@ def _from_ext(code: int, data: bytes) -> Any:
     if code == _TAGGED and data == _MARK.data:
         return _MARK
     if code == _DECIMAL:
-        return _finite(data.decode("ascii"))
+        return _parse_finite(data.decode("ascii"))
     if code == _MONEY:
         text = data.decode("ascii")
-        return Money(_finite(text[3:]), text[:3])
+        return Money(_parse_finite(text[3:]), text[:3])
     if code == _SEALED and data.startswith(_SEAL) and len(data) >= _SEAL_HEAD:
         return Sealed(data[len(_SEAL) : _SEAL_HEAD], data[_SEAL_HEAD:])
     if len(data) != 8:
@@ -408,7 +408,7 @@ def _from_ext(code: int, data: bytes) -> Any:
     raise ValueError(f"unknown extension {code}")
 
 
-def _finite(text: str) -> Decimal:
+def _parse_finite(text: str) -> Decimal:
     number = Decimal(text)
     if not number.is_finite():
         raise ValueError("not a finite decimal")
@@ -446,7 +446,7 @@ def _unpack_flat(data: bytes) -> dict[str, Value] | None:
         return None
     try:
         items: Any = _read_flat(plain)
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return None
     if pack_record(items) != plain:
         return None
@@ -465,7 +465,7 @@ def pack_flat(value: dict[Any, Any]) -> tuple[Value, bytes] | None:
     try:
         data = _pack(value)
         items: Any = _read_flat(data)
-    except (*UNREADABLE, OverflowError):
+    except (*DECODE_ERRORS, OverflowError):
         return None
     if data[:1] not in _FLAT_HEADS or len(_UNSORTED) + len(data) > VALUE_BYTES_MAX:
         return None
@@ -484,7 +484,7 @@ equal bytes. A named tuple is encoded as the list of its fields.
 """
 
 
-def trimmed(record: tuple[Any, ...]) -> tuple[Any, ...]:
+def trim_defaults(record: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the fields of a named tuple, omitting trailing fields that equal their defaults.
 
     Calling the type on the result restores them. A new last field with a default therefore changes no stored
@@ -501,7 +501,7 @@ def trimmed(record: tuple[Any, ...]) -> tuple[Any, ...]:
     return record[:end]
 
 
-UNREADABLE: Final = (msgspec.DecodeError, ValueError)
+DECODE_ERRORS: Final = (msgspec.DecodeError, ValueError)
 """The exceptions that a `record_reader` function raises for bytes that are not a record of its type."""
 
 
@@ -509,12 +509,12 @@ def record_reader(kind: Any) -> Callable[[bytes | memoryview], Any]:
     """Return a decoder for records of one type: a named tuple, or a list or tuple of them.
 
     The decoder checks the types of all fields, and rejects declared lengths that exceed the input. It raises
-    `UNREADABLE`. The caller must check the ranges of numbers.
+    `DECODE_ERRORS`. The caller must check the ranges of numbers.
     """
     return msgspec.msgpack.Decoder(kind).decode
 
 
-def bounded(kind: Any, **limits: Any) -> Any:
+def constrained_type(kind: Any, **limits: Any) -> Any:
     """Return a constrained type for `record_reader`. ``limits`` are the arguments of `msgspec.Meta`."""
     return Annotated[kind, msgspec.Meta(**limits)]
 

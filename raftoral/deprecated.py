@@ -25,19 +25,19 @@ RENAMED: Final = {
 """Deprecated names of the package, and the current name of each."""
 
 
-def warn(what: str, advice: str) -> None:
+def warn(subject: str, advice: str) -> None:
     """Issue a `DeprecationWarning` at the first caller outside the library."""
     frame, level = sys._getframe(), 1  # noqa: SLF001
     while frame.f_back is not None and _is_library_frame(frame):
         frame, level = frame.f_back, level + 1
-    warnings.warn(f"{what} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
+    warnings.warn(f"{subject} is deprecated; {advice}", DeprecationWarning, stacklevel=level)
 
 
 def _is_library_frame(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).partition(".")[0] == "raftoral"
 
 
-def renamed(name: str) -> str:
+def resolve_renamed(name: str) -> str:
     """Warn about a deprecated name and return its replacement. Called by the package's ``__getattr__``.
 
     ``from raftoral import *`` fetches every name, used or not, so it triggers no warning.

@@ -374,12 +374,14 @@ class NonDeterminismError(RaftoralError):
 
 
 # ------------------------------------------------------------------ serialization
-def plain_kinds(root: type[RaftoralError] = RaftoralError) -> dict[str, type[RaftoralError]]:
+def message_only_errors(
+    root: type[RaftoralError] = RaftoralError,
+) -> dict[str, type[RaftoralError]]:
     """Return ``root`` and its subclasses whose constructor takes only a message, by code."""
     result = {root.code: root} if root.__init__ is Exception.__init__ else {}
     for child in root.__subclasses__():
         if child.__module__ == __name__:
-            result |= plain_kinds(child)
+            result |= message_only_errors(child)
     return result
 
 
@@ -405,7 +407,7 @@ def to_fields(error: RaftoralError) -> dict[str, Any]:
 
 def from_fields(fields: Mapping[str, Any]) -> RaftoralError:
     """Rebuild an error from the output of `to_fields`. An unknown code gives a plain `RaftoralError`."""
-    kind = _kinds(RaftoralError).get(str(fields.get("code")), RaftoralError)
+    kind = _errors_by_code(RaftoralError).get(str(fields.get("code")), RaftoralError)
     message, quoted = str(fields.get("message")), str(fields.get("quoted", ""))
     attributes = {name: fields[name] for name in _field_names(kind) if name in fields}
     if issubclass(kind, WorkflowFailed):
@@ -427,10 +429,10 @@ def _field_names(kind: type[RaftoralError]) -> tuple[str, ...]:
     return next((names for base, names in _FIELDS.items() if issubclass(kind, base)), ())
 
 
-def _kinds(root: type[RaftoralError]) -> dict[str, type[RaftoralError]]:
+def _errors_by_code(root: type[RaftoralError]) -> dict[str, type[RaftoralError]]:
     """Return the library's errors by code. If a subclass inherits its code, the base class is used."""
     result: dict[str, type[RaftoralError]] = {}
     for child in root.__subclasses__():
         if child.__module__.startswith("raftoral."):
-            result |= _kinds(child)
+            result |= _errors_by_code(child)
     return result | {root.code: root}

@@ -197,9 +197,9 @@ def accepted_fields(cluster_format: int, record: str) -> tuple[str, ...] | None:
     return tuple(" ".join(accepted).split())
 
 
-def upgrade_required(needed: int) -> str:
+def upgrade_required_message(required_format: int) -> str:
     """Return the message for a request that needs a newer format than the cluster's."""
     return (
-        f"this needs release {RELEASES[needed]} on every node, followed by `raftoral upgrade --finish`; "
+        f"this needs release {RELEASES[required_format]} on every node, followed by `raftoral upgrade --finish`; "
         "`raftoral upgrade` shows what is missing"
     )

@@ -74,14 +74,14 @@ class MemoryKeyValue:
         self, prefix: bytes, start: bytes = b"", *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs under ``prefix``; see `Reader.scan`."""
-        low, high = _bounds(prefix, start, reverse=reverse)
+        low, high = _scan_bounds(prefix, start, reverse=reverse)
         return self.between(low, high, reverse=reverse)
 
     def between(
         self, low: bytes, high: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs with low <= key < high. If ``high`` is None, there is no upper bound."""
-        keys = _slice(self._keys, low, high)
+        keys = _keys_between(self._keys, low, high)
         for key in reversed(keys) if reverse else keys:
             yield key, self._values[key]
 
@@ -136,13 +136,13 @@ class Overlay:
         first = bisect_left(order, prefix)
         if first == len(order) or not order[first].startswith(prefix):
             return stored
-        written_keys = _slice(order, *_bounds(prefix, start, reverse=reverse))
+        written_keys = _keys_between(order, *_scan_bounds(prefix, start, reverse=reverse))
         if reverse:
             written_keys.reverse()
-        return self._merged(written_keys, self.writes, stored, reverse=reverse)
+        return self._merge(written_keys, self.writes, stored, reverse=reverse)
 
     @staticmethod
-    def _merged(
+    def _merge(
         written_keys: list[bytes],
         writes: dict[bytes, bytes | None],
         stored: Iterator[tuple[bytes, bytes]],
@@ -192,7 +192,7 @@ class Overlay:
         self._order = []
 
 
-def _bounds(prefix: bytes, start: bytes, *, reverse: bool) -> tuple[bytes, bytes | None]:
+def _scan_bounds(prefix: bytes, start: bytes, *, reverse: bool) -> tuple[bytes, bytes | None]:
     """Return the inclusive lower and exclusive upper bound of a scan. The upper bound is None if unbounded."""
     end = prefix_end(prefix)
     if not start:
@@ -203,7 +203,7 @@ def _bounds(prefix: bytes, start: bytes, *, reverse: bool) -> tuple[bytes, bytes
     return prefix, after_start if end is None else min(end, after_start)
 
 
-def _slice(keys: list[bytes], low: bytes, high: bytes | None) -> list[bytes]:
+def _keys_between(keys: list[bytes], low: bytes, high: bytes | None) -> list[bytes]:
     """Return the sorted ``keys`` with low <= key < high."""
     first = bisect_left(keys, low)
     return keys[first:] if high is None else keys[first : bisect_left(keys, high)]

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
 
 _SCOPE: Final = InstrumentationScope("raftoral")
-_NANOS: Final = 1_000_000
+_NANOS_PER_MILLI: Final = 1_000_000
 ATTEMPTS_MAX: Final = 1_000
 
 
@@ -59,7 +59,7 @@ class Tracing(Interceptor):
         self._disabled = isinstance(self._tracer, trace.NoOpTracer)
         self._sampler, self._limits = provider.sampler, SpanLimits()
 
-    def _sampled(self, ids: trace.SpanContext) -> trace.SpanContext:
+    def _apply_sampler(self, ids: trace.SpanContext) -> trace.SpanContext:
         """Return ``ids`` with the sampler's decision, which depends only on the trace id, so all nodes agree."""
         result = self._sampler.should_sample(Context(), ids.trace_id, _SCOPE.name)
         if result.decision is Decision.RECORD_AND_SAMPLE:
@@ -73,7 +73,7 @@ class Tracing(Interceptor):
         if self._disabled or not trace.get_current_span(context).get_span_context().is_valid:
             yield
             return
-        name, run = f"{message.kind} {message.name}", self._sampled(context_of(message.run))
+        name, run = f"{message.kind} {message.name}", self._apply_sampler(context_of(message.run))
         with self._tracer.start_as_current_span(
             name,
             context,
@@ -100,11 +100,14 @@ class Tracing(Interceptor):
         if self._disabled:
             return nullcontext()
         ids = context_of(attempt.run, attempt.generation, attempt.step, attempt.attempt)
-        return trace.use_span(trace.NonRecordingSpan(self._sampled(ids)))
+        return trace.use_span(trace.NonRecordingSpan(self._apply_sampler(ids)))
 
     def ended(self, history: HistoryView) -> None:
         """Write the spans of the run, its steps and their attempts."""
-        if self._disabled or not self._sampled(context_of(history.run_id)).trace_flags.sampled:
+        if (
+            self._disabled
+            or not self._apply_sampler(context_of(history.run_id)).trace_flags.sampled
+        ):
             return
         for span in _Spans(history, self._resource, self._limits).all():
             self._processor.on_end(span)
@@ -229,7 +232,7 @@ class _Spans:
             bounded = BoundedAttributes(
                 limits.max_event_attributes, details, max_value_len=limits.max_attribute_length
             )
-            events.append(Event("exception", bounded, end * _NANOS))
+            events.append(Event("exception", bounded, end * _NANOS_PER_MILLI))
         attributes = {f"raftoral.{key}": value for key, value in fields.items() if value}
         return ReadableSpan(
             name,
@@ -243,7 +246,7 @@ class _Spans:
             ),
             events[: limits.max_events],
             status=status,
-            start_time=min(start, end) * _NANOS,
-            end_time=end * _NANOS,
+            start_time=min(start, end) * _NANOS_PER_MILLI,
+            end_time=end * _NANOS_PER_MILLI,
             instrumentation_scope=_SCOPE,
         )

@@ -21,9 +21,9 @@ def pytest_runtest_makereport(
     """Add the debugger commands to the report of a failed test."""
     report = yield
     if (failed := sys.modules.get("raftoral.testing.failed")) is not None:
-        if report.failed and failed.RECENT:
-            commands = [failed.keep(item.name, *each) for each in failed.RECENT]
+        if report.failed and failed.RECENT_RUNS:
+            commands = [failed.save_history(item.name, *each) for each in failed.RECENT_RUNS]
             report.sections.append(("step through it", "\n".join(dict.fromkeys(commands))))
         if report.when == "teardown":
-            failed.RECENT.clear()
+            failed.RECENT_RUNS.clear()
     return report

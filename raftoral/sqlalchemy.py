@@ -89,7 +89,7 @@ class Transactions:
             return await greenlet_spawn(plain, *args, **kwargs)
 
         wrapper: Callable[..., Any] = on_loop if self._is_async else plain
-        return transactions.wrapping(function, wrapper, injected=position)
+        return transactions.copy_signature(function, wrapper, injected=position)
 
     def create_table(self) -> Any:
         """Create the table for results unless it exists. With an async engine, await this."""
@@ -237,7 +237,7 @@ async def _result_of(future: Future[bytes]) -> bytes:
 def _refuse_commit(connection: sa.Connection) -> None:
     """Reject a commit by the activity itself, which would store the row without its result."""
     connection.connection.rollback()  # SQLAlchemy sends no rollback after a commit that raised.
-    raise transactions.ended_early("the activity")
+    raise transactions.ended_early_error("the activity")
 
 
 def _refuse_autocommit(connection: sa.Connection) -> None:

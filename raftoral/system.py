@@ -27,11 +27,11 @@ LOCK_FILE: Final = ".raftoral.lock"
 LOCK_WAIT_S: Final = 10.0
 
 
-def require_unix(what: str = "a node") -> None:
-    """Raise `UsageError` on Windows, saying that ``what`` is not available there."""
+def require_unix(subject: str = "a node") -> None:
+    """Raise `UsageError` on Windows, saying that ``subject`` is not available there."""
     if not IS_UNIX:
         raise UsageError(
-            f"{what} is not available on Windows: nodes need Unix file locks, sockets and signals. Run the node "
+            f"{subject} is not available on Windows: nodes need Unix file locks, sockets and signals. Run the node "
             "on Linux, on macOS, in WSL or in a container, and connect to its URL with `raftoral.Client` or --node"
         )
 
@@ -74,7 +74,7 @@ def lock_file(file: int) -> None:
 
 
 @contextmanager
-def locked_folder(path: Path) -> Iterator[None]:
+def lock_folder(path: Path) -> Iterator[None]:
     """Hold an exclusive lock on a folder, waiting for it if necessary. Raises `OSError` if it cannot be opened."""
     if not IS_UNIX:
         with _exclusive(path / LOCK_FILE):
@@ -122,7 +122,7 @@ def is_exposed(secret: str | Path) -> bool:
     return bool(status.st_mode & 0o037) or not (provided and own_group)
 
 
-def relative(path: str | Path, start: str | Path = os.curdir) -> str:
+def relative_path(path: str | Path, start: str | Path = os.curdir) -> str:
     """Return ``path`` relative to ``start``; absolute if it is on another drive."""
     try:
         return os.path.relpath(path, start)
@@ -157,8 +157,8 @@ def open_files_max() -> int | None:
     return None if soft == resource.RLIM_INFINITY else soft
 
 
-def allow_open_files(wanted: int) -> None:
-    """Raise the limit on open files to ``wanted``, or as close to it as the system allows."""
+def raise_open_file_limit(target: int) -> None:
+    """Raise the limit on open files to ``target``, or as close to it as the system allows."""
     soft = open_files_max()
     if soft is None:
         return
@@ -166,13 +166,13 @@ def allow_open_files(wanted: int) -> None:
 
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY:
-        wanted = min(wanted, hard)
-    while wanted > soft:
+        target = min(target, hard)
+    while target > soft:
         with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
             return
         # macOS starts at 256 and reports no hard limit, but refuses more than `kern.maxfilesperproc`.
-        wanted //= 2
+        target //= 2
 
 
 # ------------------------------------------------------------------ command lines

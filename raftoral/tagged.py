@@ -39,7 +39,7 @@ MOMENT: Final = "$datetime"
 SPAN: Final = "$timedelta"
 NUMBER: Final = "$number"
 """A JSON number with a fraction. It becomes a `Decimal` where one is declared, and a float otherwise."""
-SPELLED: Final[dict[str, Any]] = {
+TEXT_PARSERS: Final[dict[str, Any]] = {
     "$int": int,
     "$float": float,
     "$decimal": Decimal,
@@ -115,7 +115,7 @@ class JsonNumber(Decimal):
     """A fractional number exactly as written in JSON, until a declared type determines its conversion."""
 
 
-CARRIERS: Final[dict[type, Any]] = {
+TAGGED_TYPES: Final[dict[type, Any]] = {
     dict: TaggedMap,
     list: TaggedList,
     str: TaggedText,
@@ -126,7 +126,7 @@ CARRIERS: Final[dict[type, Any]] = {
 }
 """The plain types that can carry a tag, each with its tagged subclass."""
 
-_BASES: Final = {carrier: base for base, carrier in CARRIERS.items()}
+_BASES: Final = {carrier: base for base, carrier in TAGGED_TYPES.items()}
 _MICROSECOND: Final = timedelta(microseconds=1)
 
 
@@ -138,7 +138,7 @@ def tagged(tag: str, payload: Any, extra: Any = None) -> Any:
     elif kind is str and tag.endswith(SPAN):
         value = Span(microseconds=int(payload))  # type: ignore[assignment]
     else:
-        value = CARRIERS[kind](payload)
+        value = TAGGED_TYPES[kind](payload)
     value.tag = tag
     if extra is not None:
         value.extra = extra
@@ -153,15 +153,15 @@ def payload_of(value: Any) -> Any:
     return str(value // _MICROSECOND) if kind is Span else _BASES[kind](value)
 
 
-def wrapped(tag: str, inner: Any) -> Any:
+def add_outer_tag(tag: str, inner: Any) -> Any:
     """Add an outer tag to a stored value. A value whose type cannot carry tags is returned unchanged."""
     if isinstance(inner, Tagged):
         return tagged(f"{tag}{NESTED}{inner.tag}", payload_of(inner), inner.extra)
-    return tagged(tag, inner) if type(inner) in CARRIERS else inner
+    return tagged(tag, inner) if type(inner) in TAGGED_TYPES else inner
 
 
-def unwrapped(value: Any) -> Any:
-    """Remove the outermost tag; the inverse of `wrapped`."""
+def remove_outer_tag(value: Any) -> Any:
+    """Remove the outermost tag; the inverse of `add_outer_tag`."""
     if not isinstance(value, Tagged):
         return value
     _, nested, inner = value.tag.partition(NESTED)
@@ -181,7 +181,7 @@ def marks_of(value: Any) -> bytes:
     return extra if type(extra) is bytes else b""
 
 
-def without(value: Any, mark: int) -> Any:
+def omit_marked(value: Any, mark: int) -> Any:
     """Return the items of a stored map, omitting the fields that have ``mark``."""
     marks = marks_of(value)
     if not marks:
@@ -191,7 +191,7 @@ def without(value: Any, mark: int) -> Any:
 
 
 # ------------------------------------------------------------------ without tags
-def flat(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | None = None) -> Any:
+def flatten(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | None = None) -> Any:
     """Convert a stored value to the form of releases without tags: times in UTC, whole milliseconds.
 
     With ``packable``, values that those releases cannot store, such as integers beyond 64 bits, remain strings.
@@ -202,22 +202,23 @@ def flat(value: Any, *, packable: bool = False, dump: Callable[[Any], Any] | Non
     kind = type(value)
     if kind is dict or kind is TaggedMap:
         return {
-            key: flat(item, packable=packable, dump=dump) for key, item in without(value, HIDDEN)
+            key: flatten(item, packable=packable, dump=dump)
+            for key, item in omit_marked(value, HIDDEN)
         }
     if kind is list or kind is TaggedList:
-        return [flat(item, packable=packable, dump=dump) for item in value]
+        return [flatten(item, packable=packable, dump=dump) for item in value]
     if not isinstance(value, Tagged):
         return Decimal(value) if kind is JsonNumber else value
     if kind is Span:
         return span_of(millis_of(cast("timedelta", value)))
     if kind is Moment:
-        return _flat_timestamp(value, packable)
-    if value.tag in SPELLED and not packable:
-        return SPELLED[value.tag](value)
+        return _flatten_timestamp(value, packable)
+    if value.tag in TEXT_PARSERS and not packable:
+        return TEXT_PARSERS[value.tag](value)
     return payload_of(value)
 
 
-def _flat_timestamp(value: Any, packable: bool) -> datetime | str:
+def _flatten_timestamp(value: Any, packable: bool) -> datetime | str:
     timestamp = datetime.fromisoformat(value.isoformat())
     if timestamp.tzinfo is None:
         return timestamp.isoformat() if packable else timestamp
@@ -227,7 +228,7 @@ def _flat_timestamp(value: Any, packable: bool) -> datetime | str:
         return timestamp.isoformat()
 
 
-def normalized(
+def normalize(
     value: Any, mark: int = IMPLIED, *, whole: bool = False, left_out: list[Any] | None = None
 ) -> Any:
     """Normalize a stored value for comparison: remove tags, key order and UTC offsets.
@@ -236,13 +237,13 @@ def normalized(
     """
     kind = type(value)
     if kind is dict or kind is TaggedMap:
-        items = without(value, mark) if mark and kind is TaggedMap else value.items()
+        items = omit_marked(value, mark) if mark and kind is TaggedMap else value.items()
         if left_out is not None and len(items) < len(value):
             left_out.append(value)
         return {
             key: item
             if type(item) in _SCALARS
-            else normalized(item, mark, whole=whole, left_out=left_out)
+            else normalize(item, mark, whole=whole, left_out=left_out)
             for key, item in items
         }
     if kind is list or kind is TaggedList:
@@ -255,7 +256,7 @@ def normalized(
         return [
             item
             if type(item) in _SCALARS
-            else normalized(item, mark, whole=whole, left_out=left_out)
+            else normalize(item, mark, whole=whole, left_out=left_out)
             for item in value[:end]
         ]
     if kind is float:
@@ -263,7 +264,7 @@ def normalized(
     if not isinstance(value, Tagged):
         return value
     if kind is Moment:
-        timestamp = _flat_timestamp(value, packable=True)
+        timestamp = _flatten_timestamp(value, packable=True)
         micros = value.microsecond % 1000  # type: ignore[attr-defined]
         return [timestamp, micros] if micros else timestamp
     return payload_of(value)
@@ -272,15 +273,15 @@ def normalized(
 _SCALARS: Final = frozenset({type(None), bool, int, str, bytes})
 
 
-def equivalent(one: Any, other: Any) -> bool:
+def is_equivalent(one: Any, other: Any) -> bool:
     """Return whether two stored values are equivalent, ignoring extra fields that have their default values."""
     if isinstance(one, dict) and isinstance(other, dict):
         return all(
-            key in one and key in other and equivalent(one[key], other[key])
-            for key in {key for each in (one, other) for key, _ in without(each, IMPLIED)}
+            key in one and key in other and is_equivalent(one[key], other[key])
+            for key in {key for each in (one, other) for key, _ in omit_marked(each, IMPLIED)}
         )
     if isinstance(one, list) and isinstance(other, list):
         shorter, longer = sorted((one, other), key=len)
         marks = marks_of(longer).ljust(len(longer), b"\0")[len(shorter) :]
-        return all(mark & IMPLIED for mark in marks) and all(map(equivalent, one, other))
-    return repr(normalized(one, whole=True)) == repr(normalized(other, whole=True))
+        return all(mark & IMPLIED for mark in marks) and all(map(is_equivalent, one, other))
+    return repr(normalize(one, whole=True)) == repr(normalize(other, whole=True))

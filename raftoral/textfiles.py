@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Size limit, so that a wrong path to a huge file or a device fails quickly."""
 
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # Before UTF-16, whose mark is a prefix of this one.
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -31,9 +31,9 @@ class TooLarge(NotText):
     """The input is larger than `BYTES_MAX`."""
 
 
-def encoding_of(data: bytes) -> str:
+def detect_encoding(data: bytes) -> str:
     """Detect the encoding of ``data`` from its byte order mark or a UTF-16 byte pattern. The default is UTF-8."""
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             return encoding
     if match := _UNMARKED_UTF16.match(data):
@@ -46,7 +46,7 @@ def decode(data: bytes, errors: str = "strict") -> str:
 
     Raises `NotText` if that fails. Legacy code pages are not guessed.
     """
-    encoding = encoding_of(data)
+    encoding = detect_encoding(data)
     try:
         return data.decode(encoding, errors).lstrip("\ufeff")
     except UnicodeDecodeError as error:

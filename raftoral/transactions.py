@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from raftoral.codec import pack_record
-from raftoral.convert.annotations import signature_of, written
+from raftoral.convert.annotations import raw_annotations, signature_of
 from raftoral.errors import (
     Cancelled,
     RaftoralError,
@@ -106,7 +106,7 @@ _used_keys: WeakKeyDictionary[ResultAccess, set[Hashable]] = WeakKeyDictionary()
 """The keys that each attempt has used."""
 
 
-def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None = None) -> F:
+def copy_signature(function: Callable[..., Any], wrapper: F, *, injected: int | None = None) -> F:
     """Make ``wrapper`` look like ``function``, minus the parameter at the position ``injected``."""
     functools.update_wrapper(wrapper, function)
     signature = signature_of(function, follow_wrapped=False)
@@ -120,7 +120,7 @@ def wrapping(function: Callable[..., Any], wrapper: F, *, injected: int | None =
         if parameter.kind is not parameter.VAR_POSITIONAL:
             del parameters[injected]
         name = [*signature_of(function).parameters][injected]
-        hints = written(function)
+        hints = raw_annotations(function)
         wrapper.__annotations__ = {each: hint for each, hint in hints.items() if each != name}
     wrapper.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return wrapper
@@ -151,7 +151,7 @@ def run_once(database: Database, function: Callable[..., Any], call: Callable[[A
     results = None if context is None else context.pulse.results
     if context is None or results is None:
         with _transaction(database) as handle:
-            return _not_awaitable(function, call(handle))
+            return _reject_coroutine(function, call(handle))
     step = _Step(database, function, context, results)
     used, claim = _used_keys.setdefault(results, set()), (database.identity, step.row.key)
     if claim in used:
@@ -170,6 +170,7 @@ def run_once(database: Database, function: Callable[..., Any], call: Callable[[A
 
 @contextmanager
 def _transaction(database: Database) -> Iterator[Any]:
+    """Open a transaction, and register it in `_open_transactions` while the block runs."""
     with database.transaction() as handle:
         token = _open_transactions.set({**_open_transactions.get({}), database.identity: handle})
         try:
@@ -178,7 +179,8 @@ def _transaction(database: Database) -> Iterator[Any]:
             _open_transactions.reset(token)
 
 
-def _not_awaitable(function: Callable[..., Any], result: Any) -> Any:
+def _reject_coroutine(function: Callable[..., Any], result: Any) -> Any:
+    """Return ``result``. Raises `UsageError` if it is a coroutine, which would run after the commit."""
     if inspect.iscoroutine(result):
         result.close()
         raise UsageError(
@@ -188,7 +190,7 @@ def _not_awaitable(function: Callable[..., Any], result: Any) -> Any:
     return result
 
 
-def key_of(context: ActivityContext, incarnation: str) -> str:
+def row_key(context: ActivityContext, incarnation: str) -> str:
     """Return the row key of a step: 128 bits in hexadecimal.
 
     The key changes whenever the step's default idempotency key does, and also when a run id is reused. Stored
@@ -216,7 +218,7 @@ class _Step:
         self._function = function
         self._context = context
         self._results = results
-        key = key_of(context, results.incarnation)
+        key = row_key(context, results.incarnation)
         self.row = Row(key, context.run_id, context.generation, context.path, _now())
 
     def run(self, call: Callable[[Any], Any]) -> Any:
@@ -255,13 +257,13 @@ class _Step:
         memory.settle = context.memory.settle
         token = attempt_context.set(replace(context, memory=memory))
         try:
-            result = _not_awaitable(self._function, call(handle))
+            result = _reject_coroutine(self._function, call(handle))
         finally:
             attempt_context.reset(token)
         data = result_bytes(name, self._function, result, context.rules)
         stored = self._database.wait(self._results.seal(data, name))
         if self._database.update(self.row.key, stored) != 1:
-            raise ended_early(name)
+            raise ended_early_error(name)
         if context.cancelled and not self._results.is_awaited():
             raise Cancelled("the step ended before this attempt could commit")
         return result
@@ -276,7 +278,7 @@ class _Step:
         except Exception as error:
             _set_outcome(error, UNKNOWN)
             raise
-        raise ended_early(self._function.__qualname__)
+        raise ended_early_error(self._function.__qualname__)
 
     def _after_failed_commit(self, error: Exception) -> Any:
         """Determine whether the transaction committed after all: the response may be lost, or a hook may raise."""
@@ -308,7 +310,7 @@ class _Step:
             log.debug("cannot list the tables", exc_info=True)
 
 
-def ended_early(name: str) -> UsageError:
+def ended_early_error(name: str) -> UsageError:
     """Return the error for an activity that committed or rolled back its own transaction."""
     return UsageError(
         f"{name} must not end its own transaction: return to commit, raise to roll back, or use a savepoint"
@@ -333,8 +335,8 @@ def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -
     database.check_table()
     deleted, after = 0, "0" * 32
     while rows := database.rows(before + 1, after, PURGE_BATCH):
-        needed = functools.cache(functools.partial(_oldest_needed, call_node))
-        keys = [row.key for row in rows if row.generation < needed(row.run_id)]
+        oldest_needed = functools.cache(functools.partial(_oldest_needed, call_node))
+        keys = [row.key for row in rows if row.generation < oldest_needed(row.run_id)]
         deleted += database.delete(keys) if keys else 0
         after = rows[-1].key
     return deleted

@@ -11,7 +11,7 @@ import pytest
 
 import raftoral
 from raftoral.cli import main
-from raftoral.cli.deprecated import current
+from raftoral.cli.deprecated import rewrite_deprecated
 from raftoral.client import http
 from raftoral.deprecated import RENAMED
 from raftoral.lang import read
@@ -236,7 +236,7 @@ def test_an_old_command_line_becomes_the_one_that_the_warning_names(
 ) -> None:
     """A current one is left as it is."""
     monkeypatch.delenv("RAFTORAL_TRUST", raising=False)
-    assert current(old.split()) == new.split()
+    assert rewrite_deprecated(old.split()) == new.split()
     assert (f"is deprecated; use `raftoral {new}`" in capsys.readouterr().err) == (old != new)
 
 

@@ -30,7 +30,7 @@ except ImportError as missing:
     ) from missing
 
 from raftoral.agents import metering
-from raftoral.agents.digests import conversation, digest
+from raftoral.agents.digests import digest, normalize_messages
 from raftoral.errors import UsageError
 from raftoral.replay.context import attempt_context
 from raftoral.runtime.remembering import remember
@@ -89,10 +89,10 @@ class Durable(AbstractCapability[Any]):
             return await handler()
         agent = None if ctx.agent is None else ctx.agent.name
         input_digest = digest(
-            ctx.prompt, conversation(ctx.messages), ctx.deps, ctx.user_id, ctx.metadata
+            ctx.prompt, normalize_messages(ctx.messages), ctx.deps, ctx.user_id, ctx.metadata
         )
         self._run = attempt_context.get(), agent or "agent", input_digest
-        with _named(*self._run):
+        with _prefix_parts(*self._run):
             try:
                 return await handler()
             except UnexpectedModelBehavior:
@@ -124,11 +124,11 @@ class Durable(AbstractCapability[Any]):
         async def call_model() -> list[Any]:
             nonlocal was_called
             was_called = True
-            with metering.measured(ctx.usage) as spent:
+            with metering.measure(ctx.usage) as spent:
                 response = await handler(request_context)
             # The agent counts a stored response's own usage, but not that of rejected responses or compactions.
             own = [each.usage for each in (response, *(response.failed_attempts or ()))]
-            extra_usage = metering.stored(spent, *filter(None, own))
+            extra_usage = metering.encode_counters(spent, *filter(None, own))
             return [_RESPONSE.dump_json(response, exclude_none=True), extra_usage]
 
         self._request = f"request-{ctx.run_step}-{_request_digest(request_context)}"
@@ -149,9 +149,9 @@ class Durable(AbstractCapability[Any]):
         async def call_tool() -> list[Any]:
             nonlocal was_called
             was_called = True
-            with metering.measured(ctx.usage) as spent:
-                outcome = await _outcome(handler, args)
-            return [*outcome, metering.stored(spent), _enqueued(ctx, call)]
+            with metering.measure(ctx.usage) as spent:
+                outcome = await _call_tool(handler, args)
+            return [*outcome, metering.encode_counters(spent), _new_messages(ctx, call)]
 
         # Nested in the request, so that forgetting a response also forgets the results of its tools.
         request = self._request or f"request-{ctx.run_step}"
@@ -167,7 +167,7 @@ class Durable(AbstractCapability[Any]):
         return _RESULTS[kind].validate_json(result)
 
 
-async def _outcome(handler: Any, args: Any) -> tuple[str, str | bytes]:
+async def _call_tool(handler: Any, args: Any) -> tuple[str, str | bytes]:
     """Call a tool. Return the kind of its result or refusal, and its stored form."""
     try:
         result = await handler(args)
@@ -181,7 +181,7 @@ async def _outcome(handler: Any, args: Any) -> tuple[str, str | bytes]:
     return kind, _RESULTS[kind].dump_json(result)
 
 
-def _enqueued(ctx: RunContext[Any], call: ToolCallPart) -> list[list[Any]]:
+def _new_messages(ctx: RunContext[Any], call: ToolCallPart) -> list[list[Any]]:
     """Return the messages that a tool call added to the conversation with ``ctx.enqueue``."""
     return [
         [ModelMessagesTypeAdapter.dump_json(each.messages), each.priority, each.placement]
@@ -199,7 +199,7 @@ def _request_digest(request: ModelRequestContext) -> str:
         request.model.model_name,
         request.model.settings,
         request.model_settings,
-        conversation(request.messages),
+        normalize_messages(request.messages),
         [part.content for part in parameters.instruction_parts or ()],
         {tool.name: (tool.description, tool.parameters_json_schema) for tool in tools},
         parameters.native_tools,
@@ -209,7 +209,7 @@ def _request_digest(request: ModelRequestContext) -> str:
 
 
 @contextmanager
-def _named(outer: ActivityContext, agent: str, input_digest: str) -> Iterator[None]:
+def _prefix_parts(outer: ActivityContext, agent: str, input_digest: str) -> Iterator[None]:
     """Prefix the parts that an agent's hooks remember in one run. A second run with a name uses ``name#2``."""
     memory, full = outer.memory, outer.inside(f"{agent}-{input_digest}").part
     if full in memory.running_names:

@@ -40,19 +40,20 @@ def digest(*values: object) -> str:
     return urlsafe_b64encode(_Reader().read(values)).decode().rstrip("=")
 
 
-def conversation(messages: Iterable[Any]) -> list[object]:
+def normalize_messages(messages: Iterable[Any]) -> list[object]:
     """Return messages without their timestamps and generated ids."""
     return [
         (
             getattr(message, "instructions", None),
             getattr(message, "provider_response_id", None),
-            [_essential(part) for part in message.parts],
+            [_drop_incidental(part) for part in message.parts],
         )
         for message in messages
     ]
 
 
-def _essential(item: Any) -> dict[str, object]:
+def _drop_incidental(item: Any) -> dict[str, object]:
+    """Return the fields of a dataclass, except those in `_INCIDENTAL` and those that are None."""
     names = (field.name for field in dataclasses.fields(item) if field.name not in _INCIDENTAL)
     return {name: value for name in names if (value := getattr(item, name)) is not None}
 
@@ -69,11 +70,12 @@ class _Reader:
             digest = blake2b(type(value).__name__.encode() + b"\0", digest_size=16)
             # An object that cannot be read is identified by its class alone.
             with suppress(Exception):
-                digest.update(self._contents(value))
+                digest.update(self._content_bytes(value))
             self._seen[id(value)] = value, digest.digest()
         return self._seen[id(value)][1]
 
-    def _contents(self, value: Any) -> bytes:
+    def _content_bytes(self, value: Any) -> bytes:
+        """Return the bytes to digest for a value. The order of a mapping or a set does not affect them."""
         if isinstance(value, bytes | bytearray):
             return bytes(value)
         if _is_scalar(value):
@@ -85,14 +87,14 @@ class _Reader:
             return b"".join(sorted(map(self.read, [*value])))
         if isinstance(value, list | tuple | deque):
             return b"".join(map(self.read, [*value]))
-        return self.read(_state(value))
+        return self.read(_object_state(value))
 
 
 def _is_scalar(value: object) -> bool:
     return isinstance(value, _SCALARS) or type(value).__name__ == "UUID"
 
 
-def _state(value: Any) -> object:
+def _object_state(value: Any) -> object:
     """Return the state that identifies an object that is neither a scalar nor a container."""
     if isinstance(value, type | ModuleType):
         return value.__name__
@@ -102,7 +104,7 @@ def _state(value: Any) -> object:
         return value.__name__, value.__self__
     if isinstance(value, FunctionType):
         own = not is_library(value.__module__ or "", value.__code__.co_filename)
-        return value.__qualname__, (value.__defaults__, _captured(value)) if own else None
+        return value.__qualname__, (value.__defaults__, _captured_values(value)) if own else None
     attributes = _attributes(value)
     module = type(value).__module__
     file = getattr(sys.modules.get(module), "__file__", None) or ""
@@ -127,15 +129,18 @@ def _library_state(value: Any, attributes: dict[str, Any]) -> object:
         return attributes
     if type(value).__module__.startswith("sqlalchemy."):
         return None  # Sessions and row states contain serial numbers.
-    public = {key: each for key, each in attributes.items() if key[:1] != "_" and _is_scalar(each)}
+    public = {
+        key: member for key, member in attributes.items() if key[:1] != "_" and _is_scalar(member)
+    }
     for key in _IDENTITY if name.endswith(("Client", "Session")) else ():
         with suppress(Exception):  # The attribute is missing, or its property raises.
-            each = getattr(value, key)
-            public[key] = None if isinstance(each, MethodType) else each
+            member = getattr(value, key)
+            public[key] = None if isinstance(member, MethodType) else member
     return public
 
 
-def _captured(function: FunctionType) -> list[object]:
+def _captured_values(function: FunctionType) -> list[object]:
+    """Return the values in a function's closure, with None for a variable that is not assigned yet."""
     values = []
     for cell in function.__closure__ or ():
         try:
@@ -146,12 +151,12 @@ def _captured(function: FunctionType) -> list[object]:
 
 
 def _attributes(value: object) -> dict[str, Any]:
-    found = dict(getattr(value, "__dict__", {}))
+    attributes = dict(getattr(value, "__dict__", {}))
     for base in type(value).__mro__:
         slots = vars(base).get("__slots__", ())
         for name in (slots,) if isinstance(slots, str) else slots:
             if name not in ("__dict__", "__weakref__", "__pydantic_fields_set__"):
                 private = name.startswith("__") and not name.endswith("__")
                 mangled = f"_{base.__name__.lstrip('_')}{name}" if private else name
-                found[name] = getattr(value, mangled, None)
-    return found
+                attributes[name] = getattr(value, mangled, None)
+    return attributes

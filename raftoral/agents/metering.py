@@ -25,18 +25,18 @@ _measuring: Final[Counter[int]] = Counter()
 """The number of calls being measured, keyed by the ``id`` of their usage object."""
 
 
-def counts(usage: Any) -> Counts:
+def read_counters(usage: Any) -> Counts:
     """Return the counters of a `RunUsage` or `RequestUsage` by name."""
-    found = {**vars(usage), **{_DETAIL + name: n for name, n in usage.details.items()}}
-    return {name: n for name, n in found.items() if isinstance(n, int | float | Decimal)}
+    counters = {**vars(usage), **{_DETAIL + name: n for name, n in usage.details.items()}}
+    return {name: n for name, n in counters.items() if isinstance(n, int | float | Decimal)}
 
 
 @contextmanager
-def measured(usage: Any) -> Iterator[Counts]:
+def measure(usage: Any) -> Iterator[Counts]:
     """Collect what this task, and the tasks and threads that it starts, add to ``usage``."""
     spent: Counts = {}
     if not _measuring[id(usage)]:
-        usage.__class__ = _reporting(_plain(type(usage)))
+        usage.__class__ = _make_reporting_class(_original_class(type(usage)))
     _measuring[id(usage)] += 1
     token = _meters.set((*_meters.get(), (usage, spent)))
     try:
@@ -46,21 +46,21 @@ def measured(usage: Any) -> Iterator[Counts]:
         _measuring[id(usage)] -= 1
         if not _measuring[id(usage)]:
             del _measuring[id(usage)]
-            usage.__class__ = _plain(type(usage))
+            usage.__class__ = _original_class(type(usage))
 
 
-def stored(spent: Counts, *without: Any) -> dict[str, int | str]:
+def encode_counters(spent: Counts, *without: Any) -> dict[str, int | str]:
     """Return the counters in stored form, after subtracting the usages in ``without``."""
     remaining = dict(spent)
     for usage in without:
-        for name, number in counts(usage).items():
+        for name, number in read_counters(usage).items():
             remaining[name] = remaining.get(name, 0) - number
     return {name: n if isinstance(n, int) else str(n) for name, n in remaining.items() if n > 0}
 
 
 def restore(usage: Any, spent: Mapping[str, int | str]) -> None:
     """Add stored counters to ``usage``."""
-    increment = _plain(type(usage))()
+    increment = _original_class(type(usage))()
     for name, text in spent.items():
         number = text if isinstance(text, int) else (Decimal if name == "cost" else float)(text)
         if name.startswith(_DETAIL):
@@ -76,19 +76,21 @@ def _report(usage: object, name: str, increment: Any) -> None:
             spent[name] = spent.get(name, 0) + increment
 
 
-def _plain(kind: type) -> Any:
+def _original_class(kind: type) -> Any:
     return vars(kind).get("_unmeasured", kind)
 
 
 @functools.cache
-def _reporting(plain: Any) -> type:
+def _make_reporting_class(plain: Any) -> type:
+    """Return a variant of the usage class ``plain`` that reports each change of a counter."""
+
     def set_counter(self: Any, name: str, value: Any) -> None:
         if isinstance(value, int | float | Decimal):
             _report(self, name, value - (getattr(self, name, None) or 0))
         plain.__setattr__(self, name, value)
 
     def incr(self: Any, increment: Any) -> None:
-        for name, number in counts(increment).items():
+        for name, number in read_counters(increment).items():
             if name.startswith(_DETAIL):
                 _report(self, name, number)
         plain.incr(self, increment)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 from raftoral import errors
 from raftoral.runtime.operations import responses
-from raftoral.runtime.redaction import redact, redact_error, restate
+from raftoral.runtime.redaction import rebuild_messages, redact, redact_error
 from raftoral.security.names import node_of
 from raftoral.security.tls import serial_of
 from raftoral.security.tokens import SCOPES, digest_of, without_tokens
@@ -86,7 +86,7 @@ def peer_of(request: Request) -> Peer:
     return cast("Peer", request.scope.get("state", {}).get(PEER) or Peer())
 
 
-def bearer(headers: Mapping[str, str]) -> str | None:
+def bearer_token(headers: Mapping[str, str]) -> str | None:
     """Return the token in the headers of a request, if there is one."""
     kind, _, token = headers.get("authorization", "").partition(" ")
     return token if kind.lower() == "bearer" else None
@@ -94,19 +94,21 @@ def bearer(headers: Mapping[str, str]) -> str | None:
 
 async def caller_of(node: Served, request: Request) -> Caller:
     """Authenticate an HTTP request."""
-    token, (trusted, certificate) = bearer(request.headers), peer_of(request)
+    token, (trusted, certificate) = bearer_token(request.headers), peer_of(request)
     peer = Peer(trusted or request.app.state.trusted, certificate)
-    return await authenticate(node, (cookie(request) or None) if token is None else token, peer)
+    return await authenticate(
+        node, (cookie_token(request) or None) if token is None else token, peer
+    )
 
 
 async def authenticate(node: Served, token: str | None, peer: Peer) -> Caller:
     """Authenticate by token, else by certificate, else by trusted connection. Raises `Unauthenticated`."""
     if token is not None:
-        found = await node.check_token(digest_of(token.strip()))
+        token_info = await node.check_token(digest_of(token.strip()))
         return Caller(
-            f"token {found.id}{found.name and f' ({found.name})'}",
-            tuple(found.scopes),
-            found.name or f"token {found.id}",
+            f"token {token_info.id}{token_info.name and f' ({token_info.name})'}",
+            tuple(token_info.scopes),
+            token_info.name or f"token {token_info.id}",
         )
     if peer.certificate:
         await node.check_certificate(serial_of(peer.certificate))
@@ -126,7 +128,7 @@ def cookie_name(request: Request) -> str:
     return f"raftoral{port if port.isascii() and port.isdecimal() else ''}"
 
 
-def cookie(request: Request) -> str:
+def cookie_token(request: Request) -> str:
     """Return the token in the console's cookie. Returns "" for cross-origin requests other than following a link."""
     is_same_origin = request.headers.get("sec-fetch-site", "none") in ("same-origin", "none")
     is_link = request.method == "GET" and request.headers.get("sec-fetch-mode") == "navigate"
@@ -154,13 +156,14 @@ def _caller_from_certificate(certificate: dict[str, Any]) -> Caller:
     return Caller(f"certificate {serial_of(certificate)} ({name})", scopes, name)
 
 
-def write_audit_record(caller: Caller, what: str, where: str, outcome: str) -> None:
+def write_audit_record(caller: Caller, action: str, where: str, outcome: str) -> None:
     """Write the audit record for a request that changes state, or tries to. Payloads are never logged."""
-    what = without_tokens(what)
-    fields = {"who": caller.name, "what": what[:500], "source": where, "outcome": outcome}
-    audit.info("%s from %s: %r: %s", caller.name, where, what[:500], outcome, extra=fields)
+    action = without_tokens(action)
+    fields = {"who": caller.name, "what": action[:500], "source": where, "outcome": outcome}
+    audit.info("%s from %s: %r: %s", caller.name, where, action[:500], outcome, extra=fields)
 
 
-@restate.register(responses.HistoryEvent)
-def _event(event: responses.HistoryEvent) -> responses.HistoryEvent:
+@rebuild_messages.register(responses.HistoryEvent)
+def _redact_event(event: responses.HistoryEvent) -> responses.HistoryEvent:
+    """Replace the text of an event, which may quote values, with its kind and path."""
     return replace(event, text=f"{event.kind} {event.fields.get('path', '')}".strip())

@@ -20,11 +20,11 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
 from raftoral.api import access, bodies, console, serving
-from raftoral.api.endpoints import ENDPOINTS, Segments, loggable_path, path_param
-from raftoral.api.failures import error_response, refusal
+from raftoral.api.endpoints import ENDPOINTS, EncodedSlashMiddleware, loggable_path, path_param
+from raftoral.api.failures import error_response, rejection_response
 from raftoral.api.guard import Guard
-from raftoral.api.streams import stopping, streamed, wait_seconds
-from raftoral.codec import MEDIA_TYPE, TAGS_HEADER, pack_message, untagged
+from raftoral.api.streams import stopping, stream_response, wait_seconds
+from raftoral.codec import MEDIA_TYPE, TAGS_HEADER, pack_message, strip_tags
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped, RaftoralError, Unavailable
 from raftoral.runtime.operations import OPERATIONS, base, responses
@@ -58,15 +58,22 @@ def application(
     Set the application's ``state.stopping`` event before stopping the server, so that streams end. A ``mounted``
     application ends its streams on a timer instead.
     """
-    probes = {"/livez": _live, "/readyz": _ready, "/healthz": _ready, "/openapi.json": _openapi}
+    probes = {
+        "/livez": _handle_livez,
+        "/readyz": _handle_readyz,
+        "/healthz": _handle_readyz,
+        "/openapi.json": _handle_openapi,
+    }
     table: list[tuple[str, str, Any]]
-    table = [(kind.spec.method, kind.spec.path, partial(_operation, kind)) for kind in OPERATIONS]
+    table = [
+        (kind.spec.method, kind.spec.path, partial(_handle_operation, kind)) for kind in OPERATIONS
+    ]
     table += [("GET", path, handler) for path, handler in probes.items()]
     routes = [
         Route(path, partial(_respond, node, handler), methods=[method])
         for method, path, handler in table
     ]
-    routes += console.routes(node)
+    routes += console.console_routes(node)
     allowed = ["authorization", "content-type", "last-event-id"]
     cors = Middleware(
         CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=allowed
@@ -76,9 +83,9 @@ def application(
         middleware=[
             *([cors] if origins else []),
             Middleware(Guard, bound_to=None if trust == "none" else bound_to),
-            Middleware(Segments),
+            Middleware(EncodedSlashMiddleware),
         ],
-        exception_handlers={HTTPException: _no_such_path},
+        exception_handlers={HTTPException: _handle_unknown_path},
         lifespan=lifespan,
     )
     app.state.stopping = None if mounted else asyncio.Event()
@@ -90,10 +97,12 @@ def _describe(request: Request) -> str:
     return without_tokens(f"{request.method} {request.url.path}")
 
 
-async def _operation(kind: type[base.Call], node: Served, request: Request) -> Response:
+async def _handle_operation(operation: type[base.Call], node: Served, request: Request) -> Response:
+    """Serve an operation over HTTP, and encode its result as a body, an event stream or a download."""
+
     async def read() -> base.Request:
         body = await bodies.read_body(request) if request.method in ("POST", "PUT") else {}
-        segments = [path_param(request, each.wire) for each in kind.spec.at("path")]
+        segments = [path_param(request, each.wire) for each in operation.spec.at("path")]
         return base.Request(segments, dict(request.query_params), body, dict(request.headers))
 
     incoming = serving.Incoming(
@@ -105,30 +114,33 @@ async def _operation(kind: type[base.Call], node: Served, request: Request) -> R
         wait_seconds(request),
         is_worker=bool(access.peer_of(request).trusted),
     )
-    response, exact = await serving.serve(node, kind, incoming), bodies.is_exact(request, "accept")
-    if kind.spec.response is bytes:
+    response, exact = (
+        await serving.serve(node, operation, incoming),
+        bodies.is_exact(request, "accept"),
+    )
+    if operation.spec.response is bytes:
         return StreamingResponse(response, media_type="application/octet-stream")
     if isinstance(response, AsyncIterator):
         wait_ms = request.query_params.get("wait_ms")
         seconds = int(wait_ms) / 1000 if wait_ms else None
-        return await streamed(
-            response, _describe(request), stopping(request), seconds, pack=_packer(request)
+        return await stream_response(
+            response, _describe(request), stopping(request), seconds, pack=_select_encoder(request)
         )
     if isinstance(response, str) and not exact:
         return Response(response, media_type="text/plain; version=0.0.4")
-    return _encoded(request, {"text": response} if isinstance(response, str) else response)
+    return _encode_response(request, {"text": response} if isinstance(response, str) else response)
 
 
-def _packer(request: Request) -> Callable[[object], bytes] | None:
+def _select_encoder(request: Request) -> Callable[[object], bytes] | None:
     """Return the body encoder for a Raftoral client, or None for a caller that accepts JSON."""
     if not bodies.is_exact(request, "accept"):
         return None
-    finish = bytes if TAGS_HEADER in request.headers else untagged
+    finish = bytes if TAGS_HEADER in request.headers else strip_tags
     return lambda body: finish(pack_message(to_plain(body), sys.maxsize))
 
 
-def _encoded(request: Request, body: object, status: int = 200) -> Response:
-    if (pack := _packer(request)) is not None:
+def _encode_response(request: Request, body: object, status: int = 200) -> Response:
+    if (pack := _select_encoder(request)) is not None:
         return Response(pack(body), status, media_type=MEDIA_TYPE)
     return Response(to_json(body), status, media_type="application/json")
 
@@ -152,37 +164,37 @@ async def _respond(
         return error_response(error, operation, exact=bodies.is_exact(request, "accept"))
 
 
-async def _live(_node: Served, request: Request) -> Response:
-    return _encoded(request, responses.Accepted())
+async def _handle_livez(_node: Served, request: Request) -> Response:
+    return _encode_response(request, responses.Accepted())
 
 
-async def _ready(node: Served, request: Request) -> Response:
+async def _handle_readyz(node: Served, request: Request) -> Response:
     try:
         view = await node.status()
         health = responses.Health(not view.waiting, view.node, view.waiting)
     except Unavailable as error:
         health = responses.Health(False, 0, str(error))
-    return _encoded(request, health, 200 if health.ok else 503)
+    return _encode_response(request, health, 200 if health.ok else 503)
 
 
-async def _openapi(node: Served, request: Request) -> Response:
-    from raftoral.api.openapi import document
+async def _handle_openapi(node: Served, request: Request) -> Response:
+    from raftoral.api.openapi import build_document
 
     (await access.caller_of(node, request)).require("read")
     try:
         workflows = await node.schemas()
     except RaftoralError:
         workflows = []  # The node has not started yet, or is stopping.
-    return Response(to_json(document(ENDPOINTS, workflows)), media_type="application/json")
+    return Response(to_json(build_document(ENDPOINTS, workflows)), media_type="application/json")
 
 
-async def _no_such_path(_request: Request, error: Exception) -> Response:
+async def _handle_unknown_path(_request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     if error.status_code == 405:
         message = (
             "this path does not support this method; /openapi.json lists the supported methods"
         )
-        return refusal(405, "method_not_allowed", message, error.headers)
-    return refusal(
+        return rejection_response(405, "method_not_allowed", message, error.headers)
+    return rejection_response(
         error.status_code, "not_found", "this path does not exist; /openapi.json lists all paths"
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftoral.api.guard import BODY_BYTES_MAX, too_large
+from raftoral.api.guard import BODY_BYTES_MAX, too_large_message
 from raftoral.codec import MEDIA_TYPE, unpack_message
 from raftoral.convert import from_json
 from raftoral.errors import CorruptionError, InvalidInput, LimitExceeded
@@ -24,7 +24,7 @@ async def read_body(request: Request) -> dict[str, Any]:
     async for chunk in request.stream():
         data += chunk
         if len(data) > BODY_BYTES_MAX:
-            raise LimitExceeded(too_large())
+            raise LimitExceeded(too_large_message())
     try:
         body = (unpack_message if is_exact(request, "content-type") else from_json)(bytes(data))
     except CorruptionError as error:

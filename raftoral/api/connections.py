@@ -169,7 +169,7 @@ class Handshake(asyncio.Protocol):
             plain.abort()
             return
         plain.pause_reading()
-        task = asyncio.create_task(self._secure(plain))
+        task = asyncio.create_task(self._upgrade_to_tls(plain))
         self._limiter.handshakes.add(task)
         task.add_done_callback(self._limiter.handshakes.discard)
 
@@ -177,7 +177,8 @@ class Handshake(asyncio.Protocol):
         """Buffer request data that arrives together with the end of the handshake."""
         self._buffered += data
 
-    async def _secure(self, plain: asyncio.Transport) -> None:
+    async def _upgrade_to_tls(self, plain: asyncio.Transport) -> None:
+        """Perform the TLS handshake, then hand the connection and any buffered data to the HTTP protocol."""
         try:
             secured = await self._http.loop.start_tls(
                 plain,

@@ -22,7 +22,7 @@ from raftoral.api import access, bodies
 from raftoral.api.endpoints import path_param
 from raftoral.api.failures import error_response, problem_of, status_of
 from raftoral.api.guard import host_of
-from raftoral.api.streams import Message, stopping, streamed
+from raftoral.api.streams import Message, stopping, stream_response
 from raftoral.errors import LimitExceeded, RaftoralError, Unauthenticated, Unavailable
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.runtime.operations import arguments
@@ -57,7 +57,7 @@ READ_TIMEOUT_S: Final = 90.0
 _MEDIA: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
 
-def routes(node: Served) -> list[Route]:
+def console_routes(node: Served) -> list[Route]:
     """Return the console's routes."""
     console = Console(node)
     return [
@@ -78,7 +78,7 @@ class Console:
         self._streams: WeakSet[Any] = WeakSet()
         self._render: Any = None
 
-    async def _renderer(self) -> Any:
+    async def _load_renderer(self) -> Any:
         """Return `raftoral.console.render`, importing it in a thread on first use."""
         self._render = self._render or await asyncio.to_thread(
             import_module, "raftoral.console.render"
@@ -90,11 +90,13 @@ class Console:
         is_stream = request.headers.get("accept") == "text/event-stream"
         try:
             if not is_stream:
-                return HTMLResponse(await self._html(name, request, live=False), headers=HEADERS)
+                return HTMLResponse(
+                    await self._render_html(name, request, live=False), headers=HEADERS
+                )
             if sum(each.ag_frame is not None for each in self._streams) >= STREAMS_MAX:
                 return Response(status_code=204)  # The page then polls every ten seconds.
-            self._streams.add(changes := self._changes(name, request))
-            return await streamed(changes, f"page {name}", stopping(request), None)
+            self._streams.add(changes := self._stream_changes(name, request))
+            return await stream_response(changes, f"page {name}", stopping(request), None)
         except Exception as error:
             status = status_of(error) if isinstance(error, RaftoralError) else 500
             variables = _common_variables(request, live=False) | {
@@ -102,35 +104,37 @@ class Console:
                 **problem_of(error, f"page {name}"),
             }
             response = HTMLResponse(
-                await (await self._renderer()).html("problem", variables), status, HEADERS
+                await (await self._load_renderer()).render_page("problem", variables),
+                status,
+                HEADERS,
             )
-            if isinstance(error, Unauthenticated) and access.cookie(request):
+            if isinstance(error, Unauthenticated) and access.cookie_token(request):
                 _set_cookie(request, response, "")
             return response
 
-    async def _changes(self, name: str, request: Request) -> AsyncIterator[Message]:
+    async def _stream_changes(self, name: str, request: Request) -> AsyncIterator[Message]:
         """Yield the dynamic parts of a page when they change, at most once a second, while the token is valid."""
         last, pause = "", 0.5
         while True:
             await asyncio.sleep(pause)
             started = time.monotonic()
-            text = await self._html(name, request, live=True)
+            text = await self._render_html(name, request, live=True)
             # A run's page updates every second. The other pages are more expensive, especially with a filter.
             pause = 1 if name == "run" else max(2, 3 * (time.monotonic() - started))
             if text != last:
                 yield Message("page", last := text)
 
-    async def _html(self, name: str, request: Request, *, live: bool) -> str:
+    async def _render_html(self, name: str, request: Request, *, live: bool) -> str:
         request.state.caller = await access.caller_of(self._node, request)
         request.state.caller.require("read")
-        render, read = await self._renderer(), partial(self._read, request)
+        render, read = await self._load_renderer(), partial(self._read, request)
         variables = _common_variables(request, live=live)
         subject = path_param(request) if request.path_params else ""
         variables |= await getattr(render.pages, name)(read, subject, request.query_params)
         with suppress(Unavailable, TimeoutError):
             async with asyncio.timeout(0.5):  # A node that hangs must not delay every page.
                 variables["nodes"] = (await read("status", max_age_s=5)).nodes
-        return str(await render.html(name, variables))
+        return str(await render.render_page(name, variables))
 
     async def _read(
         self,
@@ -176,7 +180,7 @@ class Console:
     async def asset(self, request: Request) -> Response:
         """Return a static file. Pages add a digest to its URL, so browsers may cache it."""
         name = path_param(request)
-        if (data := (await self._renderer()).assets().get(name)) is None:
+        if (data := (await self._load_renderer()).load_assets().get(name)) is None:
             return Response(status_code=404)
         headers = HEADERS | {"cache-control": "max-age=3600"}
         return Response(data, 200, headers, _MEDIA[name.rpartition(".")[2]])
@@ -193,8 +197,8 @@ class Console:
     async def sign_in(self, request: Request) -> Response:
         """Store a valid token in an HttpOnly cookie. An empty token signs out."""
         try:
-            given = (await bodies.read_body(request)).get("token", "")
-            if token := arguments.checked("token", arguments.text, given).strip():
+            submitted = (await bodies.read_body(request)).get("token", "")
+            if token := arguments.check_argument("token", arguments.text, submitted).strip():
                 await self._node.check_token(digest_of(token))
         except RaftoralError as error:
             return error_response(error, "sign in")
@@ -216,17 +220,18 @@ def _is_stale(
 
 async def _redirect_to_run(request: Request) -> Response:
     run_id = quote(request.query_params.get("id", "").strip(), safe="")
-    return RedirectResponse(f"{_base(request)}/{run_id and 'runs/'}{run_id}", 303)
+    return RedirectResponse(f"{_base_path(request)}/{run_id and 'runs/'}{run_id}", 303)
 
 
-def _base(request: Request) -> str:
+def _base_path(request: Request) -> str:
+    """Return the URL prefix under which the API is mounted, without a trailing slash."""
     return quote(request.scope.get("root_path", "")).rstrip("/")
 
 
 def _common_variables(request: Request, *, live: bool) -> dict[str, Any]:
     """Return the template variables that every page needs."""
     return {
-        "base": _base(request),
+        "base": _base_path(request),
         "reader": getattr(request.state, "caller", None),
         "query": {name: text for name, text in request.query_params.items() if name != "top"},
         "now": time.time_ns() // 10**6,
@@ -261,7 +266,7 @@ def _set_cookie(request: Request, response: Response, token: str) -> None:
         access.cookie_name(request),
         token,
         max_age=None if token else 0,
-        path=_base(request) or "/",
+        path=_base_path(request) or "/",
         secure=not _is_local_http(request),
         httponly=True,
         samesite="strict",

@@ -16,7 +16,7 @@ import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast, overload
 
-from raftoral.api.roles import Startup, startup
+from raftoral.api.roles import Startup, choose_startup
 from raftoral.api.workers import SharedNode
 from raftoral.errors import NodeStopped, UsageError
 from raftoral.runtime import node as member
@@ -58,7 +58,7 @@ class Node(SharedNode):  # noqa: D101
         if not self.config.http:
             return ""
         from raftoral.api.connections import Https
-        from raftoral.api.server import listener_at, serve
+        from raftoral.api.server import listen_at, serve
 
         config = self.config
         if not config.http.startswith(UNIX):
@@ -68,7 +68,7 @@ class Node(SharedNode):  # noqa: D101
         trust = "user" if config.dev and config.trust == "none" else config.trust
         # Bind before the node starts, so that a port conflict is reported before anything is written. Serve
         # immediately, so that a node whose start is blocked can report why.
-        sock = listener_at(self.config.http, insecure=config.insecure or config.https)
+        sock = listen_at(self.config.http, insecure=config.insecure or config.https)
         host, _, _ = self.config.http.rpartition(":")
         self.url = await self._serving.enter_async_context(
             serve(
@@ -151,7 +151,7 @@ class BlockingNode(BlockingCalls):
         with self._lock():
             if self._loop is not None and not self._is_forked():
                 raise UsageError("this node is already started")
-            mode = startup()
+            mode = choose_startup()
             if mode.client:
                 self.node.role = "client"
             elif self.node.role is not None:

@@ -1,6 +1,6 @@
 """Derive the endpoint table for OpenAPI, gRPC and the docs from the operations, and handle slashes in paths.
 
-An encoded slash (``%2F``) is part of a name, such as the id of a child run. `Segments` replaces it with a
+An encoded slash (``%2F``) is part of a name, such as the id of a child run. `EncodedSlashMiddleware` replaces it with a
 placeholder so that routing does not split there, and `path_param` restores it.
 """
 
@@ -21,10 +21,11 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.operations.base import Call, Field
 
-_SLASH: Final = "\x01"
+_SLASH_PLACEHOLDER: Final = "\x01"
 """Placeholder for a slash inside a name. Names cannot contain this character."""
 
-_bodies: dict[str, type] = {}
+_body_classes: dict[str, type] = {}
+"""The generated request body classes, by name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class Endpoint:
 
     @property
     def query(self) -> list[tuple[str, type]]:
-        """The names and types of the query parameters. Booleans are 0 or 1."""
+        """The names and types of the query parameters, as sent in a URL. Booleans are 0 or 1."""
         fields = self.operation.spec.at("query") if self.operation else []
         return [(each.wire, str if each.kind.wire is str else int) for each in fields]
 
@@ -62,44 +63,50 @@ class Endpoint:
         spec = self.operation.spec
         fields = [*map(_dataclass_field, spec.at("body"))]
         name = spec.body if fields else "EmptyRequest"
-        if name not in _bodies:
-            _bodies[name] = make_dataclass(name, fields, kw_only=True)
-            _bodies[name].__doc__ = f"The request body of the operation `{self.name}`."
-        return _bodies[name]
+        if name not in _body_classes:
+            _body_classes[name] = make_dataclass(name, fields, kw_only=True)
+            _body_classes[name].__doc__ = f"The request body of the operation `{self.name}`."
+        return _body_classes[name]
 
 
-def _dataclass_field(each: Field) -> tuple[Any, ...]:
-    kind, default = each.kind.wire, each.default
+def _dataclass_field(argument: Field) -> tuple[Any, ...]:
+    """Return the (name, type[, default]) tuple that `make_dataclass` needs for an operation's argument."""
+    wire_type, default = argument.kind.wire, argument.default
     if default is REQUIRED:
-        return each.wire, kind
+        return argument.wire, wire_type
     if default is None:
-        return each.wire, kind if kind is Any else kind | None, None
+        return argument.wire, wire_type if wire_type is Any else wire_type | None, None
     if isinstance(default, dict | list):
-        return each.wire, kind, field(default_factory=type(default))
-    return each.wire, kind, default if type(default) is str else each.kind.write(default)
-
-
-def _endpoint(kind: type[Call]) -> Endpoint:
-    spec, name = kind.spec, re.sub(r"(?<=.)([A-Z])", r"_\1", kind.__name__).lower()
-    summary, _, rest = inspect.cleandoc(kind.__doc__ or "").partition("\n\n")
-    description = rest.replace("\n", " ")
-    return Endpoint(
-        name, spec.method, spec.path, spec.scopes, summary, spec.response, kind, description
+        return argument.wire, wire_type, field(default_factory=type(default))
+    return (
+        argument.wire,
+        wire_type,
+        default if type(default) is str else argument.kind.write(default),
     )
 
 
-_LIVE: Final = "Check whether the process is alive, even if the node is not ready."
-_READY: Final = "Check whether this node can serve requests."
+def _build_endpoint(operation: type[Call]) -> Endpoint:
+    """Describe an operation. Its class name becomes the endpoint's name, and its docstring the summary."""
+    spec, name = operation.spec, re.sub(r"(?<=.)([A-Z])", r"_\1", operation.__name__).lower()
+    summary, _, rest = inspect.cleandoc(operation.__doc__ or "").partition("\n\n")
+    description = rest.replace("\n", " ")
+    return Endpoint(
+        name, spec.method, spec.path, spec.scopes, summary, spec.response, operation, description
+    )
+
+
+_LIVEZ_SUMMARY: Final = "Check whether the process is alive, even if the node is not ready."
+_READYZ_SUMMARY: Final = "Check whether this node can serve requests."
 
 ENDPOINTS: Final = (
-    *map(_endpoint, OPERATIONS),
-    Endpoint("livez", "GET", "/livez", "", _LIVE, responses.Accepted),
-    Endpoint("readyz", "GET", "/readyz", "", _READY, responses.Health),
-    Endpoint("healthz", "GET", "/healthz", "", _READY, responses.Health),
+    *map(_build_endpoint, OPERATIONS),
+    Endpoint("livez", "GET", "/livez", "", _LIVEZ_SUMMARY, responses.Accepted),
+    Endpoint("readyz", "GET", "/readyz", "", _READYZ_SUMMARY, responses.Health),
+    Endpoint("healthz", "GET", "/healthz", "", _READYZ_SUMMARY, responses.Health),
 )
 
 
-class Segments:
+class EncodedSlashMiddleware:
     """Middleware that prevents an encoded slash from splitting a path segment."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -110,16 +117,16 @@ class Segments:
         raw = scope.get("raw_path") if scope["type"] == "http" else None
         if raw and b"%2f" in raw.lower():
             parts = raw.decode("ascii", "replace").partition("?")[0].split("/")
-            path = "/".join(unquote(part).replace("/", _SLASH) for part in parts)
+            path = "/".join(unquote(part).replace("/", _SLASH_PLACEHOLDER) for part in parts)
             scope = {**scope, "path": path}
         await self._app(scope, receive, send)
 
 
 def path_param(request: Request, name: str = "id") -> str:
     """Return a path parameter, with its slashes restored."""
-    return str(request.path_params[name]).replace(_SLASH, "/")
+    return str(request.path_params[name]).replace(_SLASH_PLACEHOLDER, "/")
 
 
 def loggable_path(request: Request) -> str:
     """Return the path for logging, with slashes inside names encoded as ``%2F``."""
-    return str(request.scope["path"]).replace(_SLASH, "%2F")
+    return str(request.scope["path"]).replace(_SLASH_PLACEHOLDER, "%2F")

@@ -53,11 +53,11 @@ def status_of(error: errors.RaftoralError) -> int:
     return next(status for kind, status in _STATUS if isinstance(error, kind))
 
 
-def refusal(
+def rejection_response(
     status: int, code: str, message: str, headers: Mapping[str, str] | None = None
 ) -> Response:
     """Return the response to a request that is rejected before any handler runs."""
-    return _response(status, {"code": code, "message": message}, headers)
+    return _problem_response(status, {"code": code, "message": message}, headers)
 
 
 def error_response(error: Exception, operation: str, *, exact: bool = False) -> Response:
@@ -66,10 +66,10 @@ def error_response(error: Exception, operation: str, *, exact: bool = False) -> 
     With ``exact``, error details are encoded with `raftoral.codec`, which preserves their types.
     """
     status = status_of(error) if isinstance(error, errors.RaftoralError) else 500
-    return _response(status, problem_of(error, operation), exact=exact)
+    return _problem_response(status, problem_of(error, operation), exact=exact)
 
 
-def _response(
+def _problem_response(
     status: int,
     problem: dict[str, Any],
     headers: Mapping[str, str] | None = None,

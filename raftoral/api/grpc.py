@@ -69,7 +69,7 @@ async def serve(node: Served) -> AsyncIterator[str]:
     )
     try:
         port = (
-            server.add_secure_port(config.grpc, _credentials(files))
+            server.add_secure_port(config.grpc, _server_credentials(files))
             if files
             else server.add_insecure_port(config.grpc)
         )
@@ -82,7 +82,7 @@ async def serve(node: Served) -> AsyncIterator[str]:
         await server.stop(1)
 
 
-def _credentials(files: TlsFiles) -> Any:
+def _server_credentials(files: TlsFiles) -> Any:
     """Return server credentials that are reloaded when their files change."""
     watched = FileWatcher(files.key, files.cert)
 
@@ -102,40 +102,40 @@ def _credentials(files: TlsFiles) -> Any:
 class _Method:
     def __init__(self, node: Served, name: str, endpoint: Endpoint) -> None:
         self._node, self._name, self._endpoint = node, name, endpoint
-        self._request_type, self._response_type = proto.classes_of(name)
+        self._request_type, self._response_type = proto.message_classes(name)
         self._peer = access.Peer("any caller" if node.config.trust == "all" else "")
 
     def handler(self) -> Any:
         if self._endpoint.stream or self._endpoint.response is bytes:
             return grpc.unary_stream_rpc_method_handler(
-                self._streaming,
+                self._handle_streaming,
                 self._request_type.FromString,
                 self._response_type.SerializeToString,
             )
         return grpc.unary_unary_rpc_method_handler(
-            self._unary, self._request_type.FromString, self._response_type.SerializeToString
+            self._handle_unary, self._request_type.FromString, self._response_type.SerializeToString
         )
 
-    async def _unary(self, request: Any, context: Any) -> Any:
-        (response,) = [each async for each in self._streaming(request, context)]
+    async def _handle_unary(self, request: Any, context: Any) -> Any:
+        (response,) = [each async for each in self._handle_streaming(request, context)]
         return response
 
-    async def _streaming(self, request: Any, context: Any) -> AsyncIterator[Any]:
+    async def _handle_streaming(self, request: Any, context: Any) -> AsyncIterator[Any]:
         try:
             kind = self._endpoint.operation
             assert kind is not None, "only operations are methods"
-            response = await serving.serve(self._node, kind, self._incoming(request, context))
+            response = await serving.serve(self._node, kind, self._to_incoming(request, context))
             if self._endpoint.response is bytes:
                 async for part in response:
                     yield self._response_type(data=part)
             elif isinstance(response, AsyncIterator):
                 async for message in response:
                     yield self._response_type(
-                        **proto.fields_of(message.body, self._response_type.DESCRIPTOR)
+                        **proto.to_message_fields(message.body, self._response_type.DESCRIPTOR)
                     )
             else:
                 yield self._response_type(
-                    **proto.fields_of(response, self._response_type.DESCRIPTOR)
+                    **proto.to_message_fields(response, self._response_type.DESCRIPTOR)
                 )
         except Exception as error:
             problem = problem_of(error, self._name)
@@ -148,7 +148,7 @@ class _Method:
                 (("raftoral-code", problem["code"]),),
             )
 
-    def _incoming(self, request: Any, context: Any) -> serving.Incoming:
+    def _to_incoming(self, request: Any, context: Any) -> serving.Incoming:
         endpoint, fields = self._endpoint, proto.set_fields(request)
         parts = {name: fields.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
         query = {name: str(fields.pop(name)) for name, _ in endpoint.query if name in fields}
@@ -158,7 +158,7 @@ class _Method:
             return Request([*parts.values()], query, proto.parse_json_fields(fields), {})
 
         return serving.Incoming(
-            partial(access.authenticate, self._node, access.bearer(headers), self._peer),
+            partial(access.authenticate, self._node, access.bearer_token(headers), self._peer),
             read,
             headers,
             endpoint.path.format(**parts),

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.datastructures import Headers
 
-from raftoral.api.failures import refusal
+from raftoral.api.failures import rejection_response
 from raftoral.codec import MEDIA_TYPE
 from raftoral.transport.addresses import ip_of, is_loopback
 
@@ -54,7 +54,7 @@ class Guard:
         if rejection is None:
             await self._app(scope, receive, send)
         else:
-            await refusal(*rejection)(scope, receive, send)
+            await rejection_response(*rejection)(scope, receive, send)
 
     def _check_host(self, headers: Headers) -> tuple[int, str, str] | None:
         host = host_of(headers.get("host", ""))
@@ -82,10 +82,10 @@ class Guard:
             )
         length = headers.get("content-length", "0")
         if not length.isdecimal() or int(length) > BODY_BYTES_MAX:
-            return (413, "limit_exceeded", too_large())
+            return (413, "limit_exceeded", too_large_message())
         return None
 
 
-def too_large() -> str:
+def too_large_message() -> str:
     """Return the message for a body that is too large."""
     return f"the body is larger than {BODY_BYTES_MAX:,} bytes, the limit for a request"

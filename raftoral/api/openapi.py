@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 _SCHEMAS: Final = "#/components/schemas/"
 
 
-def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -> dict[str, Any]:
+def build_document(
+    endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()
+) -> dict[str, Any]:
     """Return the OpenAPI 3.1 document for ``endpoints``, with the input and output schemas of each workflow."""
     kinds = list({kind for e in endpoints for kind in (e.body, e.response) if kind is not None})
     kinds.append(responses.ErrorResponse)
@@ -27,14 +29,14 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
     for workflow in workflows:
         # Code generators name a class after its title, and two workflows may each have an `Order`.
         components |= {name: {**each, "title": name} for name, each in workflow.components.items()}
-    taken = {_identifier(name) for name in components}
-    named = {kind.__name__: kind for kind in kinds}
-    for title, cases in _cases(workflows).items():
-        if cases and (kind := named.get(title)):
+    used_names = {_normalize_name(name) for name in components}
+    types_by_name = {kind.__name__: kind for kind in kinds}
+    for title, cases in _body_variants(workflows).items():
+        if cases and (kind := types_by_name.get(title)):
             general = components[by_kind[kind]["$ref"].removeprefix(_SCHEMAS)]
             variants = []
             for case, fields in cases:
-                name = _unique_name(f"{case}.{general['title']}", taken)
+                name = _unique_name(f"{case}.{general['title']}", used_names)
                 # Flattened, because code generators drop an operation that has `allOf` inside `anyOf`.
                 properties = general["properties"] | fields
                 components[name] = {**general, "title": name, "properties": properties}
@@ -44,7 +46,9 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
             by_kind[kind] = {"$ref": _SCHEMAS + name}
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in endpoints:
-        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, by_kind)
+        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation_object(
+            endpoint, by_kind
+        )
     return {
         "openapi": "3.1.0",
         "info": {"title": "Raftoral", "version": version("raftoral")},
@@ -56,18 +60,18 @@ def document(endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()) -
     }
 
 
-def _identifier(name: str) -> str:
+def _normalize_name(name: str) -> str:
     """Normalize a schema name, so that names that would collide in generated code compare equal."""
     return re.sub(r"[^a-z0-9]", "", name.lower())
 
 
-def _unique_name(wanted: str, taken: set[str]) -> str:
-    """Return a valid, unique schema name based on ``wanted``, and add it to ``taken``."""
-    name = base = re.sub(r"[^\w.-]", "_", wanted, flags=re.ASCII)
+def _unique_name(preferred: str, used_names: set[str]) -> str:
+    """Return a valid, unique schema name based on ``preferred``, and add it to ``used_names``."""
+    name = base = re.sub(r"[^\w.-]", "_", preferred, flags=re.ASCII)
     number = 1
-    while _identifier(name) in taken:
+    while _normalize_name(name) in used_names:
         name = f"{base}{(number := number + 1)}"
-    taken.add(_identifier(name))
+    used_names.add(_normalize_name(name))
     return name
 
 
@@ -75,7 +79,7 @@ def _name_schema(workflow: Schemas) -> dict[str, Any]:
     return {"name": {"type": "string", "const": workflow.name}}
 
 
-def _cases(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
+def _body_variants(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, Any]]]]:
     """Map each body type to its variants: (name, field schemas) for each workflow, signal or update."""
     starts = [(w.name, _name_schema(w) | {"input": w.input}) for w in workflows]
     # The result is null until the run completes, and without the scope `values`.
@@ -87,29 +91,29 @@ def _cases(workflows: Sequence[Schemas]) -> dict[str, list[tuple[str, dict[str, 
         "StartRequest": starts,
         "PutScheduleRequest": starts,
         "RunView": results,
-        "SignalRequest": _message_cases((w.name, w.signals) for w in workflows),
-        "UpdateRequest": _message_cases((w.name, w.updates) for w in workflows),
+        "SignalRequest": _message_variants((w.name, w.signals) for w in workflows),
+        "UpdateRequest": _message_variants((w.name, w.updates) for w in workflows),
     }
 
 
-def _message_cases(
-    boxes: Iterable[tuple[str, dict[str, dict[str, Any]]]],
+def _message_variants(
+    schemas_by_workflow: Iterable[tuple[str, dict[str, dict[str, Any]]]],
 ) -> list[tuple[str, dict[str, Any]]]:
     return [
         (f"{workflow}.{name}", {"payload": schema})
-        for workflow, box in boxes
-        for name, schema in box.items()
+        for workflow, schemas in schemas_by_workflow
+        for name, schema in schemas.items()
     ]
 
 
-def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[str, Any]:
+def _operation_object(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[str, Any]:
     operation: dict[str, Any] = {
         "summary": endpoint.summary,
         "operationId": endpoint.name,
         "security": [{"token": endpoint.scopes.split()}] if endpoint.scopes else [],
-        "parameters": [*_in_path(endpoint), *_in_query(endpoint)],
+        "parameters": [*_path_parameters(endpoint), *_query_parameters(endpoint)],
         "responses": {
-            "200": _response(endpoint, schemas[endpoint.response]),
+            "200": _response_object(endpoint, schemas[endpoint.response]),
             "default": _content("An error.", schemas[responses.ErrorResponse]),
         },
     }
@@ -123,7 +127,7 @@ def _operation(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[
     return operation
 
 
-def _response(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
+def _response_object(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
     if endpoint.response is bytes:
         return _content("The file.", {}, "application/octet-stream")
     if endpoint.response is str:
@@ -135,14 +139,14 @@ def _response(endpoint: Endpoint, schema: dict[str, Any]) -> dict[str, Any]:
     )
 
 
-def _in_path(endpoint: Endpoint) -> list[dict[str, Any]]:
+def _path_parameters(endpoint: Endpoint) -> list[dict[str, Any]]:
     return [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in re.findall(r"{(\w+)}", endpoint.path)
     ]
 
 
-def _in_query(endpoint: Endpoint) -> list[dict[str, Any]]:
+def _query_parameters(endpoint: Endpoint) -> list[dict[str, Any]]:
     names = {int: "integer", str: "string"}
     return [
         {"name": name, "in": "query", "schema": {"type": names[kind]}}

@@ -29,7 +29,7 @@ _SCALARS: Final = {
     "boolean": Field.TYPE_BOOL,
     "bytes": Field.TYPE_BYTES,
 }
-JSON: Final = "_json"
+JSON_SUFFIX: Final = "_json"
 """The name suffix of fields that hold JSON."""
 
 METHODS: Final = {
@@ -88,7 +88,7 @@ def _add_message(
             elif item.get("type") in _SCALARS:
                 field.type = _SCALARS[item["type"]]
             elif "enum" not in item:
-                field.name, item = key + JSON, kind
+                field.name, item = key + JSON_SUFFIX, kind
             field.label = Field.LABEL_OPTIONAL if item is kind else Field.LABEL_REPEATED
             if item is kind:  # Distinguish an unset field from zero.
                 field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
@@ -102,7 +102,7 @@ POOL: Final = descriptor_pool.DescriptorPool()
 POOL.Add(FILE)
 
 
-def classes_of(method: str) -> tuple[Any, Any]:
+def message_classes(method: str) -> tuple[Any, Any]:
     """Return the request and response classes of a method."""
     descriptor = POOL.FindServiceByName(SERVICE).methods_by_name[method]
     return message_factory.GetMessageClass(descriptor.input_type), message_factory.GetMessageClass(
@@ -121,25 +121,25 @@ def set_fields(request: Any) -> dict[str, Any]:
 def parse_json_fields(fields: dict[str, Any]) -> dict[str, Any]:
     """Parse the JSON fields in a result of `set_fields`. Raises `InvalidInput` for invalid JSON."""
     return {
-        name.removesuffix(JSON): from_json(value) if name.endswith(JSON) else value
+        name.removesuffix(JSON_SUFFIX): from_json(value) if name.endswith(JSON_SUFFIX) else value
         for name, value in fields.items()
     }
 
 
-def fields_of(response: Any, descriptor: Any) -> dict[str, Any]:
+def to_message_fields(response: Any, descriptor: Any) -> dict[str, Any]:
     """Convert a view to the keyword arguments of its protobuf message."""
     arguments: dict[str, Any] = {}
     for field in descriptor.fields:
-        value = getattr(response, field.name.removesuffix(JSON))
+        value = getattr(response, field.name.removesuffix(JSON_SUFFIX))
         if value is None:
             continue
-        if field.name.endswith(JSON):
+        if field.name.endswith(JSON_SUFFIX):
             value = to_json(value).decode()
         elif (inner := field.message_type) is not None:
             value = (
-                [fields_of(each, inner) for each in value]
+                [to_message_fields(each, inner) for each in value]
                 if field.is_repeated
-                else fields_of(value, inner)
+                else to_message_fields(value, inner)
             )
         arguments[field.name] = value
     return arguments

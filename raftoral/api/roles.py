@@ -12,7 +12,7 @@ import threading
 from pathlib import Path
 from typing import Final, NamedTuple
 
-_HELPERS: Final = ("raftoral.runtime.execution.worker", "raftoral_repl.serving")
+_HELPER_MODULES: Final = ("raftoral.runtime.execution.worker", "raftoral_repl.serving")
 """The main modules of the processes that a node starts."""
 
 
@@ -26,21 +26,23 @@ class Startup(NamedTuple):
     client: bool = False
 
 
-def startup() -> Startup:
+def choose_startup() -> Startup:
     """Return how a node without an explicit role should start in this process, at this point."""
     apps = getattr(sys.modules.get("django.apps"), "apps", None)
     if apps is None or apps.ready or not apps.loading:
         return Startup()
-    if getattr(getattr(sys.modules["__main__"], "__spec__", None), "name", "") in _HELPERS:
+    if getattr(getattr(sys.modules["__main__"], "__spec__", None), "name", "") in _HELPER_MODULES:
         return Startup(deferred=True, client=True)
     arguments = _command_line()
     if arguments is None:
         return Startup()
     command = arguments[0] if arguments else "help"
     if command.startswith("runserver"):
-        return Startup() if _serves(arguments) else Startup(deferred=True, command=command)
+        return (
+            Startup() if _is_serving_process(arguments) else Startup(deferred=True, command=command)
+        )
     # A custom command may be a worker that never calls its node, so only Django's own commands defer the start.
-    return Startup(deferred=_comes_with_django(command), command=command)
+    return Startup(deferred=_is_builtin_command(command), command=command)
 
 
 def _command_line() -> list[str] | None:
@@ -56,13 +58,13 @@ def _command_line() -> list[str] | None:
     return None
 
 
-def _serves(arguments: list[str]) -> bool:
+def _is_serving_process(arguments: list[str]) -> bool:
     """Return whether this process of `runserver` serves requests, rather than watching files."""
     child = "true" in (os.environ.get("RUN_MAIN"), os.environ.get("WERKZEUG_RUN_MAIN"))
     return (child or "--noreload" in arguments) and not {"-h", "--help"} & {*arguments}
 
 
-def _comes_with_django(command: str) -> bool:
+def _is_builtin_command(command: str) -> bool:
     if command in ("help", "version") or command.startswith("-"):
         return True
     package = Path(sys.modules["django"].__path__[0])

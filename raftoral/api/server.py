@@ -25,7 +25,7 @@ from raftoral.errors import Unavailable, UsageError
 from raftoral.transport import unix
 from raftoral.transport.addresses import is_loopback, split_address
 from raftoral.transport.descriptors import ACCEPT_BATCH, connections_max
-from raftoral.transport.ports import holder_of
+from raftoral.transport.ports import describe_listener
 from raftoral.transport.unix import LISTEN_BACKLOG, UNIX
 
 if TYPE_CHECKING:
@@ -43,11 +43,11 @@ STOP_SECONDS: Final = 1
 """How long requests in flight may take to finish when the server stops."""
 
 
-def listener_at(address: str, *, insecure: bool = False) -> socket.socket:
-    """Return a listening socket for ``HOST:PORT`` or ``unix:PATH``. Raises the same errors as `listener`."""
+def listen_at(address: str, *, insecure: bool = False) -> socket.socket:
+    """Return a listening socket for ``HOST:PORT`` or ``unix:PATH``. Raises the same errors as `open_listener`."""
     if address.startswith(UNIX):
-        return unix.listener(Path(address.removeprefix(UNIX)))
-    return listener(*split_address(address), insecure=insecure)
+        return unix.open_listener(Path(address.removeprefix(UNIX)))
+    return open_listener(*split_address(address), insecure=insecure)
 
 
 def _remove_socket_file(url: str) -> None:
@@ -64,7 +64,7 @@ def url_of(sock: socket.socket) -> str:
     return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
 
 
-def listener(host: str, port: int, *, insecure: bool = False) -> socket.socket:
+def open_listener(host: str, port: int, *, insecure: bool = False) -> socket.socket:
     """Return a listening socket. Port 0 selects a free port.
 
     Raises `UsageError` if the host is not an address of this machine, or is not loopback and ``insecure`` is
@@ -92,14 +92,14 @@ def listener(host: str, port: int, *, insecure: bool = False) -> socket.socket:
         )  # If two sockets have bound the same port, Linux reports it here.
     except OSError as error:
         sock.close()
-        raise _cannot_bind(host, port, error) from None
+        raise _bind_error(host, port, error) from None
     return sock
 
 
-def _cannot_bind(host: str, port: int, error: OSError) -> UsageError | Unavailable:
+def _bind_error(host: str, port: int, error: OSError) -> UsageError | Unavailable:
     if error.errno != errno.EADDRINUSE:
         return UsageError(f"cannot listen for HTTP on {host}:{port}: {error.strerror}")
-    holder = holder_of(port)
+    holder = describe_listener(port)
     return Unavailable(
         f"port {port} for HTTP is in use" + (f" by {holder}" if holder else "") + "; stop that "
         "process or choose another port with --http HOST:PORT"
@@ -120,11 +120,11 @@ async def serve(
 ) -> AsyncIterator[str]:
     """Serve ``node`` while the context is open. Yields the URL.
 
-    ``sock`` is a socket from an earlier call of `listener`. ``insecure`` allows a host other than loopback. See
+    ``sock`` is a socket from an earlier call of `open_listener`. ``insecure`` allows a host other than loopback. See
     `Node` for ``trust`` and ``origins``. On exit, the server stops accepting connections and gives requests in
-    flight `STOP_SECONDS` to finish. Raises the same errors as `listener`.
+    flight `STOP_SECONDS` to finish. Raises the same errors as `open_listener`.
     """
-    sock = sock or listener(host, port, insecure=insecure)
+    sock = sock or open_listener(host, port, insecure=insecure)
     app = application(node, host, trust=trust, origins=origins)
     close_in_forks(sock.fileno())
     limiter = ConnectionLimiter(connections_max(), trusts_user=trust == "user")

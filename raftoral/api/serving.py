@@ -68,8 +68,8 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
         raise caller.redacted_error(error) from None
     finally:
         if spec.method != "GET":
-            what = f"{spec.method} {request.path}{subject and f' ({subject})'}"
-            access.write_audit_record(caller, what, request.source, outcome)
+            action = f"{spec.method} {request.path}{subject and f' ({subject})'}"
+            access.write_audit_record(caller, action, request.source, outcome)
 
 
 def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:
@@ -95,10 +95,10 @@ def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:
 
 async def _open_stream(node: Served, op: Stream[Any], request: Incoming) -> AsyncIterator[Any]:
     if last_id := request.headers.get("last-event-id"):
-        op = op.resumed(last_id)
+        op = op.resume_after(last_id)
     items = node._stream(op)  # noqa: SLF001
     if op.spec.response is not bytes:
-        return _messages(op, items, request)
+        return _stream_messages(op, items, request)
     # An error before the first chunk becomes an HTTP status; a later error aborts the response.
     first = await anext(items)
 
@@ -110,7 +110,7 @@ async def _open_stream(node: Served, op: Stream[Any], request: Incoming) -> Asyn
     return parts()
 
 
-async def _messages(
+async def _stream_messages(
     op: Stream[Any], items: AsyncIterator[Any], request: Incoming
 ) -> AsyncIterator[Message]:
     """Yield the events of a stream, redacted for the caller, for as long as the token is valid."""

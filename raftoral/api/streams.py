@@ -78,7 +78,7 @@ def stopping(request: Request) -> asyncio.Event:
     return event
 
 
-async def streamed(
+async def stream_response(
     messages: AsyncIterator[Message],
     operation: str,
     stopping: asyncio.Event,
@@ -96,11 +96,11 @@ async def streamed(
     await asyncio.wait({first}, timeout=FIRST_EVENT_SECONDS)
     if first.done():
         first.result()
-    body = _body(messages, first, operation, stopping, seconds, pack)
+    body = _stream_body(messages, first, operation, stopping, seconds, pack)
     return StreamingResponse(body, 200, _HEADERS, "text/event-stream")
 
 
-async def _body(
+async def _stream_body(
     messages: AsyncIterator[Message],
     next_message: asyncio.Future[Message | None],
     operation: str,

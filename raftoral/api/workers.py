@@ -61,10 +61,10 @@ class LocalServer:
     """Serves the API to this user's other processes. The HTTP server is imported on the first connection."""
 
     def __init__(self, served: node.Served, path: Path) -> None:
-        """Listen at ``path`` on the running loop. Raises the same errors as `unix.listener`."""
+        """Listen at ``path`` on the running loop. Raises the same errors as `unix.open_listener`."""
         self._node = served
         self._path = path
-        self._sock = unix.listener(path)
+        self._sock = unix.open_listener(path)
         self._closing = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
         asyncio.get_running_loop().add_reader(self._sock, self._on_first_connection)
@@ -98,10 +98,10 @@ class Holder:
         from raftoral.client.aio import AiohttpWire
         from raftoral.client.connection import Connection
         from raftoral.client.transport import HttpTransport
-        from raftoral.client.wire import address_of
+        from raftoral.client.wire import parse_address
 
         self.url = f"{UNIX}{path}"
-        addresses = [address_of(self.url)]
+        addresses = [parse_address(self.url)]
         self._http = Connection(addresses, AiohttpWire(), RESPONSE_TIMEOUT_S, patience=0.0)
         self._remote = HttpTransport(
             self._http, {INTERCEPTED: "1"} if registry.interceptors else {}

@@ -72,9 +72,9 @@ def amend(
 def _read_workflows(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definition]]:
     """Yield (code to replay on, definition to store) for each workflow in a file."""
     if file.endswith(".rwf"):
-        from raftoral.cli.candidates import candidates_of
+        from raftoral.cli.candidates import load_candidates
 
-        for candidate in candidates_of([file]):
+        for candidate in load_candidates([file]):
             yield candidate.definition, candidate.definition
         return
     from raftoral.registry.apps import load_workflows
@@ -89,10 +89,10 @@ def _count_compatible(http: Client, code: Any, definition: Definition, *, other_
 
     Exits with 1 if a run is incompatible and cannot keep its old code.
     """
-    from raftoral.cli.compatibility import live_histories, shapes
+    from raftoral.cli.compatibility import live_histories, replay_by_shape
 
     histories = live_histories(http, definition.name, definition.version)
-    results = shapes(histories, code, other_undo=other_undo)
+    results = replay_by_shape(histories, code, other_undo=other_undo)
     live = sum(shape.runs for shape in results)
     incompatible = [shape for shape in results if shape.divergence]
     can_keep_old_code = definition.kind == "rwf" and supports(http.status().format, "revisions")

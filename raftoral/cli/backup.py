@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import BinaryIO
 
-    from raftoral.runtime.backup.recovery import Found
+    from raftoral.runtime.backup.recovery import BestCopy
     from raftoral.storage.backup import BackupReader
     from raftoral.storage.base import Identity
 
@@ -57,7 +57,10 @@ def backup(file: File, node: Url = DEFAULT_URL) -> None:
         except OSError as error:
             refuse(f"cannot write {file}: {error.strerror}")
         try:
-            with os.fdopen(descriptor, "wb") as out, _progress("backing up", None) as advance:
+            with (
+                os.fdopen(descriptor, "wb") as out,
+                _progress_callback("backing up", None) as advance,
+            ):
                 for part in http.backup():
                     advance(out.write(part))
                 out.flush()
@@ -100,7 +103,7 @@ def _open_backup(file: Path, label: str) -> Iterator[BackupReader]:
         source = file.open("rb")
     except OSError as error:
         refuse(f"cannot read {file}: {error.strerror}")
-    with source, _progress(label, os.fstat(source.fileno()).st_size or None) as advance:
+    with source, _progress_callback(label, os.fstat(source.fileno()).st_size or None) as advance:
         yield BackupReader(_CountingReader(source, advance), str(file))
 
 
@@ -117,7 +120,7 @@ class _CountingReader:
 
 
 @contextmanager
-def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
+def _progress_callback(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
     """Yield a callback that advances a progress bar by a number of bytes. The bar needs a terminal on stderr."""
     if not sys.stderr.isatty():
         yield lambda _: None
@@ -183,8 +186,8 @@ def recover(
     for folder in (recovered, old):
         check_free(folder)
     with Recovery([data, *(also or ())]) as recovery:
-        for found in recovery.found:
-            print(_describe_group(found))
+        for copy in recovery.found:
+            print(_describe_group(copy))
         if not force:
             print(
                 "Nothing was changed. If a majority of the nodes still exists, start those nodes instead. "
@@ -203,17 +206,15 @@ def recover(
     _print_next_steps(data, identity)
 
 
-def _describe_group(found: Found) -> str:
+def _describe_group(copy: BestCopy) -> str:
     """Return a line that describes what survived of a group and what may be lost."""
-    if found.folder is None:
-        return f"group {found.group}: not found in any data folder, so ALL ITS RUNS ARE LOST"
-    summary = (
-        f"group {found.group}: {found.runs:,} runs, " if found.group else "group 0: workflows, "
-    )
-    summary += f"{found.copies} of {found.voters} copies, the newest from {found.folder}"
-    if found.is_complete:
+    if copy.folder is None:
+        return f"group {copy.group}: not found in any data folder, so ALL ITS RUNS ARE LOST"
+    summary = f"group {copy.group}: {copy.runs:,} runs, " if copy.group else "group 0: workflows, "
+    summary += f"{copy.copies} of {copy.voters} copies, the newest from {copy.folder}"
+    if copy.is_complete:
         return f"{summary}; nothing is lost"
-    return f"{summary}; anything that the lost nodes stored since {_format_time(found.at)} IS LOST"
+    return f"{summary}; anything that the lost nodes stored since {_format_time(copy.at)} IS LOST"
 
 
 def _print_next_steps(data: Path, identity: Identity) -> None:

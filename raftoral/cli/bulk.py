@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftoral.cli.compatibility import LIVE, all_runs
+from raftoral.cli.compatibility import LIVE_STATUSES, iter_runs
 from raftoral.cli.options import (
     DEFAULT_URL,
     AllowChangedCompensations,
@@ -90,7 +90,7 @@ def cancel(
         digest = sha256(reason.encode()).hexdigest()[:16]  # An id is refused for another reason.
         http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}-{digest}")
 
-    _apply_to_matching("cancel", where, LIVE, yes, dry_run, node, action)
+    _apply_to_matching("cancel", where, LIVE_STATUSES, yes, dry_run, node, action)
 
 
 @app.command()
@@ -113,7 +113,7 @@ def signal(
     _apply_to_matching(
         "signal",
         where,
-        LIVE,
+        LIVE_STATUSES,
         yes,
         dry_run,
         node,
@@ -136,7 +136,7 @@ def migrate(
     _apply_to_matching(
         "migrate",
         where,
-        LIVE,
+        LIVE_STATUSES,
         yes,
         dry_run,
         node,
@@ -175,7 +175,7 @@ def _apply_to_matching(
         return ""
 
     with client(node) as http:
-        runs = [*all_runs(http, statuses, where=where)]
+        runs = [*iter_runs(http, statuses, where=where)]
         kinds = [
             f"{run.name}@{run.version} {run.status} {run.error.name if run.error else ''}".strip()
             for run in runs
@@ -192,7 +192,7 @@ def _apply_to_matching(
             ]
         finally:
             pool.shutdown(cancel_futures=True)
-    for each in failures:
-        print_error(each)
+    for failure in failures:
+        print_error(failure)
     print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")
     raise typer.Exit(1 if failures else 0)

@@ -13,7 +13,7 @@ from typing import Final
 FILES_KEPT: Final = 4
 
 
-class Folder:
+class FolderCache:
     """A cache that stores each entry as a file in one folder."""
 
     def __init__(self, path: Path) -> None:
@@ -57,4 +57,4 @@ def keep_tables() -> None:
         folder = Path(base) if base else Path.home() / ".cache"
     except RuntimeError:  # the user has no home directory
         return
-    keep_tables(Folder(folder / "raftoral"))
+    keep_tables(FolderCache(folder / "raftoral"))

@@ -85,7 +85,7 @@ def compare(
     from raftoral.cli import render
     from raftoral.runtime.canary_views import pinned_callers, verdict_line
 
-    name, version = name_and_version(name) if "@" in name else (name, None)
+    name, version = parse_name_and_version(name) if "@" in name else (name, None)
     with client(node) as http:
         view = http.compare_versions(name, version, max_failed=max_failed, min_runs=min_runs)
         callers = [*pinned_callers(http.definitions(), name)]
@@ -95,7 +95,7 @@ def compare(
         columns = "share", "started", "completed", "failed", "parked", "live", "median"
         rows = [_row(name, each) for each in (view.baseline, view.canary)]
         render.table((f"since {render.timestamp(view.since)}", *columns), rows)
-        for line in (*_failures(view), *callers, verdict_line(view)):
+        for line in (*_failure_lines(view), *callers, verdict_line(view)):
             render.line(line)
     raise typer.Exit(EXIT_CODES.get(view.verdict, 0))
 
@@ -114,20 +114,22 @@ def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
     )
 
 
-def _failures(view: ComparisonView) -> Iterator[str]:
+def _failure_lines(view: ComparisonView) -> Iterator[str]:
     from shlex import quote
 
     from raftoral.runtime.explanations import plural
 
-    for each in view.only_in_canary[:10]:
-        cause = (each.error or "parked") + f" at `{each.step}`" * bool(each.step)
+    for failure_group in view.only_in_canary[:10]:
+        cause = (failure_group.error or "parked") + f" at `{failure_group.step}`" * bool(
+            failure_group.step
+        )
         yield (
-            f"only in {view.name}@{view.canary.version}: {cause}, {plural(each.runs, 'run')}: "
-            f"raftoral repl {quote(each.example)}"
+            f"only in {view.name}@{view.canary.version}: {cause}, {plural(failure_group.runs, 'run')}: "
+            f"raftoral repl {quote(failure_group.example)}"
         )
 
 
-def name_and_version(text: str) -> tuple[str, int]:
+def parse_name_and_version(text: str) -> tuple[str, int]:
     """Parse a string such as ``order@2`` into name and version. Exits with 2 if it is malformed."""
     name, _, number = text.rpartition("@")
     if not name or not (number.isascii() and number.isdecimal() and len(number) < 10):

@@ -29,23 +29,23 @@ class Candidate(NamedTuple):
     code: Definition | Workflow[..., Any] | None
 
 
-def candidates_of(files: Sequence[str]) -> list[Candidate]:
+def load_candidates(files: Sequence[str]) -> list[Candidate]:
     """Return the workflows of all files. Exits with 1 if a file has errors or a failing test."""
     from raftoral.registry.bundles import SUFFIX
 
     candidates: list[Candidate] = []
     failed = False
-    for each in files:
-        if each.endswith(".py") or (":" in each and not each.endswith(".rwf")):
-            candidates += _from_registry(each)
-        elif each.endswith(SUFFIX):
-            bundle = _load_bundle(each).definitions
+    for file in files:
+        if file.endswith(".py") or (":" in file and not file.endswith(".rwf")):
+            candidates += _from_registry(file)
+        elif file.endswith(SUFFIX):
+            bundle = _load_bundle(file).definitions
             candidates += (
                 Candidate(definition, definition if definition.kind == "rwf" else None)
                 for definition in bundle
             )
         else:
-            compiled = _from_rwf(Path(each))
+            compiled = _from_rwf(Path(file))
             failed = failed or compiled is None
             candidates += compiled or ()
     if failed:
@@ -94,7 +94,7 @@ def _from_rwf(path: Path) -> list[Candidate] | None:
     from raftoral.lang.source import Source
     from raftoral.registry.definition import rwf_definition
 
-    source = Source(str(path), text_of(path))
+    source = Source(str(path), read_source(path))
     compiled = compile_source(source)
     if compiled.has_errors:
         print(render_all(compiled.diagnostics, source), file=sys.stderr, end="")
@@ -108,18 +108,18 @@ def _from_rwf(path: Path) -> list[Candidate] | None:
     return None if failures else [Candidate(each, each) for each in definitions]
 
 
-def text_of(path: Path) -> str:
+def read_source(path: Path) -> str:
     """Return the source of a `.rwf` file, including its imports. Exits with 2 if it is Python or unreadable."""
     if path.suffix == ".py":
         refuse(
             f"{path} is Python: Python workflows are deployed by the nodes that have their code. "
             f"Start them with --app {path}:registry"
         )
-    from raftoral.cli.sources import source_of
+    from raftoral.cli.sources import decode_source
     from raftoral.registry.files import import_loader, read_file
 
     try:
-        source = source_of(str(path), read_file(path))
+        source = decode_source(str(path), read_file(path))
     except OSError as error:
         refuse(f"cannot read {path}: {error.strerror}")
     if "import" not in source.text:

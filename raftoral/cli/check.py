@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raftoral.cli.options import refuse
-from raftoral.cli.sources import Paths, rewrite, sources
+from raftoral.cli.sources import Paths, read_sources, rewrite_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -31,7 +31,7 @@ class Format(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class CheckResult:
     """The result of checking one file."""
 
     source: Source
@@ -60,7 +60,7 @@ def check(
     warnings); 1: errors.
     """
     registry = _load_registry(app)
-    results = [_check_file(source, registry, fix=fix) for source in sources(paths)]
+    results = [_check_file(source, registry, fix=fix) for source in read_sources(paths)]
     match output:
         case Format.TEXT:
             _print_text(results)
@@ -84,7 +84,7 @@ def _load_registry(app: str | None) -> Registry | None:
         refuse(str(error))
 
 
-def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> Checked:
+def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> CheckResult:
     from raftoral.lang.read import read
     from raftoral.registry.files import import_loader
 
@@ -101,7 +101,7 @@ def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> Chec
         diagnostics = tuple(
             sorted(diagnostics, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code))
         )
-    return Checked(clean, diagnostics, analysis.units, fixed)
+    return CheckResult(clean, diagnostics, analysis.units, fixed)
 
 
 def _apply_fixes(source: Source, load: Callable[[str], Source | None]) -> tuple[Source, int]:
@@ -113,14 +113,14 @@ def _apply_fixes(source: Source, load: Callable[[str], Source | None]) -> tuple[
         refuse("--fix rewrites files, so it cannot be used with standard input")
     clean, fixes = apply_safe_fixes(source.clean(), lambda text: read(text, load).diagnostics.all())
     if fixes:
-        rewrite(Path(source.path), clean.text)
+        rewrite_file(Path(source.path), clean.text)
     return clean, len(fixes)
 
 
 # ------------------------------------------------------------------ output
-def _print_text(results: Sequence[Checked]) -> None:
+def _print_text(results: Sequence[CheckResult]) -> None:
     from raftoral.cli import render
-    from raftoral.lang.check.size import largest
+    from raftoral.lang.check.size import max_history_size
     from raftoral.lang.render import render_all
 
     for one in results:
@@ -128,7 +128,7 @@ def _print_text(results: Sequence[Checked]) -> None:
     for one in results:
         for unit in one.units:
             print(
-                f"{unit.name} version {unit.version}: history of at most {largest(unit.body, unit.spans)}"
+                f"{unit.name} version {unit.version}: history of at most {max_history_size(unit.body, unit.spans)}"
             )
     fixed = sum(one.fixed for one in results)
     if fixed:
@@ -146,19 +146,19 @@ def _plural(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def _print_json(results: Sequence[Checked]) -> None:
+def _print_json(results: Sequence[CheckResult]) -> None:
     from raftoral.cli import render
-    from raftoral.lang.check.size import largest
+    from raftoral.lang.check.size import max_history_size
     from raftoral.lang.output import findings
 
     workflows: list[dict[str, Any]] = []
-    for one in results:
-        for unit in one.units:
-            size = largest(unit.body)
+    for result in results:
+        for unit in result.units:
+            size = max_history_size(unit.body)
             per_iteration = [{"loop": name, "events": events} for name, events in size.turns]
             workflows.append(
                 {
-                    "file": one.source.path,
+                    "file": result.source.path,
                     "name": unit.name,
                     "version": unit.version,
                     "meaning_hash": unit.meaning_hash(),
@@ -168,7 +168,7 @@ def _print_json(results: Sequence[Checked]) -> None:
     render.json({"findings": findings(results), "workflows": workflows})
 
 
-def _print_sarif(results: Sequence[Checked]) -> None:
+def _print_sarif(results: Sequence[CheckResult]) -> None:
     from raftoral import __version__
     from raftoral.cli import render
     from raftoral.lang.output import sarif

@@ -38,14 +38,14 @@ def status(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
             ("node", f"{view.node} {view.name}".strip()),
             ("data", view.data or "memory"),
             ("definitions", str(view.definitions)),
-            *_redundancy(view),
+            *_redundancy_fields(view),
         ]
     )
     _print_groups(view.groups)
-    nodes.table(view.nodes)
-    for each in view.warnings:
-        render.line(f"{each.severity}: {each.text}", sys.stderr)
-    if any(each.hint for each in view.warnings):
+    nodes.print_nodes(view.nodes)
+    for warning in view.warnings:
+        render.line(f"{warning.severity}: {warning.text}", sys.stderr)
+    if any(warning.hint for warning in view.warnings):
         print("`raftoral doctor` suggests fixes", file=sys.stderr)
 
 
@@ -65,11 +65,11 @@ def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 
     if as_json:
         render.json(view.warnings)
-    for each in () if as_json else view.warnings:
-        render.line(f"{each.severity}: {each.text}")
-        if each.hint:
-            render.line(f"  {each.hint}")
-    if any(each.severity != "note" for each in view.warnings):
+    for warning in () if as_json else view.warnings:
+        render.line(f"{warning.severity}: {warning.text}")
+        if warning.hint:
+            render.line(f"  {warning.hint}")
+    if any(warning.severity != "note" for warning in view.warnings):
         raise typer.Exit(1)
     if not as_json:
         print(f"the cluster is healthy (nodes: {len(view.nodes)}, groups: {len(view.groups)})")
@@ -155,7 +155,7 @@ def _print_replicas(view: ClusterView, as_json: bool) -> None:
     if as_json:
         render.json({"replicas": view.replicas, "survives": view.survives})
         return
-    render.fields(_redundancy(view))
+    render.fields(_redundancy_fields(view))
     for each in view.warnings:
         if each.code in ("few_replicas", "node_silent", "no_majority"):
             render.line(f"{each.severity}: {each.text}. {each.hint}", sys.stderr)
@@ -173,7 +173,8 @@ def _count_resizing(view: ClusterView) -> int:
     )
 
 
-def _redundancy(view: ClusterView) -> list[tuple[str, str]]:
+def _redundancy_fields(view: ClusterView) -> list[tuple[str, str]]:
+    """Return (label, text) pairs for the number of replicas and the failures that the cluster survives."""
     if view.survives is None:
         return []
     words = {-1: "nothing: a group has no majority", 0: "no failure", 1: "1 failure"}
@@ -238,11 +239,11 @@ def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None
                 f"node {g.leader}" if g.leader else "none",
                 str(g.term),
                 f"{g.applied} of {g.commit}" if g.term else "unknown",
-                _numbers(g.members),
-                _numbers(g.learners),
-                _numbers(g.meant) if g.id and g.meant != sorted(g.members) else "",
+                _format_numbers(g.members),
+                _format_numbers(g.learners),
+                _format_numbers(g.meant) if g.id and g.meant != sorted(g.members) else "",
                 str(g.live_runs) if g.term else "",
-                _numbers(g.behind) if show_all and any(g.behind) else "",
+                _format_numbers(g.behind) if show_all and any(g.behind) else "",
             )
             for g in views
             if g not in healthy
@@ -264,7 +265,7 @@ def _is_healthy(group: GroupView) -> bool:
     return has_members and bool(group.leader or not group.term)
 
 
-def _numbers(numbers: Iterable[int]) -> str:
+def _format_numbers(numbers: Iterable[int]) -> str:
     return " ".join(str(number) for number in numbers)
 
 

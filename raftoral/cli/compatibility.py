@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import CheckView, HistoryView, RunView, Status
     from raftoral.testing.histories import Code
 
-LIVE: Final[tuple[Status, ...]] = ("running", "paused", "parked")
+LIVE_STATUSES: Final[tuple[Status, ...]] = ("running", "paused", "parked")
 FINISHED_RUNS_MAX: Final = 10
 PAGE_SIZE: Final = 200
 REPORT_AFTER_S: Final = 5.0
@@ -54,8 +54,8 @@ class Shape(NamedTuple):
         """Return a one-line summary of the runs, and of where the code diverges from their history."""
         if not self.divergence:
             return compatible_line([self])
-        which = f"{self.example}, {self.steps} event{'s' * (self.steps != 1)}"
-        return f"{_subject(self.runs, [self.version], which)} incompatible: {self.divergence[0]}"
+        detail = f"{self.example}, {self.steps} event{'s' * (self.steps != 1)}"
+        return f"{_subject(self.runs, [self.version], detail)} incompatible: {self.divergence[0]}"
 
 
 def compatible_line(compatible: Sequence[Shape]) -> str:
@@ -73,7 +73,7 @@ def _subject(runs: int, versions: Sequence[int], example: str) -> str:
     return f"{runs:,} runs of {of} (such as {example}) are"
 
 
-def all_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
+def iter_runs(http: Client, statuses: Iterable[Any], **filters: Any) -> Iterator[RunView]:
     """Yield all runs that have one of ``statuses``. ``filters`` are passed to `Client.list`."""
     for status in statuses:
         after = None
@@ -99,7 +99,7 @@ def live_histories(
     def position(run: RunView) -> tuple[int, int, str]:
         return run.version, run.events, run.waiting_for
 
-    runs = sorted(all_runs(http, LIVE, name=name, version=version), key=position)
+    runs = sorted(iter_runs(http, LIVE_STATUSES, name=name, version=version), key=position)
     batches = (
         [[*group] for _, group in groupby(runs, position)] if sample else [[run] for run in runs]
     )
@@ -130,7 +130,7 @@ def ended_histories(http: Client, name: str) -> Iterator[tuple[HistoryView, int]
             yield http.history(run.id), 1
 
 
-def shapes(
+def replay_by_shape(
     histories: Iterable[tuple[HistoryView, int]], code: Code, *, other_undo: bool = False
 ) -> list[Shape]:
     """Replay histories on ``code`` and return the results grouped by shape, incompatible shapes first.

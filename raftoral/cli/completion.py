@@ -143,7 +143,7 @@ def candidates(words: Sequence[str]) -> Candidates:
         }
         options["--help"] = "Show the help."
     elif param := line.expected():
-        options = _values(line, param, current)
+        options = _complete_value(line, param, current)
     else:
         commands = getattr(line.command, "commands", {})
         options = {name: each.help or "" for name, each in commands.items()}
@@ -154,7 +154,7 @@ def candidates(words: Sequence[str]) -> Candidates:
     }
 
 
-def _values(line: Line, param: Any, current: str) -> Candidates:
+def _complete_value(line: Line, param: Any, current: str) -> Candidates:
     if choices := getattr(param.type, "choices", None):
         return {str(each): "" for each in choices}
     name = param.opts[0]
@@ -167,8 +167,8 @@ def _values(line: Line, param: Any, current: str) -> Candidates:
         return {}
     from raftoral.client.clients import Client
 
-    given = line.given.get("--node", [os.environ.get("RAFTORAL_NODE", "")])[-1]
-    url = node_url(given or DEFAULT_URL, is_default=not given)
+    node_option = line.given.get("--node", [os.environ.get("RAFTORAL_NODE", "")])[-1]
+    url = node_url(node_option or DEFAULT_URL, is_default=not node_option)
     # Offer no candidates if the node is unreachable or denies access.
     with suppress(RaftoralError), Client(url, timeout=TIMEOUT_S, patience=0) as client:
         return source(client, line, current)
@@ -188,7 +188,7 @@ def _static_choices(option: str) -> Sequence[str]:
 
 
 # ------------------------------------------------------------------ candidates fetched from a node
-def _runs(client: Client, _: Line, current: str) -> Candidates:
+def _complete_runs(client: Client, _: Line, current: str) -> Candidates:
     from raftoral.convert import to_json
 
     # Filtering on the node finds runs that are older than one page. A brace would start an interpolation.
@@ -198,54 +198,54 @@ def _runs(client: Client, _: Line, current: str) -> Candidates:
     return {view.id: f"{view.name}, {view.status}" for view in views}
 
 
-def _runs_or_files(client: Client, line: Line, current: str) -> Candidates:
-    return _runs(client, line, current) if current else {}
+def _complete_runs_or_files(client: Client, line: Line, current: str) -> Candidates:
+    return _complete_runs(client, line, current) if current else {}
 
 
-def _workflows(client: Client, *_: object) -> Candidates:
+def _complete_workflows(client: Client, *_: object) -> Candidates:
     return {view.name: "" for view in client.definitions()}
 
 
-def _versions(client: Client, *_: object) -> Candidates:
+def _complete_versions(client: Client, *_: object) -> Candidates:
     return {f"{view.name}@{view.version}": view.state for view in client.definitions()}
 
 
-def _messages(client: Client, line: Line, _: str) -> Candidates:
+def _complete_messages(client: Client, line: Line, _: str) -> Candidates:
     run = client.show(line.given["run_id"][0])
     return dict.fromkeys(client.describe(run.name, run.version).schemas[f"{line.name}s"], "")
 
 
-def _schedules(client: Client, *_: object) -> Candidates:
+def _complete_schedules(client: Client, *_: object) -> Candidates:
     return {view.id: "" for view in client.schedules()}
 
 
-def _queues(client: Client, *_: object) -> Candidates:
+def _complete_queues(client: Client, *_: object) -> Candidates:
     return {view.name: "" for view in client.queues()}
 
 
-def _nodes(client: Client, *_: object) -> Candidates:
+def _complete_nodes(client: Client, *_: object) -> Candidates:
     return {str(view.id): view.address for view in client.nodes()}
 
 
 _BY_METAVAR: Final[dict[str, Callable[[Client, Line, str], Candidates]]] = {
-    "RUN": _runs,
-    "FILE|RUN": _runs_or_files,
-    "NAME@VERSION": _versions,
-    "NAME[@VERSION]": _workflows,
-    "SCHEDULE": _schedules,
-    "QUEUE": _queues,
-    "NODE": _nodes,
+    "RUN": _complete_runs,
+    "FILE|RUN": _complete_runs_or_files,
+    "NAME@VERSION": _complete_versions,
+    "NAME[@VERSION]": _complete_workflows,
+    "SCHEDULE": _complete_schedules,
+    "QUEUE": _complete_queues,
+    "NODE": _complete_nodes,
 }
 _BY_PARAMETER: Final[dict[tuple[str, str], Callable[[Client, Line, str], Candidates]]] = {
-    ("run", "name"): _workflows,
-    ("run", "--queue"): _queues,
-    ("list", "--name"): _workflows,
-    ("migrate", "name"): _workflows,
-    ("migrate", "--run"): _runs,
-    ("bulk migrate", "name"): _workflows,
-    ("versions", "--name"): _workflows,
-    ("versions diff", "name"): _workflows,
-    ("schedules put", "name"): _workflows,
-    ("signal", "name"): _messages,
-    ("update", "name"): _messages,
+    ("run", "name"): _complete_workflows,
+    ("run", "--queue"): _complete_queues,
+    ("list", "--name"): _complete_workflows,
+    ("migrate", "name"): _complete_workflows,
+    ("migrate", "--run"): _complete_runs,
+    ("bulk migrate", "name"): _complete_workflows,
+    ("versions", "--name"): _complete_workflows,
+    ("versions diff", "name"): _complete_workflows,
+    ("schedules put", "name"): _complete_workflows,
+    ("signal", "name"): _complete_messages,
+    ("update", "name"): _complete_messages,
 }

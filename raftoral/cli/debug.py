@@ -47,7 +47,7 @@ class Format(Enum):
 
 
 @contextmanager
-def _session(node: str, app: str | None) -> Iterator[Session]:
+def _create_session(node: str, app: str | None) -> Iterator[Session]:
     from raftoral_repl.opening import Cluster, Sources
     from raftoral_repl.session import Session
 
@@ -87,7 +87,7 @@ def repl(
 
     if demo and target:
         refuse("--demo opens a sample run, so it cannot be combined with a file or run")
-    with _session(node, app) as session:
+    with _create_session(node, app) as session:
         problem, session.may_deploy = "", True
         try:
             if target or demo:
@@ -131,7 +131,7 @@ def debug(
     from raftoral.textfiles import NotText, read_stdin, read_text
     from raftoral_repl.app import BAD_SCRIPT, run_script
 
-    with _session(node, app) as session:
+    with _create_session(node, app) as session:
         try:
             text = read_stdin() if script == "-" else read_text(Path(script))
             session.open(target, on)
@@ -149,22 +149,24 @@ def debug(
 def _report(script: str, results: list[CommandResult], output: Format) -> None:
     from raftoral.cli import render, test_reports
     from raftoral.cli.testing import CaseResult, FileResult
-    from raftoral_repl.words import printable
+    from raftoral_repl.words import sanitize_lines
 
     if output is Format.JSON:
-        render.json([each._asdict() for each in results])
+        render.json([result._asdict() for result in results])
     elif output is Format.TEXT:
-        for each in results:
-            failure = [f"FAILED {script}:{each.line}: {each.wrong}"] * bool(each.code)
-            for line in printable([each.prompt + each.command, *each.output, *failure]):
+        for result in results:
+            failure = [f"FAILED {script}:{result.line}: {result.wrong}"] * bool(result.code)
+            for line in sanitize_lines([result.prompt + result.command, *result.output, *failure]):
                 print(line.text)
     else:
-        checks = [each for each in results if each.code or each.command.startswith("expect")]
+        checks = [
+            result for result in results if result.code or result.command.startswith("expect")
+        ]
         cases = (
             CaseResult(c.command, "", ((f"{script}:{c.line}", c.wrong),) * bool(c.code))
             for c in checks
         )
-        write = test_reports.tap if output is Format.TAP else test_reports.junit
+        write = test_reports.format_tap if output is Format.TAP else test_reports.format_junit
         print(write([FileResult(script, tuple(cases))]).rstrip())
 
 
@@ -173,7 +175,7 @@ def dap(node: Url = DEFAULT_URL) -> None:
     from raftoral_repl.dap import serve
 
     writer = sys.stdout.buffer
-    with _session(node, None) as session, redirect_stdout(sys.stderr):
+    with _create_session(node, None) as session, redirect_stdout(sys.stderr):
         serve(session, sys.stdin.buffer, writer)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 import typer
 
 from raftoral.cli.canary import MaxFailed, MinRuns, Share  # noqa: TC001 - typer reads the annotations
-from raftoral.cli.candidates import Candidate, bundle_signature, candidates_of
+from raftoral.cli.candidates import Candidate, bundle_signature, load_candidates
 from raftoral.cli.options import (
     DEFAULT_URL,
     AsJson,
@@ -138,7 +138,7 @@ def deploy(
         refuse("--max-failed compares with the previous version, so it needs --percent below 100")
     if min_runs is not None and max_failed is None:
         refuse("--min-runs applies to a failure limit; add --max-failed")
-    candidates = candidates_of(files)
+    candidates = load_candidates(files)
     signature = signature_of(sign, [each.definition for each in candidates]) or bundle_signature(
         files
     )
@@ -164,7 +164,7 @@ def deploy(
         ]
         for line in () if as_json else chain.from_iterable(map(_report_lines, reports)):
             print(line)
-        warnings = [*_warnings(http, deployed.values(), candidates, new)]
+        warnings = [*_deployed_warnings(http, deployed.values(), candidates, new)]
         for line in () if as_json else warnings:
             print(f"warning: {line}")
         models = _model_changes(http, deployed, candidates)
@@ -267,7 +267,7 @@ def _is_deployed(
     http: Client, deployed: Mapping[tuple[str, int], DefinitionView], new: Definition
 ) -> bool:
     """Return whether a version is already deployed. Exits with 1 if it is deployed with different code."""
-    from raftoral.registry.definition import changed_models, changes
+    from raftoral.registry.definition import changed_models, describe_changes
 
     view = deployed.get((new.name, new.version))
     if view is None:
@@ -276,10 +276,10 @@ def _is_deployed(
         return True
     old = http.definition(new.name, new.version)
     if new.kind != old.kind or (
-        old.text_hash != new.text_hash if new.kind == "rwf" else changes(old, new)
+        old.text_hash != new.text_hash if new.kind == "rwf" else describe_changes(old, new)
     ):
         unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
-        changed = changes(old, new) if new.kind == old.kind == "python" else ""
+        changed = describe_changes(old, new) if new.kind == old.kind == "python" else ""
         verb = "have" if "` and `" in changed else "has"
         fail(
             f"{new} is already deployed with different code, so nothing is deployed; give this code a new "
@@ -321,7 +321,7 @@ def _model_changes(
 
 
 def _model_lines(models: Sequence[_ChangedModel], *, breaking: bool) -> Iterator[str]:
-    for workflow, group in groupby(models, lambda each: each.workflow):
+    for workflow, group in groupby(models, lambda model: model.workflow):
         yield f"{workflow}: its models have changed"
         refused = False
         for _, change, is_live in group:
@@ -353,7 +353,7 @@ def _check_version(
     sample: bool,
 ) -> Report:
     """Check a new version against the current version, the nodes and the live runs."""
-    from raftoral.cli.compatibility import ended_histories, live_histories, shapes
+    from raftoral.cli.compatibility import ended_histories, live_histories, replay_by_shape
     from raftoral.registry.contracts import is_mismatch
 
     definition, code = new
@@ -371,7 +371,7 @@ def _check_version(
     if current is None:
         return report
     if current.kind == definition.kind:
-        diffs = _differences(http.definition(current.name, current.version), definition)
+        diffs = _interface_changes(http.definition(current.name, current.version), definition)
         report.callers.extend(one.text for one in diffs)
         if any(one.breaks for one in diffs) and not breaking:
             report.wrong.append(
@@ -379,11 +379,13 @@ def _check_version(
             )
     if code is None:
         return report
-    live_shapes = shapes(
+    live_shapes = replay_by_shape(
         live_histories(http, definition.name, sample=sample), code, other_undo=breaking
     )
     report.shapes.extend(live_shapes)
-    report.ended.extend(shapes(ended_histories(http, definition.name), code, other_undo=True))
+    report.ended.extend(
+        replay_by_shape(ended_histories(http, definition.name), code, other_undo=True)
+    )
     if any(one.changes_compensation for one in live_shapes):
         report.wrong.append(
             "it would compensate completed steps of live runs differently; if that is intended, add --breaking"
@@ -396,14 +398,14 @@ def _check_version(
     return report
 
 
-def _warnings(
+def _deployed_warnings(
     http: Client,
     deployed: Iterable[DefinitionView],
     candidates: Sequence[Candidate],
     new: Sequence[Candidate],
 ) -> Iterator[str]:
     """Yield warnings about versions that are already deployed. They do not block the deploy."""
-    from raftoral.cli.compatibility import LIVE
+    from raftoral.cli.compatibility import LIVE_STATUSES
     from raftoral.registry.contracts import is_mismatch
 
     old = [one.definition for one in candidates if one not in new and one.definition.kind == "rwf"]
@@ -411,15 +413,15 @@ def _warnings(
         for node, why in nodes.items():
             if is_mismatch(why):
                 yield f"{definition} does not match the activities of node {node}: {why}"
-    given = {(one.definition.name, one.definition.version) for one in candidates}
+    candidate_keys = {(one.definition.name, one.definition.version) for one in candidates}
     has_registry = any(one.definition.kind == "python" and one.code for one in candidates)
     for view in deployed:
         name, version = view.name, view.version
-        if view.kind != "python" or (name, version) in given:
+        if view.kind != "python" or (name, version) in candidate_keys:
             continue
-        if not has_registry and all(name != other for other, _ in given):
+        if not has_registry and all(name != other for other, _ in candidate_keys):
             continue
-        pages = (http.list(status, name, 1, version=version) for status in LIVE)
+        pages = (http.list(status, name, 1, version=version) for status in LIVE_STATUSES)
         example = next(chain.from_iterable(pages), None)
         if example is None:
             continue
@@ -429,14 +431,16 @@ def _warnings(
             problem = "its code is not in these files, so they park once no node has it"
         else:
             continue
-        newer = max((number for other, number in given if other == name), default="VERSION")
+        newer = max(
+            (number for other, number in candidate_keys if other == name), default="VERSION"
+        )
         yield (
             f"{name} version {version} has live runs, such as {example.id}, and {problem}. Keep it in "
             f"the Registry, or migrate them: `raftoral migrate {shlex.quote(name)} --from {version} --to {newer}`"
         )
 
 
-def _differences(old: Definition, new: Definition) -> list[Difference]:
+def _interface_changes(old: Definition, new: Definition) -> list[Difference]:
     """Return the changes that affect callers. For a Python workflow, only the input names are compared."""
     from raftoral.lang.differences import Difference, differences
     from raftoral.lang.verify import decode

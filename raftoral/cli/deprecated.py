@@ -20,7 +20,7 @@ _NODE_OPTIONS: Final = ("listen", "advertise", "join", "groups", "name", "insecu
 _OPTIONS: Final = {"dev": ("app", *_NODE_OPTIONS), "repl": ("history", "script")}
 
 
-def current(words: list[str]) -> list[str]:
+def rewrite_deprecated(words: list[str]) -> list[str]:
     """Rewrite a `dev` or `repl` command line to replace its deprecated options.
 
     `repl --script` has no exact replacement, so it is executed here and raises `SystemExit`.
@@ -32,7 +32,9 @@ def current(words: list[str]) -> list[str]:
         return words
     if names & {"-h", "--help"}:
         return [command, "--help"]
-    return (_dev if command == "dev" else _repl)(rest, f"{command} {' '.join(used)}")
+    return (_rewrite_dev if command == "dev" else _rewrite_repl)(
+        rest, f"{command} {' '.join(used)}"
+    )
 
 
 def _parse(words: Sequence[str], *options: str) -> tuple[Namespace, list[str]]:
@@ -57,7 +59,7 @@ def _warn(old: str, words: list[str], suffix: str = "") -> list[str]:
     return words
 
 
-def _dev(words: list[str], old: str) -> list[str]:
+def _rewrite_dev(words: list[str], old: str) -> list[str]:
     if old == "dev --app":
         parsed, rest = _parse(words, "app")
         return _warn(old, ["dev", parsed.app, *rest])
@@ -67,7 +69,7 @@ def _dev(words: list[str], old: str) -> list[str]:
     return _warn(old, ["start", "--data", parsed.data or ".raftoral", *trust, *rest])
 
 
-def _repl(words: list[str], old: str) -> list[str]:
+def _rewrite_repl(words: list[str], old: str) -> list[str]:
     parsed, rest = _parse(words, "history", "script", "on", "app", "node", "generation")
     targets = [word for word in rest if not word.startswith("-")]
     if len(targets) != 1:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from raftoral.cli.options import host_port, refuse
+from raftoral.cli.options import parse_host_port, refuse
 
 
 def dev(
@@ -30,7 +30,7 @@ def dev(
     When you save a file, its workflows are reloaded immediately, under the same version. Live runs continue on
     the new code if their histories replay on it. The other runs are listed, and wait for compatible code.
     """
-    host_port(http, "--http")
+    parse_host_port(http, "--http")
     rwf_files = [Path(file) for file in files or () if file.endswith(".rwf")]
     apps = [file for file in files or () if not file.endswith(".rwf")]
     if len(apps) > 1:

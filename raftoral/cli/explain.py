@@ -32,19 +32,19 @@ def explain(
         for known, title in titles.items():
             print(f"{known:<8}  {title}")
         return
-    wanted = code.upper()
-    if wanted in rwf:
-        _show(rwf[wanted].text)
-    elif wanted in python:
-        _show(_markdown(python[wanted]))
+    upper_code = code.upper()
+    if upper_code in rwf:
+        _show(rwf[upper_code].text)
+    elif upper_code in python:
+        _show(_to_markdown(python[upper_code]))
     else:
         from raftoral.lang.diagnostics import did_you_mean
 
-        hint = did_you_mean(wanted, [*rwf, *python], "`raftoral explain` lists them")
+        hint = did_you_mean(upper_code, [*rwf, *python], "`raftoral explain` lists them")
         refuse(f"unknown code {code}; {hint}")
 
 
-def _markdown(explanation: Explanation) -> str:
+def _to_markdown(explanation: Explanation) -> str:
     wrong, right = (f"```python\n{text}\n```" for text in (explanation.wrong, explanation.right))
     heading = f"# {explanation.code}: {explanation.title}"
     return f"{heading}\n\n{explanation.why}\n\n## Wrong\n\n{wrong}\n\n## Right\n\n{right}\n"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftoral.cli.sources import STDIN, Paths, rewrite, sources
+from raftoral.cli.sources import STDIN, Paths, read_sources, rewrite_file
 
 if TYPE_CHECKING:
     from raftoral.lang.source import Source
@@ -30,24 +30,24 @@ def fmt(
     is left unchanged), or --check found a file that would change.
     """
     from raftoral.lang.diagnostics import Diagnostics
-    from raftoral.lang.format import format_source, modernized
+    from raftoral.lang.format import format_source, modernize
     from raftoral.lang.parse import diagnose_syntax
     from raftoral.lang.render import render_all
 
-    broken = 0
+    error_count = 0
     changed: list[str] = []
-    files = sources(paths)
+    files = read_sources(paths)
     for source in files:
         diagnostics = Diagnostics()
         clean = source.clean()
-        text = format_source(modernized(clean), diagnostics)
+        text = format_source(modernize(clean), diagnostics)
         # An incomplete line may parse together with the next line. Formatting would join them and hide the error.
         reports = (
             diagnostics.all() if text in (None, source.text) else diagnose_syntax(clean).reports
         )
         if text is None or reports:
             print(render_all(reports, clean), file=sys.stderr, end="")
-            broken += 1
+            error_count += 1
             continue
         if text != source.text:
             changed.append(source.path)
@@ -60,19 +60,23 @@ def fmt(
             if check:
                 print(f"would change {source.path}")
             else:
-                rewrite(Path(source.path), text)
+                rewrite_file(Path(source.path), text)
                 print(f"formatted {source.path}")
     if paths != [STDIN]:
-        print(_summary(len(files), len(changed), broken, dry=check or diff), file=sys.stderr)
-    if broken or (check and changed):
+        print(
+            _format_summary(len(files), len(changed), error_count, dry=check or diff),
+            file=sys.stderr,
+        )
+    if error_count or (check and changed):
         raise typer.Exit(1)
 
 
-def _summary(count: int, changed: int, broken: int, *, dry: bool) -> str:
+def _format_summary(count: int, changed: int, error_count: int, *, dry: bool) -> str:
+    """Return a line such as ``3 files: 1 changed, 2 unchanged``."""
     verb = "would be changed" if dry else "changed"
-    words = [f"{changed} {verb}", f"{count - changed - broken} unchanged"]
-    if broken:
-        words.append(f"{broken} with errors")
+    words = [f"{changed} {verb}", f"{count - changed - error_count} unchanged"]
+    if error_count:
+        words.append(f"{error_count} with errors")
     return f"{count} file{'s' if count != 1 else ''}: {', '.join(words)}"
 
 

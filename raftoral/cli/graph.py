@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftoral.cli.options import fail, refuse
-from raftoral.cli.sources import sources
+from raftoral.cli.sources import read_sources
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,11 +45,11 @@ def graph(
 
     The file must parse; it need not pass every check.
     """
-    files = sources([file])
+    files = read_sources([file])
     if len(files) != 1:
         refuse(f"{file} contains {len(files)} files; name one of them")
     source = files[0].clean()
-    selected = _choose(_workflows(source), workflow, file)
+    selected = _choose_workflow(_parse_workflows(source), workflow, file)
     from raftoral.errors import UsageError
 
     try:
@@ -65,7 +65,7 @@ def graph(
         fail(f"cannot write {output}: {error.strerror}")
 
 
-def _workflows(source: Source) -> list[ast.WorkflowDef]:
+def _parse_workflows(source: Source) -> list[ast.WorkflowDef]:
     """Return the workflows that have a body in ``source``. Exits with 1 on a syntax error."""
     import sys
 
@@ -82,13 +82,15 @@ def _workflows(source: Source) -> list[ast.WorkflowDef]:
     return [one for one in tree.items if isinstance(one, ast.WorkflowDef) and one.block]
 
 
-def _choose(workflows: Sequence[ast.WorkflowDef], name: str | None, file: str) -> ast.WorkflowDef:
+def _choose_workflow(
+    workflows: Sequence[ast.WorkflowDef], name: str | None, file: str
+) -> ast.WorkflowDef:
     if name is not None:
-        named = [workflow for workflow in workflows if workflow.name.text == name]
-        if not named:
+        matches = [workflow for workflow in workflows if workflow.name.text == name]
+        if not matches:
             known = ", ".join(workflow.name.text for workflow in workflows) or "none"
             refuse(f"there is no workflow {name} in {file}; it has {known}")
-        return max(named, key=lambda workflow: workflow.version or 0)
+        return max(matches, key=lambda workflow: workflow.version or 0)
     if not workflows:
         refuse(f"there is no workflow in {file}")
     if len(workflows) > 1:

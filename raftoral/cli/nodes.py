@@ -53,7 +53,7 @@ def nodes(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson = Fal
 
         render.json(views)
         return
-    table(views)
+    print_nodes(views)
     _print_missing_code(views)
 
 
@@ -95,11 +95,11 @@ def leave(
         _await_removal(node, http, views, leaving, no_wait=no_wait, timeout=timeout)
 
 
-def _parse_grace(given: str | None) -> str | timedelta | None:
+def _parse_grace(text: str | None) -> str | timedelta | None:
     """Interpret a bare number as seconds, as --stop-grace does."""
-    if given is not None and re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", given):
-        return timedelta(seconds=float(given))
-    return given
+    if text is not None and re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", text):
+        return timedelta(seconds=float(text))
+    return text
 
 
 def _await_removal(
@@ -169,7 +169,7 @@ def _poll_until_removed(url: str, http: Client, leaving: NodeView, timeout: floa
         time.sleep(POLL_INTERVAL_S)
 
 
-def table(views: Iterable[NodeView]) -> None:
+def print_nodes(views: Iterable[NodeView]) -> None:
     """Print one row per node."""
     from raftoral.cli import render
 
@@ -193,7 +193,7 @@ def table(views: Iterable[NodeView]) -> None:
                 v.name,
                 v.address,
                 v.http,
-                _state(v),
+                _state_label(v),
                 v.role,
                 str(len(v.groups)),
                 str(v.owned_runs),
@@ -213,6 +213,6 @@ def _print_missing_code(views: Iterable[NodeView]) -> None:
             print(f"node {view.id} ({view.name}): {why}")
 
 
-def _state(view: NodeView) -> str:
+def _state_label(view: NodeView) -> str:
     state = "up" if view.alive else "unreachable"
     return state + ", in memory" * view.in_memory + ", leaving" * view.leaving

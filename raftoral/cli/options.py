@@ -280,7 +280,7 @@ def parse_time(text: str, option: str) -> datetime:
     return at if at.tzinfo is not None else at.replace(tzinfo=UTC)
 
 
-def host_port(text: str, option: str) -> tuple[str, int]:
+def parse_host_port(text: str, option: str) -> tuple[str, int]:
     """Parse ``HOST:PORT`` into the host, exactly as written, and a port from 0 to 65535."""
     from raftoral.errors import UsageError
     from raftoral.transport.addresses import split_address
@@ -297,16 +297,16 @@ def split_commas(values: Sequence[str]) -> list[str]:
     return [part.strip() for value in values for part in value.split(",") if part.strip()]
 
 
-def attributes_of(texts: list[str] | None) -> dict[str, Any]:
+def parse_attributes(texts: list[str] | None) -> dict[str, Any]:
     """Parse --attr options into a mapping from checkpoint to value. A value that is not JSON is a string."""
     checkpoints: dict[str, Any] = {}
-    for path, value in map(_attribute, texts or ()):
+    for path, value in map(_parse_attribute, texts or ()):
         if checkpoints.setdefault(path, value) != value:
             refuse(f"--attr has two values for {path}; to match either, use --where with `or`")
     return checkpoints
 
 
-def _attribute(text: str) -> tuple[str, Any]:
+def _parse_attribute(text: str) -> tuple[str, Any]:
     from raftoral.convert import from_json
     from raftoral.errors import InvalidInput
 

@@ -89,7 +89,7 @@ async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None
     node.shared = shared
     async with node:
         _tune_gc()
-        print(await announcement(node), flush=True)
+        print(await startup_line(node), flush=True)
         # Wait until a signal cancels this task, the node's disk fails, or the node leaves the cluster.
         failure = await node.failed()
         if not isinstance(failure, NodeRemoved):
@@ -109,7 +109,7 @@ def _tune_gc() -> None:
         gc.set_threshold(NODE_GC_THRESHOLD, *older)
 
 
-async def announcement(node: Node) -> str:
+async def startup_line(node: Node) -> str:
     """Return the startup line with a node's addresses, data folder and process id."""
     view = await node.status()
     (peers,) = (each.address for each in view.nodes if each.this)

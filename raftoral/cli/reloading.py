@@ -16,9 +16,9 @@ import typer
 
 from raftoral.api.embedded import Node
 from raftoral.cli import GRACE_S
-from raftoral.cli.candidates import text_of
+from raftoral.cli.candidates import read_source
 from raftoral.cli.options import print_error
-from raftoral.cli.process import announcement
+from raftoral.cli.process import startup_line
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.registry.apps import load_app, source_folders
 
@@ -55,7 +55,7 @@ async def develop(app: str, rwf_files: list[Path], data: Path, http: str) -> Non
     node.shared = False  # Fail if the data folder is in use, instead of joining the other process.
     async with node:
         await _deploy(node, rwf_files)
-        print(await announcement(node), flush=True)
+        print(await startup_line(node), flush=True)
         failure = asyncio.create_task(node.failed())
         try:
             code = await _redeploy_until_python_changes(node, rwf_files, files, failure)
@@ -82,21 +82,21 @@ async def _redeploy_until_python_changes(
         if any(file.suffix == ".rwf" for file in saved):
             await _deploy(node, rwf_files)
         code = [file for file in saved if file.suffix == ".py"]
-        if code and all(map(_compiles, code)):
+        if code and all(map(_check_syntax, code)):
             return code
 
 
 async def _deploy(node: Node, rwf_files: Iterable[Path]) -> None:
     for path in rwf_files:
         try:
-            await node.deploy(text_of(path), path=str(path))
+            await node.deploy(read_source(path), path=str(path))
         except RaftoralError as error:
             print_error(str(error))
         except typer.Exit:
-            pass  # The file is unreadable, and `text_of` has printed the error.
+            pass  # The file is unreadable, and `read_source` has printed the error.
 
 
-def _compiles(file: Path) -> bool:
+def _check_syntax(file: Path) -> bool:
     """Return whether a file is valid Python. If not, print the error, so that the node can keep its old code."""
     try:
         compile(file.read_bytes(), file, "exec")

@@ -56,12 +56,12 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     names = [columns[n] for n in shown]
     cells = [[visible(row[n]) for n in shown] for row in rows]
     if sys.stdout.isatty():
-        _rich_table(names, cells)
+        _print_rich_table(names, cells)
     else:
-        _plain_table(names, cells)
+        _print_plain_table(names, cells)
 
 
-def _rich_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def _print_rich_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     from rich.box import SIMPLE_HEAD
     from rich.console import Console
     from rich.table import Table
@@ -75,7 +75,7 @@ def _rich_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     Console().print(output)
 
 
-def _plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def _print_plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     widths = [max(len(row[n]) for row in (columns, *rows)) for n in range(len(columns))]
     for row in (columns, *rows):
         line = "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True))

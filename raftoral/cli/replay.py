@@ -54,7 +54,7 @@ def replay(
         registry = None if app is None else load_app(app)
         for path in files:
             view = load(path)
-            results.append((path, view, find_divergence(view, _code(view, registry, on))))
+            results.append((path, view, find_divergence(view, _select_code(view, registry, on))))
         seed_report = _replay_with_other_seeds(files, app) if twice else ""
     except UsageError as error:
         refuse(str(error))
@@ -68,7 +68,8 @@ def replay(
     raise typer.Exit(1 if seed_report or any(divergence for _, _, divergence in results) else 0)
 
 
-def _code(view: HistoryView, registry: Any, on: Path | None) -> Code:
+def _select_code(view: HistoryView, registry: Any, on: Path | None) -> Code:
+    """Return the code to replay on: the workflow in the `.rwf` file ``on`` if it applies, else the registry."""
     from raftoral.testing.running import rwf
 
     return rwf(on, view.name) if on is not None and view.kind != "python" else registry
@@ -140,22 +141,29 @@ def replay_check(
 
     Exit code 1: a history does not replay, so its run could not migrate to the new code.
     """
-    from raftoral.cli.candidates import candidates_of
-    from raftoral.cli.compatibility import shapes
+    from raftoral.cli.candidates import load_candidates
+    from raftoral.cli.compatibility import replay_by_shape
     from raftoral.cli.deploy import shape_json
 
     *files, folder = paths
     if not files or not Path(folder).is_dir():
         refuse("give the files first, then the folder of histories")
-    candidates = candidates_of(files)
-    names = {each.definition.name for each in candidates}
+    candidates = load_candidates(files)
+    names = {candidate.definition.name for candidate in candidates}
     if fetch:
         _fetch(node, names, Path(folder))
     stored = _load_histories(Path(folder), names)
     results = []
-    for each in candidates:
-        histories = [(history, 1) for history in stored if history.name == each.definition.name]
-        results.append((str(each.definition), shapes(histories, each.code) if each.code else []))
+    for candidate in candidates:
+        histories = [
+            (history, 1) for history in stored if history.name == candidate.definition.name
+        ]
+        results.append(
+            (
+                str(candidate.definition),
+                replay_by_shape(histories, candidate.code) if candidate.code else [],
+            )
+        )
     if as_json:
         from raftoral.cli import render
 

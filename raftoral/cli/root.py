@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 # The location and summary of each command. Only the command being run is imported and built; listing the commands
 # imports none. A test compares the summaries with the docstrings.
-_TASKS: Final = {
+_COMMANDS_BY_TASK: Final = {
     "Write and test workflows": {
         "dev": ("dev.dev", "Start one node for development."),
         "check": ("check.check", "Check `.rwf` files, and show how long histories can be."),
@@ -99,7 +99,9 @@ _TASKS: Final = {
         "version": ("cluster.version", "Show the version."),
     },
 }
-_COMMANDS: Final = {name: entry for task in _TASKS.values() for name, entry in task.items()}
+_COMMANDS: Final = {
+    name: entry for task in _COMMANDS_BY_TASK.values() for name, entry in task.items()
+}
 
 # (command, option, other): the option has no effect without the other (_NEEDS) or together with it (_EXCLUDES).
 _NEEDS: Final = (("run", "--key", "--queue"), ("run", "--priority", "--queue"))
@@ -114,7 +116,7 @@ class _Root(TyperGroup):
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         width = max(map(len, _COMMANDS))
-        for task, commands in _TASKS.items():
+        for task, commands in _COMMANDS_BY_TASK.items():
             with formatter.section(task):
                 formatter.write_dl(
                     [(name.ljust(width), text) for name, (_, text) in commands.items()]
@@ -188,7 +190,7 @@ def _import_command(location: str) -> Any:
     return getattr(import_module(f"raftoral.cli.{module}"), name)
 
 
-def _version(wanted: bool) -> None:
+def _print_version(wanted: bool) -> None:
     if wanted:
         from raftoral.cli import cluster
 
@@ -199,7 +201,7 @@ def _version(wanted: bool) -> None:
 def _root(
     version: Annotated[
         bool,
-        typer.Option("--version", callback=_version, is_eager=True, help="Show the version."),
+        typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version."),
     ] = False,
 ) -> None:
     """Durable workflows inside your own processes."""

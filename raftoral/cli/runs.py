@@ -18,11 +18,11 @@ from raftoral.cli.options import (
     RunIdArgument,
     Url,
     Where,
-    attributes_of,
     client,
     fail,
     notation_for,
     notations_for,
+    parse_attributes,
     parse_optional_time,
     print_error,
     read_json,
@@ -30,7 +30,7 @@ from raftoral.cli.options import (
     split_commas,
 )
 from raftoral.replay.describe import describe, fields_text
-from raftoral.replay.rewording import reworded
+from raftoral.replay.rewording import reword
 from raftoral.replay.text import TEXT_MAX
 
 if TYPE_CHECKING:
@@ -120,19 +120,19 @@ def run(
             _print_result(http, view, as_json, timeout)
         elif as_json:
             try:
-                _json(started.status())
+                _print_json(started.status())
             except Forbidden:  # A start needs only the scope `act`.
-                _json({"id": started.id})
+                _print_json({"id": started.id})
         else:
             print(started.id)
 
 
 def _wait_for_end(http: Client, run_id: str, timeout: float | None) -> RunView:
     """Wait until the run ends or the timeout expires, and return its view. Report when it is parked or paused."""
-    from raftoral.client.clients import changes
+    from raftoral.client.clients import watch_changes
 
     try:
-        for view in changes(http, run_id, timeout):
+        for view in watch_changes(http, run_id, timeout):
             if view.ended:
                 return view
             if view.status in ("parked", "paused"):
@@ -147,11 +147,11 @@ def _wait_for_end(http: Client, run_id: str, timeout: float | None) -> RunView:
 def _print_result(http: Client, view: RunView, as_json: bool, timeout: float | None) -> None:
     """Print the result; exit with 1 if the run did not complete."""
     if as_json:
-        _json(view)
+        _print_json(view)
     elif view.status == "completed":
         if view.hidden and not http.describe(view.name, view.version).returns_nothing:
             fail(f"run {view.id} has completed, but its result needs the scope values")
-        _json(view.result)
+        _print_json(view.result)
     if view.status == "completed":
         return
     notation = notation_for(http, view.name, view.version)
@@ -172,7 +172,7 @@ def _error_line(view: RunView, fields: str = "") -> str:
         return "unknown error"
     where = f" at {view.error.where}" if view.error.where else ""
     message = f": {view.error.message}" if view.error.message else ""
-    return f"{reworded(view.error.name + message)}{fields and f' {fields}'}{where}"
+    return f"{reword(view.error.name + message)}{fields and f' {fields}'}{where}"
 
 
 def _status_line(view: RunView, notation: Notation) -> str:
@@ -180,7 +180,7 @@ def _status_line(view: RunView, notation: Notation) -> str:
     from raftoral.runtime.explanations import waits_for
 
     waits = waits_for(view, notation)
-    detail = reworded(view.reason) or (waits and f"waits for {waits}")
+    detail = reword(view.reason) or (waits and f"waits for {waits}")
     if view.unconfirmed:
         detail = f"{detail or 'as seen by one node'} (may be stale: most nodes are not responding)"
     return f"{view.status}, {detail}" if detail else view.status
@@ -257,7 +257,7 @@ def list_(
             version=version,
             started_after=parse_optional_time(since, "--since"),
             started_before=parse_optional_time(until, "--until"),
-            attributes=attributes_of(attribute),
+            attributes=parse_attributes(attribute),
             where=where,
         )
         notations = notations_for(http, [] if as_json else [v for v in views if not v.ended])
@@ -277,8 +277,7 @@ def list_(
                 str(v.owner or ""),
                 str(v.events),
                 render.timestamp(v.started_at),
-                reworded(v.reason)
-                or ("" if v.ended else waits_for(v, notations[v.name, v.version])),
+                reword(v.reason) or ("" if v.ended else waits_for(v, notations[v.name, v.version])),
             )
             for v in views
         ],
@@ -300,7 +299,7 @@ def show(
         if as_json:
             render.json(view)
             return
-        children = [] if view.unconfirmed else [*_children(http, view.id, CHILDREN_DEPTH)]
+        children = [] if view.unconfirmed else [*_child_lines(http, view.id, CHILDREN_DEPTH)]
         notation = notation_for(http, view.name, view.version)
     render.fields([*_main_fields(view, children, notation), *_detail_fields(view, notation)])
 
@@ -326,7 +325,7 @@ def _main_fields(
     yield from (("attempt", _attempt_line(each, notation)) for each in view.attempts)
     if children:
         yield "children", "\n".join(children)
-    if commands := _next_commands(view):
+    if commands := _suggested_commands(view):
         yield "next", "\n".join(commands)
 
 
@@ -365,17 +364,17 @@ def _detail_fields(view: RunView, notation: Notation) -> Iterator[tuple[str, str
         yield "traceback", f"of the last attempt of {traced.path}\n{traced.traceback}"
 
 
-def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
+def _child_lines(http: Client, run_id: str, depth: int) -> Iterator[str]:
     """Yield a run's descendants as an indented tree. Completed children are listed last and not expanded."""
     from raftoral.errors import RaftoralError
     from raftoral.replay.history import ChildEnded, decode, is_kind
     from raftoral.runtime.explanations import why
-    from raftoral.runtime.history.rhx import requests
+    from raftoral.runtime.history.rhx import child_requests
 
     try:
         view = http.history(run_id)
         ends: list[Any] = [decode(data) for data in view.events if is_kind(data, ChildEnded)]
-        children = [*requests(view)]
+        children = [*child_requests(view)]
     except RaftoralError:
         return  # The history has expired, or this token may not read it.
     succeeded = {each.path: each.ok for each in ends}
@@ -390,12 +389,12 @@ def _children(http: Client, run_id: str, depth: int) -> Iterator[str]:
         reason = why(child, time.time_ns() // 10**6, notation).line
         yield f"{child.id}  {child.name}@{child.version}  {child.status}  {reason}"
         if depth > 1 and child.status != "completed":
-            yield from (f"  {line}" for line in _children(http, child.id, depth - 1))
+            yield from (f"  {line}" for line in _child_lines(http, child.id, depth - 1))
     if len(children) > CHILDREN_SHOWN:
         yield f"and {len(children) - CHILDREN_SHOWN:,} more: raftoral history {shlex.quote(run_id)}"
 
 
-def _next_commands(view: RunView) -> list[str]:
+def _suggested_commands(view: RunView) -> list[str]:
     """Return suggested commands for a run that is failed, parked or paused."""
     run_id = shlex.quote(view.id)
     if view.status == "failed":
@@ -543,7 +542,7 @@ def _follow(node: str, run_id: str, as_json: bool) -> None:
             raise typer.Exit(130) from None
 
 
-def _json(value: object) -> None:
+def _print_json(value: object) -> None:
     from raftoral.cli import render
 
     render.json(value)

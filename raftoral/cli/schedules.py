@@ -61,11 +61,11 @@ def schedules(context: typer.Context, node: Url = DEFAULT_URL, as_json: AsJson =
         [
             (
                 view.id,
-                _workflow(view),
+                _workflow_label(view),
                 view.spec.when,
                 view.spec.zone,
-                "paused" if view.paused else _timestamp(view.next_at),
-                _timestamp(view.last_at),
+                "paused" if view.paused else _format_timestamp(view.next_at),
+                _format_timestamp(view.last_at),
                 str(view.fired),
                 str(view.left_out or ""),
                 view.current,
@@ -149,7 +149,7 @@ def put(
         )
     if view.warning:
         print(f"warning: {view.warning}", file=sys.stderr)
-    next_at = f"fires next at {_timestamp(view.next_at)}" if view.next_at else "never fires"
+    next_at = f"fires next at {_format_timestamp(view.next_at)}" if view.next_at else "never fires"
     report_success(f"schedule {view.id} {next_at}", as_json, view)
 
 
@@ -167,15 +167,18 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
     spec = view.spec
     lines = [
         ("schedule", view.id),
-        ("workflow", _workflow(view)),
+        ("workflow", _workflow_label(view)),
         ("input", HIDDEN_VALUE if view.hidden else render.json_text(spec.input)),
         ("when", f"{spec.when} ({spec.zone}), overlap {spec.overlap}"),
-        ("next", f"paused: {view.reason}" if view.paused else _timestamp(view.next_at) or "never"),
+        (
+            "next",
+            f"paused: {view.reason}" if view.paused else _format_timestamp(view.next_at) or "never",
+        ),
         ("fired", f"{view.fired} times, {view.left_out} skipped"),
     ]
     for label, at in (("last", view.last_at), ("from", spec.start_at), ("to", spec.end_at)):
         if at:
-            lines.append((label, _timestamp(at)))
+            lines.append((label, _format_timestamp(at)))
     if spec.catch_up_ms:
         lines.append(("catch up", f"{spec.catch_up_ms / 1000:g} s"))
     if view.current:
@@ -183,7 +186,7 @@ def show(schedule: Id, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None
     if view.missed:
         lines.append(("missed", f"{view.missed} times; their runs start one at a time"))
     if view.waiting_at:
-        lines.append(("waiting", f"the run of {_timestamp(view.waiting_at)}"))
+        lines.append(("waiting", f"the run of {_format_timestamp(view.waiting_at)}"))
     if view.warning:
         lines.append(("warning", view.warning))
     render.fields(lines)
@@ -251,11 +254,11 @@ def backfill(
         report_success("\n".join(run_ids), as_json, {"runs": run_ids})
 
 
-def _workflow(view: ScheduleView) -> str:
+def _workflow_label(view: ScheduleView) -> str:
     return f"{view.spec.name} v{view.spec.version}" if view.spec.version else view.spec.name
 
 
-def _timestamp(millis: int) -> str:
+def _format_timestamp(millis: int) -> str:
     from raftoral.cli import render
 
     return render.timestamp(millis) if millis else ""

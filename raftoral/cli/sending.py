@@ -115,7 +115,7 @@ def complete(
         refuse("read either TOKEN or --payload from standard input, not both")
     value = read_json(payload, "--payload")
     with client(node) as http:
-        http.complete_callback(_token(token), value)
+        http.complete_callback(_read_token(token), value)
     report_success("the step is completed", as_json)
 
 
@@ -139,17 +139,17 @@ def fail_(
     from raftoral.errors import WorkflowFailed
 
     with client(node) as http:
-        http.fail_callback(_token(token), WorkflowFailed(name, message, fields))
+        http.fail_callback(_read_token(token), WorkflowFailed(name, message, fields))
     report_success("the step has failed", as_json)
 
 
 def beat(token: Token, node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """Send a heartbeat for a callback, by its token."""
     with client(node) as http:
-        http.beat_callback(_token(token))
+        http.beat_callback(_read_token(token))
     report_success("the heartbeat is recorded", as_json)
 
 
-def _token(text: str) -> str:
+def _read_token(text: str) -> str:
     """Return the token, reading it from standard input for ``-``, which keeps it out of the process list."""
     return read_text(text, "TOKEN").strip() if text == "-" else text

@@ -29,7 +29,7 @@ Paths = Annotated[
 ]
 
 
-def sources(paths: Sequence[str]) -> list[Source]:
+def read_sources(paths: Sequence[str]) -> list[Source]:
     """Read the sources at ``paths``: files, folders (searched recursively for `.rwf`), or ``-`` for stdin.
 
     Each file is returned once, in the order of ``paths``; the files of a folder are sorted by name. Exits with 2
@@ -39,14 +39,15 @@ def sources(paths: Sequence[str]) -> list[Source]:
     gc.disable()
     by_name: dict[str, Source] = {}
     for path in paths:
-        for name, data in _files(path):
+        for name, data in _read_files(path):
             if name not in by_name:
-                by_name[name] = source_of(name, data)
+                by_name[name] = decode_source(name, data)
     cache.keep_tables()
     return list(by_name.values())
 
 
-def _files(path: str) -> Iterator[tuple[str, bytes]]:
+def _read_files(path: str) -> Iterator[tuple[str, bytes]]:
+    """Yield (name, contents) for standard input, one file, or each `.rwf` file under a folder."""
     if path == STDIN:
         yield "<stdin>", sys.stdin.buffer.read(BYTES_MAX)
         return
@@ -72,7 +73,7 @@ def _is_skipped(path: Path, folder: Path) -> bool:
     return hidden or path.is_dir()
 
 
-def source_of(name: str, data: bytes) -> Source:
+def decode_source(name: str, data: bytes) -> Source:
     """Decode the contents of a `.rwf` file. Exits with 2 if the file is too large, Python, or not text."""
     from raftoral.lang.source import Source
 
@@ -88,7 +89,7 @@ def source_of(name: str, data: bytes) -> Source:
         refuse(f"{name} {error}")
 
 
-def rewrite(path: Path, text: str) -> None:
+def rewrite_file(path: Path, text: str) -> None:
     """Replace the contents of a file atomically, preserving its permissions."""
     target = path.resolve()
     try:

@@ -37,13 +37,14 @@ _ALIASES: Final = {"join": ("--peers", "-p"), "listen": ("-l",), "advertise": ("
 """Option aliases for compatibility with the original Raftoral."""
 
 
-def _apply_project_settings(found: list[ResolvedSetting]) -> list[ResolvedSetting]:
-    given = project.get() or {}
+def _apply_project_settings(settings: list[ResolvedSetting]) -> list[ResolvedSetting]:
+    project_settings = project.get() or {}
     return [
-        ResolvedSetting(each.setting, _plain(given[each.setting.name]), "the project")
-        if given.get(each.setting.name, each.value) != each.value and each.source != "argument"
+        ResolvedSetting(each.setting, _plain(project_settings[each.setting.name]), "the project")
+        if project_settings.get(each.setting.name, each.value) != each.value
+        and each.source != "argument"
         else each
-        for each in found
+        for each in settings
     ]
 
 
@@ -57,13 +58,13 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
     ``command`` receives the resolved settings as its first argument, followed by its own options.
     """
 
-    def wrapper(**given: Any) -> None:
-        own = {name: given.pop(name) for name in parameters if name != "found"}
+    def wrapper(**kwargs: Any) -> None:
+        command_args = {name: kwargs.pop(name) for name in parameters if name != "found"}
         try:
-            found = _apply_project_settings(find(given, os.environ))
+            settings = _apply_project_settings(find(kwargs, os.environ))
         except UsageError as error:
             refuse(str(error))
-        command(found, **own)
+        command(settings, **command_args)
 
     parameters = Signature.from_callable(command, eval_str=True).parameters
     file = typer.Option(
@@ -71,7 +72,7 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
     )
     options: list[tuple[str, Any, Any]] = [
         *((each.name, each.annotation, each.default) for each in parameters.values()),
-        *((each.name, _option(each), None) for each in SETTINGS),
+        *((each.name, _option_annotation(each), None) for each in SETTINGS),
         (FILE, Annotated[str | None, file], None),
     ]
     wrapper.__signature__ = Signature(  # type: ignore[attr-defined]  # typer reads it
@@ -86,7 +87,8 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
     return wrapper
 
 
-def _option(setting: Setting) -> Any:
+def _option_annotation(setting: Setting) -> Any:
+    """Return the annotation from which Typer builds the option for a setting."""
     default = f" [default: {format_value(setting.default)}]" if setting.default else ""
     is_flag = setting.kind is FLAG
     names = f"{setting.option}/--no-{setting.name}" if is_flag else setting.option
@@ -154,7 +156,7 @@ def config(found: list[ResolvedSetting], as_json: AsJson = False) -> None:
     )
 
 
-def _run(found: list[ResolvedSetting]) -> None:
+def _run(settings: list[ResolvedSetting]) -> None:
     """Run a node until it receives a signal. Exits with 2 if the settings are invalid."""
     if sys.flags.optimize:
         refuse(
@@ -164,8 +166,8 @@ def _run(found: list[ResolvedSetting]) -> None:
     from raftoral.cli.process import run_until_signal
 
     logs.set_up("info")
-    app = next(each.value for each in found if each.setting.name == "app")
+    app = next(each.value for each in settings if each.setting.name == "app")
     try:
-        run_until_signal(app, arguments(found), shared=project.get() is not None)
+        run_until_signal(app, arguments(settings), shared=project.get() is not None)
     except UsageError as error:
         refuse(str(error))

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftoral.testing import Covered
 
 
-def tap(files: Sequence[FileResult]) -> str:
+def format_tap(files: Sequence[FileResult]) -> str:
     """Format the results in the Test Anything Protocol, version 14. A file with errors counts as one failure.
 
     Source: https://testanything.org/tap-version-14-specification.html
@@ -39,7 +39,7 @@ def _escape_tap(title: str) -> str:
     return title.replace("\\", "\\\\").replace("#", "\\#")
 
 
-def junit(files: Sequence[FileResult]) -> str:
+def format_junit(files: Sequence[FileResult]) -> str:
     """Format the results as JUnit XML. A file with errors counts as one error."""
     cases = [each for file in files for each in file.cases]
     broken = sum(1 for file in files if file.errors)
@@ -75,11 +75,11 @@ def _outcomes(file: FileResult) -> Iterator[tuple[str, str]]:
     """Yield (title, failure message) for each test. The message is empty if the test passed."""
     if file.errors:
         yield "the file has errors", file.errors
-    for each in file.cases:
-        yield each.title, _failure(each)
+    for case in file.cases:
+        yield case.title, _failure_message(case)
 
 
-def _failure(case: CaseResult) -> str:
+def _failure_message(case: CaseResult) -> str:
     return "\n".join(f"{place}\n{actual}" for place, actual in case.failures)
 
 
@@ -87,7 +87,7 @@ def coverage_line(covered: Covered) -> str:
     """Summarize a workflow's coverage in one line, with the line numbers that no test reached."""
     summary = f"{covered.name} version {covered.version}: {covered.reached} of {covered.statements} statements reached"
     if covered.missed:
-        summary += f", not {_lines_of(_ranges(covered.missed), len(covered.missed))}"
+        summary += f", not {_lines_of(_format_ranges(covered.missed), len(covered.missed))}"
     if covered.branches:
         summary += f"; {covered.taken} of {covered.branches} branches taken"
     if covered.skipped:
@@ -102,7 +102,7 @@ def _lines_of(numbers: str, count: int) -> str:
     return f"{'line' if count == 1 else 'lines'} {numbers}"
 
 
-def _ranges(lines: Sequence[int]) -> str:
+def _format_ranges(lines: Sequence[int]) -> str:
     """Format sorted numbers as ranges, such as `3, 5-7`."""
     ranges: list[list[int]] = []
     for line in lines:

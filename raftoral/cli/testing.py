@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftoral.cli.sources import sources
+from raftoral.cli.sources import read_sources
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -112,20 +112,20 @@ def run_tests(
     a file has errors.
     """
     injection = Injection(crashes=crash is not None, faults=faults is not None, coverage=coverage)
-    results = (_test_file(source, injection) for source in sources(paths or ["."]))
+    results = (_test_file(source, injection) for source in read_sources(paths or ["."]))
     match output:
         case Format.TEXT:
             files = _print_text(results)
         case Format.TAP:
-            from raftoral.cli.test_reports import tap
+            from raftoral.cli.test_reports import format_tap
 
             files = list(results)
-            print(tap(files), end="")
+            print(format_tap(files), end="")
         case Format.JUNIT:
-            from raftoral.cli.test_reports import junit
+            from raftoral.cli.test_reports import format_junit
 
             files = list(results)
-            print(junit(files))
+            print(format_junit(files))
     failed = any(file.errors or any(each.failures for each in file.cases) for file in files)
     raise typer.Exit(1 if failed else 0)
 
@@ -135,10 +135,10 @@ def failure_messages(compiled: Compiled) -> Iterator[str]:
     """Run the tests of a compiled file once, and yield a message for each failure."""
     from raftoral.testing import run_trial
 
-    for trial in compiled.trials:
+    for trial in compiled.tests:
         verdict = run_trial(trial, compiled)
         for span, actual in verdict.wrong:
-            yield f"test {trial.title!r} fails at {_location(compiled.source, span)}\n{actual}"
+            yield f"test {trial.title!r} fails at {_format_location(compiled.source, span)}\n{actual}"
 
 
 def _test_file(source: Source, injection: Injection) -> FileResult:
@@ -151,7 +151,7 @@ def _test_file(source: Source, injection: Injection) -> FileResult:
     if compiled.has_errors:
         return FileResult(source.path, (), render_all(compiled.diagnostics, compiled.source))
     coverage = Coverage(compiled) if injection.coverage else None
-    verdicts = (run_trial(trial, compiled, coverage=coverage) for trial in compiled.trials)
+    verdicts = (run_trial(trial, compiled, coverage=coverage) for trial in compiled.tests)
     cases = tuple(_test_case(one, compiled, injection, coverage) for one in verdicts)
     covered = () if coverage is None else tuple(coverage.covered())
     return FileResult(source.path, cases, covered=covered)
@@ -163,14 +163,16 @@ def _test_case(
     from raftoral.cli import render
     from raftoral.lang.render import sanitize
     from raftoral.testing import crash_trial, fault_trial
-    from raftoral.testing.failed import keep
+    from raftoral.testing.failed import save_history
 
     trial = verdict.trial
-    failures = [(_location(compiled.source, span), actual) for span, actual in verdict.wrong]
-    place = _location(compiled.source, trial.span)
+    failures = [(_format_location(compiled.source, span), actual) for span, actual in verdict.wrong]
+    place = _format_location(compiled.source, trial.span)
     if failures:  # repetitions with crashes or faults would only report the same failure
         debug = (
-            keep(trial.title, verdict.exported, compiled.source.path) if verdict.exported else ""
+            save_history(trial.title, verdict.exported, compiled.source.path)
+            if verdict.exported
+            else ""
         )
         return CaseResult(trial.title, place, tuple(failures), debug=debug)
     crashes, faults = [], []
@@ -184,7 +186,7 @@ def _test_case(
     return CaseResult(trial.title, place, tuple(failures), len(crashes), len(faults))
 
 
-def _location(source: Source, span: Span) -> str:
+def _format_location(source: Source, span: Span) -> str:
     """Format a location as `file:line:column: source line`."""
     line, column = source.place(span.start)
     return f"{source.path}:{line}:{column}: {source.line(line).strip()}"
@@ -205,16 +207,16 @@ def _print_text(results: Iterator[FileResult]) -> list[FileResult]:
             render.diagnostics(file.errors)
             continue
         print(file.path if file.cases else f"{file.path}: no tests")
-        for each in file.cases:
-            for line in _lines(each):
+        for case in file.cases:
+            for line in _case_lines(case):
                 print(sanitize(line))
         for covered in file.covered:
             print(f"  {coverage_line(covered)}")
-    print(summary(files), file=sys.stderr)
+    print(format_summary(files), file=sys.stderr)
     return files
 
 
-def _lines(case: CaseResult) -> Iterator[str]:
+def _case_lines(case: CaseResult) -> Iterator[str]:
     runs = [(case.crashes, "crash"), (case.faults, "fault")]
     counts = ", ".join(_plural(count, noun) for count, noun in runs if count)
     suffix = f" ({counts})" if counts else ""
@@ -226,7 +228,7 @@ def _lines(case: CaseResult) -> Iterator[str]:
         yield f"          step through it: {case.debug}"
 
 
-def summary(files: Sequence[FileResult]) -> str:
+def format_summary(files: Sequence[FileResult]) -> str:
     """Return how many tests passed and failed, and how many runs had a crash or a fault."""
     cases = [each for file in files for each in file.cases]
     failed = sum(1 for each in cases if each.failures)

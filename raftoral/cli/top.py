@@ -34,7 +34,7 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if as_json:
         render.json(report)
         return
-    title, columns, rows = _causes(report, len(report.causes))
+    title, columns, rows = _causes_table(report, len(report.causes))
     print(title)
     if rows:
         render.table(columns, rows)
@@ -54,20 +54,21 @@ def top(
     Press Ctrl-C to quit. In a pipe, it prints once and exits.
     """
     with client(node) as http, suppress(KeyboardInterrupt):
-        render.watch(_screens(http, where, every))
+        render.watch(_poll_screens(http, where, every))
 
 
-def _screens(http: Client, where: str, every: float) -> Iterator[list[Table]]:
-    yield (last := _screen(http, where))
+def _poll_screens(http: Client, where: str, every: float) -> Iterator[list[Table]]:
+    """Yield a screen every ``every`` seconds. While the node is unavailable, mark the last one as stale."""
+    yield (last := _build_screen(http, where))
     while True:
         time.sleep(every)
         try:
-            yield (last := _screen(http, where))
+            yield (last := _build_screen(http, where))
         except Unavailable as error:
             yield [(f"This data is stale: {error}", (), []), *last]
 
 
-def _screen(http: Client, where: str) -> list[Table]:
+def _build_screen(http: Client, where: str) -> list[Table]:
     cluster, runs = http.status(), http.list(limit=50, where=where)
     notations = notations_for(http, runs)
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
@@ -77,7 +78,7 @@ def _screen(http: Client, where: str) -> list[Table]:
             ("severity", "message"),
             [(each.severity, each.text) for each in cluster.warnings[:3]],
         ),
-        _causes(http.attention(), 8),
+        _causes_table(http.attention(), 8),
         (
             f"Runs: {totals or 'none'}",
             ("id", "workflow", "node", "pending step"),
@@ -94,7 +95,7 @@ def _screen(http: Client, where: str) -> list[Table]:
     ]
 
 
-def _causes(report: AttentionView, limit: int) -> Table:
+def _causes_table(report: AttentionView, limit: int) -> Table:
     rows: list[tuple[str, ...]] = [
         (
             f"{c.runs:,}",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftoral.cli.canary import MaxFailed, MinRuns, Share, compare, name_and_version
+from raftoral.cli.canary import MaxFailed, MinRuns, Share, compare, parse_name_and_version
 from raftoral.cli.options import (
     DEFAULT_URL,
     AllowChangedCompensations,
@@ -65,8 +65,8 @@ def versions(
                 view.name,
                 str(view.version),
                 view.kind,
-                _state(view),
-                _share(view),
+                _state_label(view),
+                _share_label(view),
                 render.timestamp(view.at) if view.at else "",
                 view.by,
                 view.rollback or view.note,
@@ -77,12 +77,12 @@ def versions(
     )
 
 
-def _state(view: DefinitionView) -> str:
+def _state_label(view: DefinitionView) -> str:
     """Return the label for a version's state. A version that the cluster rolled back is stored as retiring."""
     return "rolled back" if view.rollback and view.state == "retiring" else view.state
 
 
-def _share(view: DefinitionView) -> str:
+def _share_label(view: DefinitionView) -> str:
     if not view.share:
         return ""
     limit = "" if view.max_failed is None else f" (rollback above {view.max_failed:g} % failed)"
@@ -99,9 +99,9 @@ def show(version: Version, node: Url = DEFAULT_URL, as_json: AsJson = False) -> 
 
     with client(node) as http:
         if as_json:
-            render.json(http.describe(*name_and_version(version)))
+            render.json(http.describe(*parse_name_and_version(version)))
             return
-        print(http.definition(*name_and_version(version)).source.rstrip())
+        print(http.definition(*parse_name_and_version(version)).source.rstrip())
 
 
 @app.command()
@@ -122,7 +122,7 @@ def export(
     if file.suffix != SUFFIX:
         refuse(f"{file}: the name of a bundle must end with {SUFFIX}")
     with client(node) as http:
-        definitions = [http.definition(*name_and_version(each)) for each in versions]
+        definitions = [http.definition(*parse_name_and_version(each)) for each in versions]
     try:
         file.write_bytes(Bundle(definitions, signature_of(sign, definitions)).encode())
     except OSError as error:
@@ -162,7 +162,7 @@ def activate(
     Use this to promote a canary, or to roll back to an older version, which retires the newer ones. Live runs
     stay on their version.
     """
-    name, number = name_and_version(version)
+    name, number = parse_name_and_version(version)
     with client(node) as http:
         http.set_version(
             name, number, "active", percent=percent, by=os.environ.get("USER", ""), note=note,
@@ -176,7 +176,7 @@ def activate(
 
 def _print_unaffected(http: Client, name: str) -> None:
     """Print what a change of version does not affect: live runs of retired versions, pinned callers and schedules."""
-    from raftoral.cli.compatibility import LIVE
+    from raftoral.cli.compatibility import LIVE_STATUSES
     from raftoral.runtime.canary_views import pinned_callers
 
     views = http.definitions()
@@ -184,7 +184,7 @@ def _print_unaffected(http: Client, name: str) -> None:
     current = max(shares, key=lambda version: shares[version])
     live: Counter[int] = Counter()
     for each in http.count("workflow", "version", "status"):
-        if each.workflow == name and each.status in LIVE:
+        if each.workflow == name and each.status in LIVE_STATUSES:
             live[each.version] += each.runs
     for version, number in live.items():
         if version > current and not shares.get(version) and shares[current]:
@@ -209,7 +209,7 @@ def retire(version: Version, note: Note = "", node: Url = DEFAULT_URL) -> None:
     _set_state(node, version, "retiring", note)
     print(f"{version} takes no new runs")
     with client(node) as http, after_change():
-        _print_unaffected(http, name_and_version(version)[0])
+        _print_unaffected(http, parse_name_and_version(version)[0])
 
 
 @app.command()
@@ -245,12 +245,14 @@ def migrate(
     not migrated.
     """
     from raftoral.cli import render
-    from raftoral.cli.compatibility import LIVE, all_runs
+    from raftoral.cli.compatibility import LIVE_STATUSES, iter_runs
     from raftoral.errors import RunConflict, RunEnded, Unavailable
 
     moved, stayed = 0, 0
     with client(node) as http:
-        ids = run or [each.id for each in all_runs(http, LIVE, name=name, version=old, where=where)]
+        ids = run or [
+            each.id for each in iter_runs(http, LIVE_STATUSES, name=name, version=old, where=where)
+        ]
         for each in render.with_progress(ids, f"migrating the runs of {name}", len(ids)):
             try:
                 http.migrate(each, new, other_undo=other_undo)
@@ -266,7 +268,7 @@ def migrate(
 
 
 def _set_state(node: str, version: str, state: str, note: str) -> None:
-    name, number = name_and_version(version)
+    name, number = parse_name_and_version(version)
     by = os.environ.get("USER", "")
     with client(node) as http:
         http.set_version(name, number, state, by=by, note=note)

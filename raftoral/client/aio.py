@@ -12,7 +12,7 @@ import aiohttp
 import httpx
 from yarl import URL
 
-from raftoral.client.wire import WireError, inherited
+from raftoral.client.wire import WireError, inherited_connections
 from raftoral.errors import UsageError
 
 if TYPE_CHECKING:
@@ -57,8 +57,10 @@ class AiohttpWire:
                     "this event loop was used before a fork, so it reads the connections of another process; "
                     "use a new loop after the fork, for example with `asyncio.run`"
                 )
-        session = _session(to)
-        pool = _Pool(session, URL(to.base).with_user(None), _closing(session), os.getpid())
+        session = _create_session(to)
+        pool = _Pool(
+            session, URL(to.base).with_user(None), _close_on_finalize(session), os.getpid()
+        )
         self._pools[loop, to] = pool
         await anext(pool.closing)
         return pool
@@ -93,7 +95,7 @@ class AiohttpWire:
         pools, self._pools = self._pools, {}
         for (loop, _), pool in pools.copy().items():
             if pool.process != os.getpid():
-                inherited.append(pool)
+                inherited_connections.append(pool)
             elif loop is asyncio.get_running_loop():
                 await pool.closing.aclose()
 
@@ -118,13 +120,13 @@ class _Response:
         self._response.release()
 
 
-def _session(to: Address) -> aiohttp.ClientSession:
+def _create_session(to: Address) -> aiohttp.ClientSession:
     """Create a session without a connection limit, so that any number of runs can be awaited concurrently."""
     connector: aiohttp.BaseConnector
     if to.path is not None:
         connector = aiohttp.UnixConnector(to.path, limit=0, keepalive_timeout=KEEP_ALIVE_S)
     else:
-        tls = to.tls or (_public_authorities() if to.base.startswith("https:") else True)
+        tls = to.tls or (_default_ssl_context() if to.base.startswith("https:") else True)
         connector = aiohttp.TCPConnector(
             ssl=tls, limit=0, keepalive_timeout=KEEP_ALIVE_S, use_dns_cache=False
         )
@@ -136,12 +138,12 @@ def _session(to: Address) -> aiohttp.ClientSession:
 
 
 @cache
-def _public_authorities() -> SSLContext:
+def _default_ssl_context() -> SSLContext:
     """Return an SSL context with the certificate authorities that the blocking client trusts."""
     return httpx.create_ssl_context(trust_env=False)
 
 
-async def _closing(session: aiohttp.ClientSession) -> AsyncGenerator[None]:
+async def _close_on_finalize(session: aiohttp.ClientSession) -> AsyncGenerator[None]:
     """Close the session on finalization: when this generator is dropped, or before its loop closes."""
     try:
         yield

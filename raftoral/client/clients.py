@@ -16,9 +16,9 @@ from raftoral.client.wire import (
     DEFAULT_URL,
     BlockingWire,
     TransportWire,
-    address_of,
-    each,
-    finished,
+    iter_blocking,
+    parse_address,
+    run_blocking,
 )
 from raftoral.convert import from_plain
 from raftoral.errors import Forbidden, UsageError
@@ -107,9 +107,9 @@ class AsyncClient(_Remote):
     ) -> None:
         from raftoral.client.aio import AiohttpWire  # Imported late: the CLI does not need it.
 
-        nodes = _with_tls(_addresses(url), tls)
+        nodes = _with_tls(_parse_addresses(url), tls)
         wire = AiohttpWire() if transport is None else TransportWire(transport)
-        super().__init__(Connection(nodes, wire, timeout, patience, _token(token)))
+        super().__init__(Connection(nodes, wire, timeout, patience, _resolve_token(token)))
 
     @property
     def url(self) -> str:
@@ -152,12 +152,12 @@ class Client(BlockingCalls):
         tls: str | Path | None = None,
         transport: httpx.BaseTransport | None = None,
     ) -> None:
-        nodes = _with_tls(_addresses(url), tls)
+        nodes = _with_tls(_parse_addresses(url), tls)
         wire = BlockingWire(nodes, transport)
-        self.node = _Remote(Connection(nodes, wire, timeout, patience, _token(token)))
+        self.node = _Remote(Connection(nodes, wire, timeout, patience, _resolve_token(token)))
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        return finished(work)
+        return run_blocking(work)
 
     @property
     def url(self) -> str:
@@ -166,7 +166,7 @@ class Client(BlockingCalls):
 
     def close(self) -> None:
         """Close the connections."""
-        finished(self.node.http.close())
+        run_blocking(self.node.http.close())
 
     def __enter__(self) -> Self:
         return self
@@ -180,18 +180,18 @@ class Client(BlockingCalls):
         self.close()
 
 
-def _addresses(url: str | Sequence[str]) -> list[Address]:
-    nodes = [address_of(each) for each in ([url] if isinstance(url, str) else url)]
+def _parse_addresses(url: str | Sequence[str]) -> list[Address]:
+    nodes = [parse_address(each) for each in ([url] if isinstance(url, str) else url)]
     if not nodes:
         raise UsageError(f"a client needs the URL of a node; an example is {DEFAULT_URL}")
     return nodes
 
 
 # ------------------------------------------------------------------ extra calls for the command line
-def changes(client: Client, run_id: str, timeout: float | None) -> Iterator[RunView]:
+def watch_changes(client: Client, run_id: str, timeout: float | None) -> Iterator[RunView]:
     """Yield a run's current state and then each change, until the run ends or ``timeout`` seconds have passed."""
     op = runs.Watch(run_id, None if timeout is None else int(timeout * 1000))
-    return each(HttpTransport(client.node.http).stream(op))
+    return iter_blocking(HttpTransport(client.node.http).stream(op))
 
 
 def history_json(
@@ -199,7 +199,7 @@ def history_json(
 ) -> dict[str, Any]:
     """Return the history of a run as JSON, with each event's kind, fields and text."""
     op = runs.History(run_id, local, generation)
-    return finished(HttpTransport(client.node.http).body_of(op))
+    return run_blocking(HttpTransport(client.node.http).body_of(op))
 
 
 def history_of(body: dict[str, Any]) -> HistoryView:
@@ -210,10 +210,12 @@ def history_of(body: dict[str, Any]) -> HistoryView:
 
 def follow_json(client: Client, run_id: str) -> Iterator[dict[str, Any]]:
     """Yield a run's events as they occur, in the format of `history_json`, until the run ends."""
-    return each(HttpTransport(client.node.http).bodies_of(runs.Follow(run_id), exact=False))
+    return iter_blocking(
+        HttpTransport(client.node.http).bodies_of(runs.Follow(run_id), exact=False)
+    )
 
 
-def _token(explicit: str | None) -> str:
+def _resolve_token(explicit: str | None) -> str:
     token = (os.environ.get("RAFTORAL_TOKEN", "") if explicit is None else explicit).strip()
     if not (token.isascii() and token.isprintable()):
         raise UsageError("the token contains invalid characters; copy it again")

@@ -18,8 +18,8 @@ from raftoral.client.failures import error_of
 from raftoral.client.wire import Request, WireError
 from raftoral.codec import (
     MEDIA_TYPE,
-    NO_TAGS,
     TAGS_HEADER,
+    TAGS_REJECTED_TEXT,
     is_tagged,
     pack,
     pack_message,
@@ -116,10 +116,15 @@ class Connection:
             except Unavailable as error:
                 await self._fail_over(node, error, retries)
             except InvalidInput as error:
-                if NO_TAGS not in str(error) or data is None or not is_tagged(data) or is_plain:
+                if (
+                    TAGS_REJECTED_TEXT not in str(error)
+                    or data is None
+                    or not is_tagged(data)
+                    or is_plain
+                ):
                     raise
                 # The cluster has not finished its upgrade, and expects values in the form of release 0.3.
-                data, is_plain = pack_message(PLAIN_VALUES.data(body), _BODY_BYTES_MAX), True
+                data, is_plain = pack_message(PLAIN_VALUES.encode(body), _BODY_BYTES_MAX), True
 
     async def _exchange(
         self,
@@ -147,7 +152,7 @@ class Connection:
         except WireError as error:
             if error.kind == "broken" and read_timeout > self._timeout:
                 self._has_responded = True  # A node was running, and stopped during a long poll.
-            raise _unavailable(node, error) from None
+            raise _unavailable_error(node, error) from None
         if response.status not in _GATEWAY_STATUSES:
             self._has_responded = True
         return response
@@ -159,7 +164,7 @@ class Connection:
             # Nodes write decimals as strings, so a number with a decimal point is a float.
             body = unpack_message(data) if exact else json.loads(data)
         except WireError as error:
-            raise _unavailable(node, error) from None
+            raise _unavailable_error(node, error) from None
         except (ValueError, RecursionError, CorruptionError):
             body = None
         if isinstance(body, dict):
@@ -182,7 +187,7 @@ class Connection:
         """
         if self._nodes[self._current] is node:  # Another thread or task may have switched already.
             self._current = (self._current + 1) % len(self._nodes)
-        if isinstance(error, NotThere):
+        if isinstance(error, NodeUnreachable):
             retries.unreachable += 1
             if retries.unreachable % len(self._nodes):
                 return
@@ -215,7 +220,7 @@ class Connection:
                 )
                 if not _is_success(response):
                     await self._read_body(node, response)
-                async for event in _parse_events(_lines(response.chunks())):
+                async for event in _parse_events(_iter_lines(response.chunks())):
                     if event.name == "end":
                         return
                     if event.name == "error":
@@ -251,12 +256,12 @@ class Connection:
                     f"the node at {node.url} closed the connection before the end of the backup"
                 )
         except WireError as error:
-            raise _unavailable(node, error) from None
+            raise _unavailable_error(node, error) from None
         finally:
             await response.close()
 
 
-class NotThere(Unavailable):
+class NodeUnreachable(Unavailable):
     """The node is unreachable, so the next one is tried immediately."""
 
 
@@ -292,19 +297,19 @@ def _is_tls(error: BaseException | None) -> bool:
     return error is not None
 
 
-def _unavailable(node: Address, error: WireError) -> Unavailable:
+def _unavailable_error(node: Address, error: WireError) -> Unavailable:
     match error.kind:
         case "connect" if _is_tls(error):
-            return NotThere(
+            return NodeUnreachable(
                 f"TLS to {node.url} failed: {error}. Set RAFTORAL_CLIENT_TLS to the folder with ca.crt"
             )
         case "connect":
-            return NotThere(
+            return NodeUnreachable(
                 f"no node answers at {node.url}. Start one with `raftoral dev`, or name another "
                 "with --node URL or RAFTORAL_NODE"
             )
         case "timeout":
-            return NotThere(
+            return NodeUnreachable(
                 f"the node at {node.url} did not respond in time; `raftoral status` shows "
                 "whether a majority of the cluster is up"
             )
@@ -318,7 +323,7 @@ def _non_node_error(node: Address, status: int) -> RaftoralError:
         [f"HTTP {status}", *(each.phrase for each in HTTPStatus if each == status)]
     )
     if status in _GATEWAY_STATUSES:
-        return NotThere(f"the proxy at {node.url} cannot reach a node ({status_line})")
+        return NodeUnreachable(f"the proxy at {node.url} cannot reach a node ({status_line})")
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return Unavailable(f"the proxy at {node.url} limits the request rate ({status_line})")
     if status in (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.REQUEST_URI_TOO_LONG):
@@ -328,7 +333,7 @@ def _non_node_error(node: Address, status: int) -> RaftoralError:
     return UsageError(f"the server at {node.url} is not a Raftoral node ({status_line})")
 
 
-async def _lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[str]:
+async def _iter_lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[str]:
     """Yield the complete lines of an event stream.
 
     Only CR, LF and CRLF end a line, as in `bytes.splitlines`. `str.splitlines`, and httpx with it, also

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.client import clients
 from raftoral.client.clients import history_of
-from raftoral.client.wire import DEFAULT_URL, finished
+from raftoral.client.wire import DEFAULT_URL, run_blocking
 from raftoral.deprecated import warn
 from raftoral.errors import RaftoralError, WorkflowFailed
 
@@ -87,7 +87,7 @@ class Client:
         return self.wait(run_id, wait_ms / 1000) if wait_ms else self._new.show(run_id)
 
     def watch(self, run_id: str, timeout: float | None = None) -> Iterator[RunView]:
-        return clients.changes(self._new, run_id, timeout)
+        return clients.watch_changes(self._new, run_id, timeout)
 
     def wait(self, run_id: str, timeout: float | None = None) -> RunView:
         return self._new.wait(run_id, timeout)
@@ -190,7 +190,7 @@ class Client:
 
     def healthy(self) -> bool:
         try:
-            finished(self._new.node.http.request("GET", "/healthz", exact=False))
+            run_blocking(self._new.node.http.request("GET", "/healthz", exact=False))
         except RaftoralError:
             return False
         return True

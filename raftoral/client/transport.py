@@ -31,7 +31,7 @@ class HttpTransport:
 
     async def call(self, op: Operation[R]) -> R:
         """Execute an operation and return its result. One with a ``timeout`` is polled until its response is final."""
-        if (sent := await op.repeatable(self.call)) is None:
+        if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
         if not (timeout := getattr(op, "timeout", 0)):
             return op.result_of(await self.response(sent, SLOW_SECONDS * op.slow))
@@ -52,7 +52,7 @@ class HttpTransport:
         method, request = op.spec.method, op.to_request()
         return await self.http.request(
             method,
-            _path(op, request.path),
+            _format_path(op, request.path),
             request.query,
             None if method in ("GET", "DELETE") else request.body,
             extra_s=extra_s,
@@ -75,9 +75,9 @@ class HttpTransport:
         """Yield the events of a stream as plain values, or the chunks of a file."""
         request = op.to_request()
         if op.spec.response is bytes:
-            return self.http.download(_path(op, request.path))
-        return self.http.stream(_path(op, request.path), request.query, exact=exact)
+            return self.http.download(_format_path(op, request.path))
+        return self.http.stream(_format_path(op, request.path), request.query, exact=exact)
 
 
-def _path(op: Call, segments: list[str]) -> str:
+def _format_path(op: Call, segments: list[str]) -> str:
     return op.spec.path_of([quote(each, safe="") for each in segments])

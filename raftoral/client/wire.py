@@ -1,7 +1,7 @@
 """The low-level HTTP layer of the clients: the `Wire` protocol and its httpx implementations.
 
 A wire holds the connection pool. All wires have the same async methods, so the layers above are written only
-once. The methods of `BlockingWire` block instead of suspending, and need no event loop; see `finished`. The
+once. The methods of `BlockingWire` block instead of suspending, and need no event loop; see `run_blocking`. The
 aiohttp wire is in `raftoral.client.aio`.
 """
 
@@ -39,7 +39,7 @@ class Address(NamedTuple):
     tls: SSLContext | None = None
 
 
-def address_of(url: str) -> Address:
+def parse_address(url: str) -> Address:
     """Parse the URL of a node. Raises `UsageError` if it is invalid."""
     if url.startswith(UNIX) and (path := url.removeprefix(UNIX)):
         require_unix("a Unix socket")
@@ -113,11 +113,11 @@ class Wire(Protocol):
         ...
 
 
-inherited: Final[list[object]] = []
+inherited_connections: Final[list[object]] = []
 """The connections that this process inherited by a fork. They are the parent's, so they are never finalized here."""
 
 
-class _Supplied:
+class _SuppliedTransport:
     """Confines an application's transport to the first process that uses it, since it cannot be recreated."""
 
     def __init__(self, transport: object) -> None:
@@ -142,20 +142,20 @@ class BlockingWire:
 
     def __init__(self, nodes: list[Address], transport: httpx.BaseTransport | None = None) -> None:
         # Use bare transports, because `httpx.Client` writes every request to the application's log.
-        self._http = {to: transport or _transport(to) for to in nodes}
+        self._http = {to: transport or _create_transport(to) for to in nodes}
         self._process = os.getpid()
-        self._supplied = None if transport is None else _Supplied(transport)
+        self._supplied = None if transport is None else _SuppliedTransport(transport)
 
     async def send(self, to: Address, request: Request) -> Response:
         if self._supplied is not None:
             self._supplied.claim()
         elif self._process != os.getpid():
             # No lock, since a fork could copy it while held. Threads that race here each create a usable pool.
-            inherited.append(self._http)
-            self._http = {each: _transport(each) for each in self._http}
+            inherited_connections.append(self._http)
+            self._http = {each: _create_transport(each) for each in self._http}
             self._process = os.getpid()
         with _map_errors():
-            return _BlockingResponse(self._http[to].handle_request(_for_httpx(to, request)))
+            return _BlockingResponse(self._http[to].handle_request(_to_httpx_request(to, request)))
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop to block
@@ -195,12 +195,14 @@ class TransportWire:
 
     def __init__(self, transport: httpx.AsyncBaseTransport) -> None:
         self._http = transport
-        self._supplied = _Supplied(transport)
+        self._supplied = _SuppliedTransport(transport)
 
     async def send(self, to: Address, request: Request) -> Response:
         self._supplied.claim()
         with _map_errors():
-            return _AsyncResponse(await self._http.handle_async_request(_for_httpx(to, request)))
+            return _AsyncResponse(
+                await self._http.handle_async_request(_to_httpx_request(to, request))
+            )
 
     async def sleep(self, seconds: float) -> None:
         import asyncio  # Imported late: it is slow to load, and the CLI does not need it.
@@ -226,14 +228,14 @@ class _AsyncResponse(_BlockingResponse):
         await self._response.aclose()
 
 
-def _transport(to: Address) -> httpx.HTTPTransport:
+def _create_transport(to: Address) -> httpx.HTTPTransport:
     # Ignore proxies from the environment: a node is nearby, often on this machine.
     # Load certificates only for HTTPS, since that takes 20 ms.
     verify = to.tls or to.base.startswith("https:")
     return httpx.HTTPTransport(trust_env=False, verify=verify, limits=_LIMITS, uds=to.path)
 
 
-def _for_httpx(to: Address, request: Request) -> httpx.Request:
+def _to_httpx_request(to: Address, request: Request) -> httpx.Request:
     timeouts = httpx.Timeout(request.timeout, read=request.read_timeout)
     return httpx.Request(
         request.method,
@@ -256,7 +258,7 @@ def _map_errors() -> Iterator[None]:
         raise WireError("broken", error) from error
 
 
-def finished(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion without an event loop. It may only await a `BlockingWire`."""
     try:
         work.send(None)
@@ -266,7 +268,7 @@ def finished(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("this work waits for an event loop")
 
 
-def each(items: AsyncGenerator[T]) -> Iterator[T]:
+def iter_blocking(items: AsyncGenerator[T]) -> Iterator[T]:
     """Iterate over an async generator without an event loop. It may only await a `BlockingWire`."""
 
     async def next_item() -> T:
@@ -275,8 +277,8 @@ def each(items: AsyncGenerator[T]) -> Iterator[T]:
     try:
         while True:
             try:
-                yield finished(next_item())
+                yield run_blocking(next_item())
             except StopAsyncIteration:
                 return
     finally:
-        finished(items.aclose())
+        run_blocking(items.aclose())

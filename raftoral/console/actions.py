@@ -63,20 +63,21 @@ def _command(*words: object) -> str:
     return join(["raftoral", *map(str, words)])
 
 
-def _verb(run_id: str, verb: str, scope: str, effect: str, *words: object) -> Action:
+def _run_action(run_id: str, verb: str, scope: str, effect: str, *words: object) -> Action:
+    """Return the action that posts to ``/v1/runs/ID/VERB``, with its equivalent command line."""
     path = f"/v1/runs/{segment(run_id)}/{verb}"
     return Action(verb.capitalize(), effect, _command(verb, run_id, *words), scope, path)
 
 
 def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
-    action = _verb(run_id, verb, "operate", effect, *words, "--reason", "WHY")
+    action = _run_action(run_id, verb, "operate", effect, *words, "--reason", "WHY")
     return action._replace(fields=_REASON, once="request")
 
 
 def recovery_action(run: RunView) -> Action | None:
     """Return the action that continues a stopped run (retry or resume), or None."""
     if run.ended and run.status != "completed" and not run.retry_refusal:
-        return _verb(run.id, "retry", "act", f"The run {_RETRY}")._replace(
+        return _run_action(run.id, "retry", "act", f"The run {_RETRY}")._replace(
             body={"generation": run.generation}
         )
     if run.status == "paused" or (run.status == "parked" and run.owner):
@@ -85,7 +86,7 @@ def recovery_action(run: RunView) -> Action | None:
             if run.queue
             else "The run continues with its next step."
         )
-        return _verb(run.id, "resume", "act", effect)._replace(once="request")
+        return _run_action(run.id, "resume", "act", effect)._replace(once="request")
     return None
 
 
@@ -116,7 +117,7 @@ def fork(run: RunView) -> Action:
     """Return the action that forks a run."""
     effect = "A new run starts with the first events of this run. It executes all later steps, with their side effects."
     fields = Field("position", "Number of events", is_text=False), Field("id", "Id of the new run")
-    return _verb(run.id, "fork", "operate", effect, "--at", "N", "--id", "ID")._replace(
+    return _run_action(run.id, "fork", "operate", effect, "--at", "N", "--id", "ID")._replace(
         fields=fields
     )
 
@@ -128,8 +129,8 @@ def message_forms(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str]
         awaited: dict[str, Any] = {each.name: {} for each in run.standing if each.kind == kind}
         for name, schema in (awaited | schemas.get(f"{kind}s", {})).items():
             effect = f"The run receives the {kind} {name} once. This cannot be undone."
-            action = _verb(run.id, kind, "act", effect, name, "--payload", "JSON")
-            fields = _fields(schema, schemas.get("components", {}))
+            action = _run_action(run.id, kind, "act", effect, name, "--payload", "JSON")
+            fields = _form_fields(schema, schemas.get("components", {}))
             forms[kind, name] = action._replace(
                 label=f"Send {name}",
                 path=f"{action.path}s/{segment(name)}",
@@ -140,24 +141,28 @@ def message_forms(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str]
     return forms
 
 
-def _fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Field, ...]:
-    def resolve(one: dict[str, Any]) -> Any:
-        kinds = [each for each in one.get("anyOf", ()) if each.get("type") != "null"]
-        one = kinds[0] if len(kinds) == 1 else one
-        return components.get(one.get("$ref", "").rpartition("/")[2], one)
+def _form_fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Field, ...]:
+    def resolve(subschema: dict[str, Any]) -> Any:
+        kinds = [each for each in subschema.get("anyOf", ()) if each.get("type") != "null"]
+        subschema = kinds[0] if len(kinds) == 1 else subschema
+        return components.get(subschema.get("$ref", "").rpartition("/")[2], subschema)
 
     resolved = resolve(schema)
     if "properties" not in resolved:
         return (
-            _field("payload", "value", resolved, required=resolved.get("type", "null") != "null"),
+            _form_field(
+                "payload", "value", resolved, required=resolved.get("type", "null") != "null"
+            ),
         )
     return tuple(
-        _field(f"payload.{name}", name, resolve(one), required=name in resolved.get("required", ()))
+        _form_field(
+            f"payload.{name}", name, resolve(one), required=name in resolved.get("required", ())
+        )
         for name, one in resolved["properties"].items()
     )
 
 
-def _field(name: str, label: str, schema: dict[str, Any], *, required: bool) -> Field:
+def _form_field(name: str, label: str, schema: dict[str, Any], *, required: bool) -> Field:
     kind = schema.get("type", "JSON")
     choices = tuple((json.dumps(each), str(each)) for each in schema.get("enum", ()))
     if kind == "boolean":

@@ -14,7 +14,7 @@ from raftoral.errors import Forbidden, InvalidInput, RaftoralError, Unavailable,
 from raftoral.registry.notation import notation_of
 from raftoral.replay.notation import PYTHON
 from raftoral.runtime.canary_views import pinned_callers
-from raftoral.runtime.explanations import Why, awaited, main_step, plural
+from raftoral.runtime.explanations import Why, awaited_signals, main_step, plural
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.values import instant_of
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
         RunView,
     )
 
-PAGE: Final = 50
+PAGE_SIZE: Final = 50
 NEW_MAX: Final = 10
 LIVE: Final = ("running", "paused", "parked")
 
@@ -84,7 +84,7 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
             "list",
             status,
             name,
-            PAGE,
+            PAGE_SIZE,
             after,
             where=where,
             started_before=cutoff,
@@ -132,16 +132,16 @@ async def run(read: Read, name: str, query: Query) -> Variables:
         newest: ReplayView = await read("stops", name, max_age_s=60, cache_key=state)
         at = _int_param(query, "at")
         page["replay"] = await read("stops", name, at) if at else newest
-        page["line"], schemas = _line(view, newest), newest.workflow.schemas
+        page["line"], schemas = _current_line(view, newest), newest.workflow.schemas
     except RaftoralError as error:
         page["problem"] = str(error)
     forms = actions.message_forms(view, schemas)
-    waits = {(each.kind, each.name): each.path for each in awaited(view.standing)}
+    waits = {(each.kind, each.name): each.path for each in awaited_signals(view.standing)}
     page["answers"] = {path: forms.pop(key) for key, path in waits.items()}
     return page | {"more": [*forms.values(), *actions.of_run(view)]}
 
 
-def _line(view: RunView, replay: ReplayView) -> int:
+def _current_line(view: RunView, replay: ReplayView) -> int:
     """Return the source line where a run is waiting or has failed, or 0 if there is none."""
     name = main_step(view.standing).name if view.standing else None
     branches = replay.stops[0].branches
@@ -243,19 +243,19 @@ def verdict(view: ClusterView, dead: set[int]) -> Why:
             "It recovers when its nodes return with their data."
         )
         return Why("failed", f"Without {lost} {effect}", "", explanation)
-    needed = {each for each in up if stopped(up - {each})}
+    critical = {each for each in up if stopped(up - {each})}
     tolerance = (
-        f"Work stops if {names(needed, 'or')} fails"
-        if needed
+        f"Work stops if {names(critical, 'or')} fails"
+        if critical
         else f"The cluster survives the loss of any one of its {len(up)} live nodes"
     )
     if not lost:
         explanation = (
             "Three nodes with disks survive the loss of one."
-            if needed
+            if critical
             else "The others take over its runs."
         )
-        return Why("parked" if needed else "completed", tolerance, "", explanation)
+        return Why("parked" if critical else "completed", tolerance, "", explanation)
     moved = sum(each.owned_runs for each in view.nodes if each.id in dead)
     explanation = (
         f"{plural(moved, 'run')} would move to a new owner, "

@@ -26,22 +26,22 @@ _CSS_CLASSES: Final = {"keyword": "k", "string": "s", "number": "n", "comment": 
 
 
 @cache
-def assets() -> dict[str, bytes]:
+def load_assets() -> dict[str, bytes]:
     """Return the style sheet, the icon and the scripts, by name."""
     return {each.name: each.read_bytes() for each in sorted((_HERE / "static").iterdir())}
 
 
-async def html(template: str, variables: Mapping[str, Any]) -> str:
+async def render_page(template: str, variables: Mapping[str, Any]) -> str:
     """Render a page. Every page needs the variables ``base``, ``reader``, ``query``, ``now``, ``nodes`` and ``live``.
 
     Rendering sleeps frequently to release the GIL, which the committing thread needs many times per commit.
     """
-    parts, since = [], perf_counter()
+    parts, last_sleep = [], perf_counter()
     for part in _environment().get_template(f"{template}.html").generate(variables, page=template):
         parts.append(part)
-        if perf_counter() - since > 0.0003:
+        if perf_counter() - last_sleep > 0.0003:
             await asyncio.sleep(0.002)
-            since = perf_counter()
+            last_sleep = perf_counter()
     return "".join(parts)
 
 
@@ -74,7 +74,8 @@ def _environment() -> jinja2.Environment:
         query_string=query_string,
     )
     environment.globals["canaries"] = canary_views
-    environment.globals["stamp"] = sha256(b"".join(assets().values())).hexdigest()[:8]
+    # Asset URLs end in this digest, so that browsers reload the assets when they change.
+    environment.globals["stamp"] = sha256(b"".join(load_assets().values())).hexdigest()[:8]
     return environment
 
 
@@ -85,15 +86,19 @@ def query_string(query: Mapping[str, str], **changes: object) -> str:
 
 
 def bars(columns: str) -> Iterator[tuple[int, int, str]]:
-    """Yield (start, length, letter) for each bar in a timeline lane. In a short history, each event is a bar."""
-    at = 0
+    """Yield (start, length, letter) for each bar in a timeline lane. In a short history, each event is a bar.
+
+    ``columns`` has one letter for each column of the lane: "." no event, "o" a result or a checkpoint's value,
+    "r" a failed attempt, "x" a failure, and "b" any other event.
+    """
+    start = 0
     for letter, group in (
         groupby(columns) if len(columns) > 40 else zip(columns, columns, strict=True)
     ):
         length = len([*group])
         if letter != ".":
-            yield at, length, letter
-        at += length
+            yield start, length, letter
+        start += length
 
 
 @lru_cache(32)
@@ -102,9 +107,9 @@ def highlight(source: str, kind: str) -> list[list[tuple[str, str]]]:
     classes = [""] * len(source)
     for start, text, token_kind, _ in pieces(source, python=kind == "python"):
         classes[start : start + len(text)] = [_CSS_CLASSES.get(token_kind, "")] * len(text)
-    lines, at = [], 0
+    lines, offset = [], 0
     for line in source.rstrip("\n").split("\n"):
-        runs = groupby(range(at, at + len(line)), classes.__getitem__)
+        runs = groupby(range(offset, offset + len(line)), classes.__getitem__)
         lines.append([(style, "".join(source[n] for n in span)) for style, span in runs])
-        at += len(line) + 1
+        offset += len(line) + 1
     return lines

@@ -2,56 +2,60 @@
 
 An application's objects are stored as plain values, and read back as the types that its code declares. This
 module exports the package's whole interface.
+
+- `exact` stores the values of Python workflows with tags for their classes (`tagged_encode`, `tagged_decode`).
+- `plain` stores untagged data, for `.rwf` workflows and older runs (`plain_encode`, `plain_decode`).
+- `json` converts to and from JSON, and `hints` looks up declared types.
 """
 
 from raftoral.convert.annotations import signature_of
-from raftoral.convert.classes import AS_STORED, BARE, is_text
+from raftoral.convert.classes import BARE_CONTAINERS, PRIMITIVE_TYPES, is_stored_as_string
 from raftoral.convert.exact import EXACT_VALUES, Values, result_as
 from raftoral.convert.hints import (
+    describe_type,
     flow_result,
     has_fields,
     hints_of,
     mentions_float,
     result_type,
-    shape,
     takes_float,
     type_text,
 )
-from raftoral.convert.json import from_json, json_schema, relaxed, schema_of, to_json
-from raftoral.convert.messages import clarify
+from raftoral.convert.json import coerce_strings, from_json, json_schema, schema_of, to_json
+from raftoral.convert.messages import clarify_error
 from raftoral.convert.places import Unreadable
 from raftoral.convert.plain import PLAIN_VALUES
-from raftoral.convert.plain_decode import copied, fits, from_plain
+from raftoral.convert.plain_decode import copy_value, find_mismatch, from_plain
 from raftoral.convert.plain_encode import check_declared, register_type, to_plain
-from raftoral.convert.tagged_encode import holds_objects, is_from_elsewhere
+from raftoral.convert.tagged_encode import holds_objects, holds_remote_objects
 
 __all__ = [
-    "AS_STORED",
-    "BARE",
+    "BARE_CONTAINERS",
     "EXACT_VALUES",
     "PLAIN_VALUES",
+    "PRIMITIVE_TYPES",
     "Unreadable",
     "Values",
     "check_declared",
-    "clarify",
-    "copied",
-    "fits",
+    "clarify_error",
+    "coerce_strings",
+    "copy_value",
+    "describe_type",
+    "find_mismatch",
     "flow_result",
     "from_json",
     "from_plain",
     "has_fields",
     "hints_of",
     "holds_objects",
-    "is_from_elsewhere",
-    "is_text",
+    "holds_remote_objects",
+    "is_stored_as_string",
     "json_schema",
     "mentions_float",
     "register_type",
-    "relaxed",
     "result_as",
     "result_type",
     "schema_of",
-    "shape",
     "signature_of",
     "takes_float",
     "to_json",

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
 
-    def written(owner: Any) -> dict[str, Any]:
+    def raw_annotations(owner: Any) -> dict[str, Any]:
         """Return the unresolved annotations of a function or class, excluding inherited ones."""
         return get_annotations(owner, format=Format.FORWARDREF)
 
@@ -29,7 +29,7 @@ if sys.version_info >= (3, 14):
 
 else:
 
-    def written(owner: Any) -> dict[str, Any]:
+    def raw_annotations(owner: Any) -> dict[str, Any]:
         """Return the unresolved annotations of a function or class, excluding inherited ones."""
         return inspect.get_annotations(owner)
 
@@ -49,19 +49,22 @@ def resolve(owner: Any) -> Resolved:
     """Resolve the annotations of a function, or of a class and its bases. Unresolvable ones become `Any`."""
     with suppress(Exception):
         return Resolved(typing.get_type_hints(owner), {})
-    found = Resolved({}, {})
-    for each in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
+    resolved = Resolved({}, {})
+    for source in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         try:
-            annotations = written(each)
+            annotations = raw_annotations(source)
         except TypeError:  # A callable object.
             continue
         for name, annotation in annotations.items():
-            found.missing.pop(name, None)
+            resolved.missing.pop(name, None)
             try:
-                found.hints[name] = _evaluate(annotation, each)
+                resolved.hints[name] = _evaluate(annotation, source)
             except Exception as error:
-                found.hints[name], found.missing[name] = _fallback_type(annotation), str(error)
-    return found
+                resolved.hints[name], resolved.missing[name] = (
+                    _fallback_type(annotation),
+                    str(error),
+                )
+    return resolved
 
 
 def _fallback_type(annotation: object) -> Any:
@@ -83,10 +86,10 @@ def _evaluate(annotation: object, owner: Any) -> Any:
         try:
             return typing.get_type_hints(holder, names, local)["it"]
         except NameError as error:
-            hidden = {} if module is None else _type_checking_imports(module)
-            if error.name in local or error.name not in hidden:
+            imports = {} if module is None else _type_checking_imports(module)
+            if error.name in local or error.name not in imports:
                 raise
-            local[error.name] = _import(*hidden[error.name])
+            local[error.name] = _import(*imports[error.name])
 
 
 @functools.cache

@@ -17,16 +17,16 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-AS_STORED: Final = frozenset({type(None), bool, int, str, bytes})
+PRIMITIVE_TYPES: Final = frozenset({type(None), bool, int, str, bytes})
 """Types whose values are stored and read back unchanged."""
 
 EXACT: Final = (Decimal, Money, timedelta, datetime)
 """Types that have their own encoding in `raftoral.codec`."""
 
-ATOMS: Final = frozenset({*AS_STORED, float, *EXACT})
+ATOMS: Final = frozenset({*PRIMITIVE_TYPES, float, *EXACT})
 """Types that `raftoral.codec` accepts without conversion."""
 
-BARE: Final = frozenset({list, tuple, set, frozenset, dict})
+BARE_CONTAINERS: Final = frozenset({list, tuple, set, frozenset, dict})
 """Container types without element types."""
 
 _STRING_CLASSES: Final = frozenset(
@@ -47,7 +47,7 @@ _STRING_CLASSES: Final = frozenset(
 
 
 @functools.cache
-def is_text(kind: Any) -> bool:
+def is_stored_as_string(kind: Any) -> bool:
     """Return whether objects of a class are stored as strings and rebuilt from them."""
     bases = getattr(kind, "__mro__", ())
     if datetime in bases:
@@ -55,7 +55,7 @@ def is_text(kind: Any) -> bool:
     return any(f"{base.__module__}.{base.__qualname__}" in _STRING_CLASSES for base in bases)
 
 
-class Custom(NamedTuple):
+class Conversion(NamedTuple):
     """A registered conversion: the stored type, and the functions that convert to it and back."""
 
     stored: Any
@@ -63,18 +63,18 @@ class Custom(NamedTuple):
     read: Callable[[Any], Any]
 
 
-CUSTOMS: Final[dict[type, Custom]] = {}
+CONVERSIONS: Final[dict[type, Conversion]] = {}
 
 
-def registered(kind: Any) -> Any:
+def registered_base(kind: Any) -> Any:
     """Return the class or its nearest base that has a registered conversion, or None."""
-    bases = getattr(kind, "__mro__", ()) if CUSTOMS else ()
-    return next((base for base in bases if base in CUSTOMS), None)
+    bases = getattr(kind, "__mro__", ()) if CONVERSIONS else ()
+    return next((base for base in bases if base in CONVERSIONS), None)
 
 
-def custom_of(kind: Any) -> Custom | None:
+def conversion_of(kind: Any) -> Conversion | None:
     """Return the conversion registered for a class or one of its bases, or None."""
-    return CUSTOMS.get(registered(kind)) if CUSTOMS else None
+    return CONVERSIONS.get(registered_base(kind)) if CONVERSIONS else None
 
 
 _CACHES: Final[list[Any]] = []
@@ -86,8 +86,8 @@ def cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
     return memoized
 
 
-def register(kind: type, custom: Custom) -> None:
+def register(kind: type, custom: Conversion) -> None:
     """Register the conversion for a class."""
-    CUSTOMS[kind] = custom
+    CONVERSIONS[kind] = custom
     for each in _CACHES:
         each.cache_clear()

@@ -16,10 +16,10 @@ from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.convert.classes import AS_STORED, BARE, custom_of
+from raftoral.convert.classes import BARE_CONTAINERS, PRIMITIVE_TYPES, conversion_of
 from raftoral.convert.hints import UNRESOLVED
 from raftoral.convert.layouts import COMPUTED, layout_of
-from raftoral.convert.places import Unreadable, ValueMismatch, step_to
+from raftoral.convert.places import Unreadable, ValueMismatch, path_segment
 from raftoral.convert.tagged_decode import ENTERING, LENIENT, STRICT, reader_of
 from raftoral.convert.tagged_encode import Writer, holds_objects
 from raftoral.errors import InvalidInput, UsageError
@@ -32,12 +32,12 @@ from raftoral.tagged import (
     UNSET,
     Tagged,
     TaggedMap,
-    equivalent,
+    is_equivalent,
     marks_of,
-    normalized,
+    normalize,
+    omit_marked,
     outer_tag,
     tagged,
-    without,
 )
 from raftoral.values import INT_MAX, INT_MIN
 
@@ -48,80 +48,89 @@ if TYPE_CHECKING:
 
 _TOO_DEEP: Final = "it contains itself, or is nested too deeply"
 _ONLY_STR: Final = frozenset({str})
-_DATA: Final = AS_STORED | {float}
-_DATA_DEPTH_MAX: Final = 16
+_JSON_ATOMS: Final = PRIMITIVE_TYPES | {float}
+_JSON_DEPTH_MAX: Final = 16
 _UNCHECKED: Final = "$unchecked"
-_RAW: Final = (dict, list, tuple, set, frozenset, str, int, float, Decimal, bytearray, Tagged)
+_RAW_TYPES: Final = (dict, list, tuple, set, frozenset, str, int, float, Decimal, bytearray, Tagged)
 """Types whose values a reader either converts to the declared type or rejects."""
 
 
 class Values:
     """Stores and reads the values of a run. Every method raises `InvalidInput` for an invalid value.
 
-    ``kind`` is a declared type, and ``at`` is the value's name in error messages.
+    The *stored form* of a value is what a history holds: plain data, with tags for the original classes
+    (`raftoral.tagged`). ``kind`` is a declared type, and ``at`` is the value's name in error messages.
     """
 
-    def data(self, value: object, at: str = "") -> Value:
+    def encode(self, value: object, at: str = "") -> Value:
         """Return the stored form of a value without checking it against a type."""
         return _with_input_errors(at, _write, value)  # type: ignore[no-any-return]
 
-    def input(self, given: list[Any] | dict[str, Any]) -> Value:
-        """Like `data`, for a workflow's arguments. The order of named arguments is ignored."""
+    def encode_input(self, given: list[Any] | dict[str, Any]) -> Value:
+        """Like `encode`, for a workflow's arguments. The order of named arguments is ignored."""
         if isinstance(given, dict):
-            return {name: self.data(value, f"input.{name}") for name, value in given.items()}
-        return self.data(given, "input")
+            return {name: self.encode(value, f"input.{name}") for name, value in given.items()}
+        return self.encode(given, "input")
 
     def fields(self, record: Any) -> Value:
         """Return the fields of a stored object, for use as a workflow's arguments."""
-        return dict(without(record, HIDDEN)) if isinstance(record, dict) else [*record]
+        return dict(omit_marked(record, HIDDEN)) if isinstance(record, dict) else [*record]
 
-    def stored(self, value: object, kind: Any, at: str = "") -> Value:
+    def encode_as(self, value: object, kind: Any, at: str = "") -> Value:
         """Return the stored form of a value that will be read as ``kind``. Raw data is validated here, once."""
         if (kind is Any or type(value) is kind) and are_plain((value,)):
             return value  # type: ignore[return-value]
-        if kind is UNRESOLVED or ((kind is Any or type(value) is kind) and _is_data(value)):
-            return self.data(value, at)
+        if kind is UNRESOLVED or ((kind is Any or type(value) is kind) and _is_json_like(value)):
+            return self.encode(value, at)
         return _with_input_errors(at, _round_trip, value, kind)[0]  # type: ignore[no-any-return]
 
-    def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
-        """Like `stored`, for a message that may be received as any of ``kinds``."""
-        return self.stored(value, typing.Union[tuple(kinds)], at)  # noqa: UP007
+    def encode_payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
+        """Like `encode_as`, for a message that may be received as any of ``kinds``."""
+        return self.encode_as(value, typing.Union[tuple(kinds)], at)  # noqa: UP007
 
-    def result(self, value: object, kind: Any) -> Value:
-        """Like `stored`, for an activity's result. If ``kind`` is None, the workflow receives plain data."""
-        return self.data(value) if kind is None else self.stored(value, kind)
+    def encode_result(self, value: object, kind: Any) -> Value:
+        """Like `encode_as`, for an activity's result. If ``kind`` is None, the workflow receives plain data."""
+        return self.encode(value) if kind is None else self.encode_as(value, kind)
 
-    def end(self, value: object, kind: Any) -> Value:
-        """Like `stored`, for a run's result. A result without objects is accepted even if it is not a ``kind``."""
+    def encode_run_result(self, value: object, kind: Any) -> Value:
+        """Like `encode_as`, for a run's result. One without objects is accepted even if it is not a ``kind``."""
         try:
-            return self.stored(value, kind)
+            return self.encode_as(value, kind)
         except UsageError:
-            if holds_objects(stored := self.data(value)):
+            if holds_objects(stored := self.encode(value)):
                 raise
             return stored
 
-    def cell(self, value: object, kind: Any, *, declared: bool) -> tuple[Value, object]:
+    def encode_checkpoint(
+        self, value: object, kind: Any, *, declared: bool
+    ) -> tuple[Value, object]:
         """Return the stored form of a checkpoint's value, and the copy that the workflow continues with.
 
         If ``declared`` is false, ``kind`` is the class of the checkpoint's first value.
         """
-        if kind in (Any, object) or kind in BARE or not declared:
+        if kind in (Any, object) or kind in BARE_CONTAINERS or not declared:
             if type(value) is kind or value is None or kind in (Any, object, type(None)):
                 # The value is never read from the history: replay recomputes it.
-                return self.data(value), value if type(value) in AS_STORED else deepcopy(value)
-            if kind in BARE and type(value) in BARE - {dict} and kind is not dict:
-                return self.data(kind(value)), kind(deepcopy(value))
+                return self.encode(value), value if type(value) in PRIMITIVE_TYPES else deepcopy(
+                    value
+                )
+            if (
+                kind in BARE_CONTAINERS
+                and type(value) in BARE_CONTAINERS - {dict}
+                and kind is not dict
+            ):
+                return self.encode(kind(value)), kind(deepcopy(value))
         if value is None:
             return None, None
         return _with_input_errors("", _round_trip, value, kind)  # type: ignore[no-any-return]
 
-    def unchecked(self, given: Value) -> Value:
+    def mark_unchecked(self, given: Value) -> Value:
         """Tag an input as not yet validated by any process that has the workflow's code."""
         return tagged(_UNCHECKED, dict(sorted(cast("dict[str, Value]", given).items())))  # type: ignore[no-any-return]
 
-    def progress(self, details: object) -> Value:
-        """Like `data`, for heartbeat details. They are embedded in failures, which allow floats only under a tag."""
-        stored = self.data(details)
+    def encode_heartbeat(self, details: object) -> Value:
+        """Like `encode`, for heartbeat details. Failures embed them, and allow floats only under a tag."""
+        stored = self.encode(details)
         return tagged("", stored) if type(stored) in (dict, list, float) else stored
 
     def allows_floats(self, kind: Any) -> bool:
@@ -131,7 +140,7 @@ class Values:
     # -------------------------------------------------------------- reading
     def read(self, stored: Value, kind: Any, at: str = "") -> Any:
         """Read a stored value as ``kind``. Raises `Unreadable` if the types have changed incompatibly."""
-        if type(stored) is kind and kind in AS_STORED:
+        if type(stored) is kind and kind in PRIMITIVE_TYPES:
             return stored
         try:
             return reader_of(kind)(stored, 0)
@@ -141,17 +150,17 @@ class Values:
         except UsageError as error:
             raise Unreadable(str(error)) from None
 
-    def taken(self, stored: Value, kind: Any, at: str = "") -> Any:
+    def read_unchecked(self, stored: Value, kind: Any, at: str = "") -> Any:
         """Like `read`, for a value that may not have been validated against ``kind`` when it was stored."""
         return _with_input_errors(at, reader_of(kind), stored, ENTERING)
 
-    def argument(self, given: Mapping[str, Value], name: str, kind: Any) -> Any:
+    def read_argument(self, given: Mapping[str, Value], name: str, kind: Any) -> Any:
         """Return one argument of a run's stored input."""
-        read = self.taken if outer_tag(given) == _UNCHECKED else self.read
+        read = self.read_unchecked if outer_tag(given) == _UNCHECKED else self.read
         return read(given[name], kind, f"input.{name}")
 
     # -------------------------------------------------------------- comparing
-    def arguments(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
+    def fingerprint(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
         """Return the forms in which a call's arguments are compared: without default-valued fields, and with them.
 
         The second form is None if there are no such fields.
@@ -159,25 +168,25 @@ class Values:
         if not kwargs and are_plain(args):
             return [args, {}], None  # type: ignore[list-item]
         stored = [
-            _with_input_errors("args", _fingerprint, [*args]),
-            _with_input_errors("kwargs", _fingerprint, kwargs),
+            _with_input_errors("args", _write_unverified, [*args]),
+            _with_input_errors("kwargs", _write_unverified, kwargs),
         ]
         omitted: list[object] = []
-        given = normalized(stored, whole=True, left_out=omitted)
-        return given, normalized(stored, 0, whole=True) if omitted else None
+        given = normalize(stored, whole=True, left_out=omitted)
+        return given, normalize(stored, 0, whole=True) if omitted else None
 
-    def earlier_forms(
+    def earlier_fingerprints(
         self,
         args: Sequence[object],
         kwargs: dict[str, object],
-        excess: int,
+        added_bytes: int,
     ) -> Iterator[Value]:
-        """Yield what `arguments` may have returned before fields totalling ``excess`` bytes were added to classes."""
-        return iter(())  # `arguments` already omits such fields.
+        """Yield what `fingerprint` may have returned before classes gained fields that take ``added_bytes``."""
+        return iter(())  # `fingerprint` already omits such fields.
 
-    def alike(self, stored: Value, recorded: Value, source: object) -> bool:
-        """Return whether ``stored``, the stored form of ``source``, equals ``recorded`` up to safe model changes."""
-        return equivalent(stored, recorded)
+    def is_equivalent(self, stored: Value, recorded: Value, source: object) -> bool:
+        """Return whether the stored form of ``source`` equals ``recorded``, apart from compatible class changes."""
+        return is_equivalent(stored, recorded)
 
 
 EXACT_VALUES: Final = Values()
@@ -190,15 +199,15 @@ def are_plain(values: Sequence[Any]) -> bool:
         if kind is int:
             if not INT_MIN <= value <= INT_MAX:
                 return False
-        elif not (value.isascii() if kind is str else kind in AS_STORED):
+        elif not (value.isascii() if kind is str else kind in PRIMITIVE_TYPES):
             return False
     return True
 
 
-def _is_data(value: Any, depth: int = 0) -> bool:
+def _is_json_like(value: Any, depth: int = 0) -> bool:
     """Return whether a value is JSON-like (lists and maps of atoms), and so always survives a round trip."""
     kind = type(value)
-    if depth > _DATA_DEPTH_MAX:
+    if depth > _JSON_DEPTH_MAX:
         return False
     if kind is dict:
         if not _ONLY_STR.issuperset(map(type, value)):
@@ -206,8 +215,8 @@ def _is_data(value: Any, depth: int = 0) -> bool:
         value = value.values()
     elif kind is not list:
         return False
-    return _DATA.issuperset(map(type, value)) or all(
-        type(item) in _DATA or _is_data(item, depth + 1) for item in value
+    return _JSON_ATOMS.issuperset(map(type, value)) or all(
+        type(item) in _JSON_ATOMS or _is_json_like(item, depth + 1) for item in value
     )
 
 
@@ -219,6 +228,7 @@ def result_as(stored: Value, kind: Any = Any) -> Any:
 
 
 def _with_input_errors(at: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call ``function``, and raise a mismatch or excessive nesting as `InvalidInput` about the value named ``at``."""
     try:
         return function(*arguments)
     except ValueMismatch as mismatch:
@@ -237,36 +247,37 @@ def _round_trip(value: Any, kind: Any) -> tuple[Any, Any]:
     else:
         _compare(value, restored)
         return stored, restored
-    outcome = read(stored, ENTERING)
-    _compare(value, outcome)
+    # Not yet of the declared type: validate it as raw data, and store what the validators produce.
+    converted = read(stored, ENTERING)
+    _compare(value, converted)
     try:
-        validated = _write(outcome)
-        _compare(outcome, read(validated, ENTERING))
+        validated = _write(converted)
+        _compare(converted, read(validated, ENTERING))
     except ValueMismatch:
         if holds_objects(stored):
             raise
         # The validators produce something that cannot be stored, such as a `SecretStr`.
-        return stored, outcome
-    _mark_generated(stored, outcome, validated)
-    return validated, outcome
+        return stored, converted
+    _mark_generated(stored, converted, validated)
+    return validated, converted
 
 
-def _mark_generated(raw: Any, outcome: Any, stored: Any) -> None:
+def _mark_generated(raw: Any, converted: Any, stored: Any) -> None:
     """Mark the fields that validation filled in, so that equal raw data still counts as the same input."""
-    if isinstance(stored, list) and isinstance(raw, list) and isinstance(outcome, (list, tuple)):
-        for each in zip(raw, outcome, stored, strict=False):
-            _mark_generated(*each)
+    if isinstance(stored, list) and isinstance(raw, list) and isinstance(converted, (list, tuple)):
+        for parts in zip(raw, converted, stored, strict=False):
+            _mark_generated(*parts)
     if not isinstance(stored, dict) or not isinstance(raw, dict) or outer_tag(raw)[:1] == RECORD:
         return
-    if isinstance(outcome, Mapping):
-        for each in zip(raw.values(), outcome.values(), stored.values(), strict=False):
-            _mark_generated(*each)
-    elif outer_tag(stored)[:1] == RECORD and (layout := layout_of(type(outcome))) is not None:
+    if isinstance(converted, Mapping):
+        for parts in zip(raw.values(), converted.values(), stored.values(), strict=False):
+            _mark_generated(*parts)
+    elif outer_tag(stored)[:1] == RECORD and (layout := layout_of(type(converted))) is not None:
         marks = dict(zip(stored, marks_of(stored).ljust(len(stored), b"\0"), strict=True))
         for field in layout.fields:
             given = next((key for key in (*field.aliases, field.key) if key in raw), None)
             if given is not None and field.key in stored:
-                _mark_generated(raw[given], getattr(outcome, field.attribute), stored[field.key])
+                _mark_generated(raw[given], getattr(converted, field.attribute), stored[field.key])
             elif field.default is COMPUTED and (
                 marks[field.key] & UNSET or not layout.tracks_unset
             ):
@@ -292,7 +303,7 @@ def _compare(value: Any, restored: Any) -> None:
     elif isinstance(value, Mapping) and isinstance(restored, Mapping):
         for (key, item), other in zip(value.items(), restored.values(), strict=False):
             if item is not other:
-                _compare_at(step_to(key), item, other)
+                _compare_at(path_segment(key), item, other)
     elif isinstance(value, (list, tuple, deque)) and isinstance(restored, (list, tuple, deque)):
         for at, (item, other) in enumerate(zip(value, restored, strict=False)):
             if item is not other:
@@ -329,6 +340,7 @@ def _is_same_class(kind: Any, other: Any) -> bool:
 
 
 def _is_equal(value: Any, restored: Any) -> bool:
+    """Return whether a value that is not compared part by part has survived the round trip."""
     kind = type(value)
     if isinstance(value, (datetime, time)) and isinstance(restored, (datetime, time)):
         return value.isoformat() == restored.isoformat() or (
@@ -336,16 +348,22 @@ def _is_equal(value: Any, restored: Any) -> bool:
         )
     if isinstance(value, Enum):
         return bool(value == restored)
-    if kind in (float, set, frozenset) or (kind is not type(restored) and isinstance(value, _RAW)):
+    if kind in (float, set, frozenset) or (
+        kind is not type(restored) and isinstance(value, _RAW_TYPES)
+    ):
         return layout_of(kind) is None
     if kind is type(restored) and not _has_equality(kind):
         # The class does not define equality, so compare the stored forms.
-        custom = custom_of(kind)
-        return custom is None or equivalent(_fingerprint(value), _fingerprint(restored))
+        custom = conversion_of(kind)
+        return custom is None or is_equivalent(
+            _write_unverified(value), _write_unverified(restored)
+        )
     try:
         return bool(value == restored)
     except (ValueError, TypeError):  # Arrays compare element-wise.
-        return kind is type(restored) and equivalent(_fingerprint(value), _fingerprint(restored))
+        return kind is type(restored) and is_equivalent(
+            _write_unverified(value), _write_unverified(restored)
+        )
 
 
 def _has_equality(kind: Any) -> bool:
@@ -371,4 +389,4 @@ def _verify(value: Any, stored: Any) -> None:
 
 
 _write: Final = Writer(_verify).write
-_fingerprint: Final = Writer(None).write
+_write_unverified: Final = Writer(None).write

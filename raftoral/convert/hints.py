@@ -11,7 +11,7 @@ from enum import Enum
 from typing import Any, Final
 
 from raftoral.convert.annotations import Resolved, resolve
-from raftoral.convert.classes import ATOMS, custom_of
+from raftoral.convert.classes import ATOMS, conversion_of
 
 
 def type_text(kind: Any) -> str:
@@ -21,7 +21,7 @@ def type_text(kind: Any) -> str:
     return re.sub(r"\b\w+\.|<locals>\.", "", str(kind))
 
 
-def shape(kind: Any) -> str:
+def describe_type(kind: Any) -> str:
     """Format a type with its fields or values: ``Approval(by: str)``, ``Colour('red', 'blue')``."""
     inner: list[str] = []
     if isinstance(kind, type) and issubclass(kind, Enum):
@@ -84,13 +84,13 @@ def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[A
     seen: dict[int, Any] = {}
     pending = [kind]
     while pending:
-        part = bare(pending.pop())
+        part = underlying_type(pending.pop())
         if id(part) in seen or isinstance(part, str):
             continue
         seen[id(part)] = part
         yield part
         pending += typing.get_args(part)
-        custom = custom_of(part)
+        custom = conversion_of(part)
         if custom is not None:
             pending.append(custom.stored)
         elif isinstance(part, type) and part not in ATOMS:
@@ -106,25 +106,25 @@ def _all_or_nothing(owner: Any) -> Resolved:
         return Resolved({}, {})
 
 
-EACH_ALONE: Final = Hints(resolve)
+PER_ANNOTATION: Final = Hints(resolve)
 """An unresolvable annotation becomes `Any`; the other annotations keep their types."""
 
 ALL_OR_NOTHING: Final = Hints(_all_or_nothing)
 """One unresolvable annotation makes them all `Any`. Runs from release 0.3 were recorded this way."""
 
-hints_of: Final = EACH_ALONE.of
-result_type: Final = EACH_ALONE.result_type
-flow_result: Final = EACH_ALONE.flow_result
-takes_float: Final = EACH_ALONE.takes_float
-mentions_float: Final = EACH_ALONE.mentions_float
+hints_of: Final = PER_ANNOTATION.of
+result_type: Final = PER_ANNOTATION.result_type
+flow_result: Final = PER_ANNOTATION.flow_result
+takes_float: Final = PER_ANNOTATION.takes_float
+mentions_float: Final = PER_ANNOTATION.mentions_float
 
 
-def bare(kind: Any) -> Any:
+def underlying_type(kind: Any) -> Any:
     """Return the underlying type of a `NewType`, a ``type X = ...`` alias or an `Annotated`."""
     if typing.get_origin(kind) is typing.Annotated:
-        return bare(kind.__origin__)
+        return underlying_type(kind.__origin__)
     underlying = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
-    return kind if underlying is None else bare(underlying)
+    return kind if underlying is None else underlying_type(underlying)
 
 
 def has_fields(kind: Any) -> bool:

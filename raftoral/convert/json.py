@@ -16,35 +16,35 @@ import msgspec
 
 from raftoral import textfiles
 from raftoral.codec import VALUE_DEPTH_MAX
-from raftoral.convert.classes import custom_of
-from raftoral.convert.hints import bare, hints_of
-from raftoral.convert.plain_decode import fits
-from raftoral.convert.plain_encode import in_order, to_plain
+from raftoral.convert.classes import conversion_of
+from raftoral.convert.hints import hints_of, underlying_type
+from raftoral.convert.plain_decode import find_mismatch
+from raftoral.convert.plain_encode import sort_members, to_plain
 from raftoral.errors import InvalidInput
-from raftoral.tagged import HIDDEN, JsonNumber, Tagged, payload_of, without
+from raftoral.tagged import HIDDEN, JsonNumber, Tagged, omit_marked, payload_of
 from raftoral.values import Money, Value, format_span, parse_span
 
 
 def to_json(value: object, *, indent: int = 0) -> bytes:
     """Encode a value as JSON. Money, durations and timestamps become strings (``"9.99EUR"``, ``"1h30m"``)."""
-    data = msgspec.json.encode(to_plain(_jsonable(value)))
+    data = msgspec.json.encode(to_plain(_to_jsonable(value)))
     return msgspec.json.format(data, indent=indent) if indent else data
 
 
-def _untagged(value: Any) -> object:
+def _strip_tag(value: Any) -> object:
     """Strip a stored value's tag, keeping a datetime's offset and the microseconds of datetimes and durations."""
     if isinstance(value, datetime):
         return value.isoformat().replace("+00:00", "Z")
     if isinstance(value, timedelta):
         return msgspec.to_builtins(timedelta(value.days, value.seconds, value.microseconds))
     if isinstance(value, dict):
-        return dict(without(value, HIDDEN))
+        return dict(omit_marked(value, HIDDEN))
     return int(value) if value.tag == "$int" else payload_of(value)
 
 
-def _jsonable(value: object) -> object:
+def _to_jsonable(value: object) -> object:
     if isinstance(value, Tagged):
-        value = _untagged(value)
+        value = _strip_tag(value)
     if type(value) is JsonNumber:
         return Decimal(value)
     if isinstance(value, Money):
@@ -54,11 +54,11 @@ def _jsonable(value: object) -> object:
     if isinstance(value, datetime):
         return value.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     if isinstance(value, Mapping):
-        return {str(key): _jsonable(item) for key, item in value.items()}
+        return {str(key): _to_jsonable(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_jsonable(item) for item in value]
+        return [_to_jsonable(item) for item in value]
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {f.name: _jsonable(getattr(value, f.name)) for f in dataclasses.fields(value)}
+        return {f.name: _to_jsonable(getattr(value, f.name)) for f in dataclasses.fields(value)}
     return value
 
 
@@ -69,7 +69,7 @@ _JSON = msgspec.json.Decoder(float_hook=JsonNumber)
 def from_json(data: bytes | str) -> Value:
     """Parse JSON into plain values, with non-integers as `JsonNumber`. Raises `InvalidInput` if it is invalid."""
     try:
-        if isinstance(data, bytes) and textfiles.encoding_of(data) != "utf-8":
+        if isinstance(data, bytes) and textfiles.detect_encoding(data) != "utf-8":
             data = textfiles.decode(data)
         return cast("Value", _JSON.decode(data))
     except (msgspec.DecodeError, ValueError) as error:
@@ -87,9 +87,9 @@ def _syntax_error(message: str, data: bytes | str) -> str:
     if not data.strip():
         return "it is empty"
     encoded = data.encode(errors="replace") if isinstance(data, str) else data
-    if found := _MALFORMED.fullmatch(message):
+    if malformed := _MALFORMED.fullmatch(message):
         # For trailing characters, msgspec reports the offset after the first one.
-        problem, offset = found[1], int(found[2]) - (found[1] == "trailing characters")
+        problem, offset = malformed[1], int(malformed[2]) - (malformed[1] == "trailing characters")
     elif "truncated" in message:
         problem, offset = "unexpected end", len(encoded.rstrip())
     else:
@@ -111,15 +111,15 @@ def schema_of(kind: Any, ref_template: str) -> tuple[dict[str, Any], dict[str, A
 
     ``ref_template`` is the template for references, containing ``{name}``. A type without a schema allows any value.
     """
-    found: dict[str, Any] = {}
+    components: dict[str, Any] = {}
     if typing.get_origin(kind) in (typing.Union, types.UnionType):
-        each = [schema_of(part, ref_template) for part in typing.get_args(kind)]
-        for _, referenced in each:
-            found |= referenced
-        return {"anyOf": [schema for schema, _ in each]}, found
+        members = [schema_of(part, ref_template) for part in typing.get_args(kind)]
+        for _, referenced in members:
+            components |= referenced
+        return {"anyOf": [schema for schema, _ in members]}, components
 
     def schema_hook(kind: Any) -> dict[str, Any]:
-        custom = custom_of(kind)
+        custom = conversion_of(kind)
         if custom is not None:
             schema, referenced = schema_of(custom.stored, ref_template)
         elif hasattr(kind, "model_json_schema"):
@@ -135,7 +135,7 @@ def schema_of(kind: Any, ref_template: str) -> tuple[dict[str, Any], dict[str, A
                 )
         else:
             return {"type": "string", **({"examples": ["9.99EUR"]} if kind is Money else {})}
-        found.update(referenced)
+        components.update(referenced)
         return schema
 
     try:
@@ -144,42 +144,46 @@ def schema_of(kind: Any, ref_template: str) -> tuple[dict[str, Any], dict[str, A
         )
     except Exception:  # The application's classes may raise anything.
         return {}, {}
-    return dict(schemas[0]), {**found, **referenced}
+    return dict(schemas[0]), {**components, **referenced}
 
 
-def relaxed(value: Value, kind: Any, at: str = "") -> Any:
+def coerce_strings(value: Value, kind: Any, at: str = "") -> Any:
     """Parse the strings in a JSON value wherever ``kind`` declares `Money`, `timedelta` or `Decimal`.
 
     Everything else is returned unchanged, even if it does not match: `from_plain` validates it. Raises
     `InvalidInput` for a string that cannot be parsed; ``at`` is the value's name in the message.
     """
-    kind = bare(kind)
+    kind = underlying_type(kind)
     if kind is Money or kind is timedelta or kind is Decimal:
         return _parse_exact(value, kind, at)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     if outer in (typing.Union, types.UnionType):
-        exact = [part for part in parts if part is not type(None)]
-        if len(exact) == 1 and value is not None:
-            return relaxed(value, exact[0], at)
-        for part in exact:
+        members = [part for part in parts if part is not type(None)]
+        if len(members) == 1 and value is not None:
+            return coerce_strings(value, members[0], at)
+        for part in members:
             with suppress(InvalidInput):
-                given = relaxed(value, part, at)
-                if fits(kind, value) and not fits(part, given):
-                    return given
+                coerced = coerce_strings(value, part, at)
+                if find_mismatch(kind, value) and not find_mismatch(part, coerced):
+                    return coerced
         return value
     if isinstance(value, list) and parts:
-        each = parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
-        if len(each) != len(value):
+        item_types = (
+            parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
+        )
+        if len(item_types) != len(value):
             return value
-        items = [relaxed(item, each[n], f"{at}[{n}]") for n, item in enumerate(value)]
-        return in_order(items) if outer in (set, frozenset, Set) else items
+        items = [coerce_strings(item, item_types[n], f"{at}[{n}]") for n, item in enumerate(value)]
+        return sort_members(items) if outer in (set, frozenset, Set) else items
     if isinstance(value, dict):
         if outer in (dict, Mapping) and len(parts) == 2:
-            return {key: relaxed(item, parts[1], f"{at}.{key}") for key, item in value.items()}
+            return {
+                key: coerce_strings(item, parts[1], f"{at}.{key}") for key, item in value.items()
+            }
         if isinstance(kind, type):
             hints = hints_of(kind)
             return {
-                key: relaxed(item, hints.get(key, Any), f"{at}.{key}")
+                key: coerce_strings(item, hints.get(key, Any), f"{at}.{key}")
                 for key, item in value.items()
             }
     return value

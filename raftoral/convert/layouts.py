@@ -118,12 +118,12 @@ class Layout:
         attributes: Mapping[str, Any],
     ) -> Any:
         """Build an object from field values, keyed by attribute name."""
-        value = self._blank()
+        value = self._new_instance()
         for name, item in {**fields, **extras, **attributes}.items():
             _set(value, name, item)
         return value
 
-    def _blank(self) -> Any:
+    def _new_instance(self) -> Any:
         try:
             return object.__new__(self.kind)
         except TypeError:  # It has a built-in base, such as `Exception`.
@@ -150,8 +150,8 @@ class _Attrs(Layout):
         arguments = {each.name: each.type for each in self.kind.__attrs_attrs__ if each.type}
         return {**arguments, **super().types()}
 
-    def _blank(self) -> Any:
-        value = super()._blank()
+    def _new_instance(self) -> Any:
+        value = super()._new_instance()
         if "_attrs_cached_hash" in getattr(
             getattr(self.kind.__hash__, "__code__", None), "co_names", ()
         ):
@@ -215,10 +215,12 @@ class _Model(Layout):
         return [_pydantic_field(*each) for each in self.kind.model_fields.items()]
 
     def types(self) -> Mapping[str, Any]:
-        found = {name: info.annotation for name, info in self.kind.model_fields.items()}
+        declared = {name: info.annotation for name, info in self.kind.model_fields.items()}
         if self.kind.model_config.get("use_enum_values"):
-            return {name: replaced(kind, _with_enum_values) for name, kind in found.items()}
-        return found
+            return {
+                name: map_leaf_types(kind, _with_enum_values) for name, kind in declared.items()
+            }
+        return declared
 
     def unset(self, value: Any) -> Collection[str]:
         return self._attributes - value.__pydantic_fields_set__  # type: ignore[no-any-return]
@@ -227,15 +229,15 @@ class _Model(Layout):
         return value.__pydantic_extra__ or {}
 
     def attributes(self, value: Any) -> Mapping[str, Any]:
-        found = super().attributes(value)
+        public = super().attributes(value)
         if not self._private:
-            return found
+            return public
         private = {
             name: item
             for name, item in (value.__pydantic_private__ or {}).items()
             if name not in self._private or not is_default(item, self._private[name].default)
         }
-        return {**found, **private}
+        return {**public, **private}
 
     def build(
         self,
@@ -338,19 +340,19 @@ def with_arguments(kind: Any, arguments: Mapping[Any, Any]) -> Any:
     """Return a type with its type variables replaced."""
     if not arguments:
         return kind
-    return replaced(
+    return map_leaf_types(
         kind, lambda part: arguments.get(part, part) if type(part) is typing.TypeVar else part
     )
 
 
-def replaced(kind: Any, change: Callable[[Any], Any]) -> Any:
+def map_leaf_types(kind: Any, change: Callable[[Any], Any]) -> Any:
     """Return a type with ``change`` applied to each of its leaf types."""
     origin, parts = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Annotated:
-        return replaced(parts[0], change)
+        return map_leaf_types(parts[0], change)
     if origin is Literal or not parts:
         return change(kind)
-    inner = tuple(replaced(part, change) for part in parts)
+    inner = tuple(map_leaf_types(part, change) for part in parts)
     if inner == parts:
         return kind
     return (typing.Union if origin is types.UnionType else origin)[inner]

@@ -1,7 +1,7 @@
 """Reword conversion errors for external callers.
 
 Workflow code can catch the errors that the converters raise, and histories record them, so their text must not
-change between releases. Where an error only goes to a caller, `clarify` replaces it with a clearer one.
+change between releases. Where an error only goes to a caller, `clarify_error` replaces it with a clearer one.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _EXAMPLES: Final = {
 _SEGMENT: Final = re.compile(r"\.([^.\[]+)|\[(\d+)\]")
 
 
-def clarify(message: str, roots: Mapping[str, Sequence[Any]]) -> str:
+def clarify_error(message: str, roots: Mapping[str, Sequence[Any]]) -> str:
     """Rewrite a conversion error to say what was expected. Other messages are returned unchanged.
 
     ``roots`` maps the name of each converted value, such as ``input.plan``, to the types that it may have.
@@ -39,16 +39,16 @@ def clarify(message: str, roots: Mapping[str, Sequence[Any]]) -> str:
         path, colon, reason = message.removeprefix(root).partition(": ")
         if not (message.startswith(root) and colon and path[:1] in ("", ".", "[")):
             continue
-        if found := _NOT_A_CHOICE.fullmatch(reason):
+        if matched := _NOT_A_CHOICE.fullmatch(reason):
             keys = [name or int(index) for name, index in _SEGMENT.findall(path)]
             choices = [*dict.fromkeys(_choices(types_at(kinds, keys)))]
             expected = "" if choices == ["None"] else _alternatives(choices)
-        elif found := _NOT_PARSED.fullmatch(reason):
-            expected = _EXAMPLES.get(found["type"], f"a valid `{found['type']}`")
+        elif matched := _NOT_PARSED.fullmatch(reason):
+            expected = _EXAMPLES.get(matched["type"], f"a valid `{matched['type']}`")
         else:
             break
         if expected:
-            return f"{root}{path}: expected {expected}, not {found['value']}"
+            return f"{root}{path}: expected {expected}, not {matched['value']}"
     return message
 
 

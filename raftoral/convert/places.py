@@ -41,7 +41,7 @@ class Unreadable(InvalidInput):
         super().__init__(message)  # Marks it as distinct from `InvalidInput`, whose code it shares.
 
 
-def step_to(key: object) -> str:
+def path_segment(key: object) -> str:
     """Return the path segment for a map key."""
     text = str(key)[:60]
     return f"[{text}]" if text.isdecimal() else f".{text}"

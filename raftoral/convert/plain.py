@@ -5,7 +5,6 @@ serializers dump them. Validators run on every read. Replay must reproduce all o
 behaviour of this module, even to fix a flaw.
 """
 
-# ruff: noqa: D102 - the methods are documented in `Values`
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,15 +12,15 @@ from itertools import combinations, islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import pack, pack_value, unpack
-from raftoral.convert.classes import AS_STORED, BARE
+from raftoral.convert.classes import BARE_CONTAINERS, PRIMITIVE_TYPES
 from raftoral.convert.exact import Values
 from raftoral.convert.hints import ALL_OR_NOTHING
-from raftoral.convert.json import relaxed
+from raftoral.convert.json import coerce_strings
 from raftoral.convert.layouts import is_default, layout_of
-from raftoral.convert.plain_decode import copied, fits, from_plain
+from raftoral.convert.plain_decode import copy_value, find_mismatch, from_plain
 from raftoral.convert.plain_encode import check_declared, to_plain
 from raftoral.errors import InvalidInput
-from raftoral.tagged import IMPLIED, equivalent, flat, tagged
+from raftoral.tagged import IMPLIED, flatten, is_equivalent, tagged
 
 if TYPE_CHECKING:
     from raftoral.values import Value
@@ -31,111 +30,144 @@ SUBSETS_MAX: Final = 200_000
 FORMS_MAX: Final = 2_000
 """Maximum number of subsets of the right size to compare."""
 
-_Optional: TypeAlias = dict[frozenset[str], dict[str, bytes]]
+_DefaultsByClass: TypeAlias = dict[frozenset[str], dict[str, bytes]]
 """The packed defaults of possibly new fields, for each class. A class is identified by its set of stored keys."""
 
 
 class PlainValues(Values):
     """`Values` without tags. Values from clients or child runs of later releases are stripped of their tags."""
 
-    def data(self, value: object, at: str = "") -> Value:
-        plain: Any = value if type(value) in AS_STORED else flat(to_plain(value), dump=to_plain)
+    def encode(self, value: object, at: str = "") -> Value:
+        """Return a value as plain data, without checking it against a type."""
+        plain: Any = (
+            value if type(value) in PRIMITIVE_TYPES else flatten(to_plain(value), dump=to_plain)
+        )
         return plain  # type: ignore[no-any-return]
 
     def fields(self, record: Any) -> Value:
-        return self.data(record)
+        """Return the fields of a stored object as plain data, for use as a workflow's arguments."""
+        return self.encode(record)
 
-    def stored(self, value: object, kind: Any, at: str = "") -> Value:
-        plain = self.data(relaxed(self.data(value), kind, at))
+    def encode_as(self, value: object, kind: Any, at: str = "") -> Value:
+        """Return a value as plain data, after coercing its strings and checking that it can be read as ``kind``."""
+        plain = self.encode(coerce_strings(self.encode(value), kind, at))
         from_plain(plain, kind, at)
         return plain
 
-    def payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
-        plain = self.data(value)
+    def encode_payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
+        """Return a message as plain data that can be read as one of ``kinds``."""
+        plain = self.encode(value)
         # Prefer the unconverted value: a string that would also parse as a duration stays a string.
-        if any(fits(kind, plain) is None for kind in kinds):
+        if any(find_mismatch(kind, plain) is None for kind in kinds):
             return plain
         last_error = InvalidInput(f"{at} takes nothing")
         for kind in kinds:
             try:
-                converted: Value = relaxed(plain, kind, at)
+                converted: Value = coerce_strings(plain, kind, at)
             except InvalidInput as error:
                 last_error = error
                 continue
-            if (reason := fits(kind, converted, at)) is None:
+            if (reason := find_mismatch(kind, converted, at)) is None:
                 return converted
             last_error = InvalidInput(reason)
         raise last_error
 
-    def result(self, value: object, kind: Any) -> Value:
-        plain = self.data(value)
-        if type(plain) not in AS_STORED:
+    def encode_result(self, value: object, kind: Any) -> Value:
+        """Return an activity's result as plain data, after checking that it can be read as ``kind``."""
+        plain = self.encode(value)
+        if type(plain) not in PRIMITIVE_TYPES:
             data = pack_value(plain, floats=self.allows_floats(kind))
             check_declared(value, Any if kind is None else kind)
             plain = unpack(data)
         from_plain(plain, kind)
         return plain
 
-    def end(self, value: object, kind: Any) -> Value:
-        return self.data(value)
+    def encode_run_result(self, value: object, kind: Any) -> Value:
+        """Return a run's result as plain data. It is not checked against ``kind``."""
+        return self.encode(value)
 
-    def cell(self, value: object, kind: Any, *, declared: bool) -> tuple[Value, object]:
-        plain = stored = self.data(value)
-        if type(plain) not in AS_STORED:
+    def encode_checkpoint(
+        self, value: object, kind: Any, *, declared: bool
+    ) -> tuple[Value, object]:
+        """Return a checkpoint's value as plain data, and the copy that the workflow continues with."""
+        plain = stored = self.encode(value)
+        if type(plain) not in PRIMITIVE_TYPES:
             floats = self.allows_floats(kind)
             packed = pack({"value": plain}, floats=floats, bytes_max=2**31)
             stored = unpack(packed)["value"]  # type: ignore[call-overload, index]
         if value is None:
             return plain, None
         if kind is type(None):
-            return plain, copied(value)
-        held = from_plain(stored, kind)
+            return plain, copy_value(value)
+        restored = from_plain(stored, kind)
         # A bare container declares no element type, so each element is read back as its own class.
-        return plain, kind(copied(value)) if kind in BARE else held
+        return plain, kind(copy_value(value)) if kind in BARE_CONTAINERS else restored
 
-    def unchecked(self, given: Value) -> Value:
+    def mark_unchecked(self, given: Value) -> Value:
+        """Return an input unchanged: plain data is validated on every read anyway."""
         return given
 
-    def progress(self, details: object) -> Value:
-        return self.data(details)
+    def encode_heartbeat(self, details: object) -> Value:
+        """Return heartbeat details as plain data."""
+        return self.encode(details)
 
     def allows_floats(self, kind: Any) -> bool:
         """Return whether the type declares a float. The result of an activity called by name may always hold one."""
         return kind is None or ALL_OR_NOTHING.mentions_float(kind)
 
     def read(self, stored: Value, kind: Any, at: str = "") -> Any:
-        return from_plain(stored if type(stored) in AS_STORED else flat(stored), kind)
+        """Strip any tags from a stored value, and convert it to ``kind``."""
+        return from_plain(stored if type(stored) in PRIMITIVE_TYPES else flatten(stored), kind)
 
-    def taken(self, stored: Value, kind: Any, at: str = "") -> Any:
+    def read_unchecked(self, stored: Value, kind: Any, at: str = "") -> Any:
+        """Same as `read`, which always validates."""
         return self.read(stored, kind)
 
-    def arguments(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
-        return [[*map(self.data, args)], {name: self.data(kwargs[name]) for name in kwargs}], None
+    def fingerprint(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
+        """Return the form in which a call's arguments are compared, and None: there is no second form."""
+        return [
+            [*map(self.encode, args)],
+            {name: self.encode(kwargs[name]) for name in kwargs},
+        ], None
 
     # -------------------------------------------------------------- fields added after the recording
-    def alike(self, stored: Value, recorded: Value, source: object) -> bool:
-        optional = _defaulted_fields(source)
-        return bool(optional) and equivalent(_mark_defaults(stored, optional), recorded)
+    def is_equivalent(self, stored: Value, recorded: Value, source: object) -> bool:
+        """Return whether the stored form of ``source`` equals ``recorded``, apart from fields at their defaults."""
+        defaults_by_class = _defaulted_fields(source)
+        return bool(defaults_by_class) and is_equivalent(
+            _mark_defaults(stored, defaults_by_class), recorded
+        )
 
-    def earlier_forms(
-        self, args: Sequence[object], kwargs: dict[str, object], excess: int
+    def earlier_fingerprints(
+        self, args: Sequence[object], kwargs: dict[str, object], added_bytes: int
     ) -> Iterator[Value]:
-        stored, optional = self.arguments(args, kwargs)[0], _defaulted_fields([args, kwargs])
+        """Yield what `fingerprint` may have returned before classes gained fields that take ``added_bytes``.
+
+        A history may hold only the digest and size of a call, so the new fields must be guessed. A candidate is a
+        field that holds its default in every object of its class. Each subset of candidates whose packed size
+        matches is removed in turn, and the caller compares the digests.
+        """
+        stored, defaults_by_class = (
+            self.fingerprint(args, kwargs)[0],
+            _defaulted_fields([args, kwargs]),
+        )
         sizes: dict[tuple[frozenset[str], str], int] = {}
-        slack = 0
-        for record in _records(stored, optional):
+        header_bytes = 0
+        for record in _records(stored, defaults_by_class):
             keys = frozenset(record)
-            slack += 2 * (len(keys) > 15)  # A map with 16 or more keys has a longer header.
-            for key, default in optional[keys].items():
+            header_bytes += 2 * (len(keys) > 15)  # A map with 16 or more keys has a longer header.
+            for key, default in defaults_by_class[keys].items():
                 if pack(record[key], floats=True) != default:
-                    sizes[keys, key] = -1
+                    sizes[
+                        keys, key
+                    ] = -1  # One object has another value, so the field is no candidate.
                 elif sizes.get((keys, key), 0) >= 0:
                     sizes[keys, key] = sizes.get((keys, key), 0) + len(pack(key)) + len(default)
-        fields = [field for field, size in sizes.items() if 0 < size <= excess]
+        fields = [field for field, size in sizes.items() if 0 < size <= added_bytes]
         candidates = (
             subset
             for subset in islice(_subsets(fields), SUBSETS_MAX)
-            if excess - slack <= sum(map(sizes.__getitem__, subset)) <= excess
+            if added_bytes - header_bytes <= sum(map(sizes.__getitem__, subset)) <= added_bytes
         )
         return (_without_fields(stored, {*subset}) for subset in islice(candidates, FORMS_MAX))
 
@@ -143,9 +175,9 @@ class PlainValues(Values):
 PLAIN_VALUES: Final = PlainValues()
 
 
-def _defaulted_fields(source: object) -> _Optional:
+def _defaulted_fields(source: object) -> _DefaultsByClass:
     """Return the fields of the objects in ``source`` that hold their constant default, last field first."""
-    found: _Optional = {}
+    by_class: _DefaultsByClass = {}
     seen: set[type] = set()
     pending: list[Any] = [source]
     for value in pending:
@@ -159,21 +191,22 @@ def _defaulted_fields(source: object) -> _Optional:
         pending += [getattr(value, field.attribute, None) for field in layout.fields]
         if type(value) not in seen and isinstance(plain := to_plain(value), dict):
             seen.add(type(value))
-            found.setdefault(frozenset(plain), {}).update(
+            by_class.setdefault(frozenset(plain), {}).update(
                 (field.key, pack(plain[field.key], floats=True))
                 for field in reversed(layout.fields)
                 if field.key in plain and is_default(getattr(value, field.attribute), field.default)
             )
-    return {keys: defaults for keys, defaults in found.items() if defaults}
+    return {keys: defaults for keys, defaults in by_class.items() if defaults}
 
 
-def _records(stored: Any, optional: _Optional) -> Iterator[dict[str, Any]]:
+def _records(stored: Any, defaults_by_class: _DefaultsByClass) -> Iterator[dict[str, Any]]:
+    """Yield the maps in plain data whose keys are those of a class with possibly new fields."""
     if isinstance(stored, dict):
-        if frozenset(stored) in optional:
+        if frozenset(stored) in defaults_by_class:
             yield stored
         stored = [*stored.values()]
     for item in stored if isinstance(stored, list) else ():
-        yield from _records(item, optional)
+        yield from _records(item, defaults_by_class)
 
 
 def _subsets(fields: list[Any]) -> Iterator[Sequence[Any]]:
@@ -185,6 +218,7 @@ def _subsets(fields: list[Any]) -> Iterator[Sequence[Any]]:
 
 
 def _without_fields(stored: Any, fields: set[tuple[frozenset[str], str]]) -> Any:
+    """Return a copy of plain data without ``fields``, each given as (keys of its class, its own key)."""
     if isinstance(stored, dict):
         keys = frozenset(stored)
         return {
@@ -197,17 +231,21 @@ def _without_fields(stored: Any, fields: set[tuple[frozenset[str], str]]) -> Any
     )
 
 
-def _mark_defaults(stored: Any, optional: _Optional) -> Any:
+def _mark_defaults(stored: Any, defaults_by_class: _DefaultsByClass) -> Any:
     """Return plain data with `IMPLIED` marks on the fields that hold their defaults."""
     if isinstance(stored, dict):
-        defaults = optional.get(frozenset(stored), {})
+        defaults = defaults_by_class.get(frozenset(stored), {})
         marks = bytes(
             IMPLIED * (key in defaults and pack(item, floats=True) == defaults[key])
             for key, item in stored.items()
         )
         return tagged(
-            "", {key: _mark_defaults(item, optional) for key, item in stored.items()}, marks
+            "",
+            {key: _mark_defaults(item, defaults_by_class) for key, item in stored.items()},
+            marks,
         )
     return (
-        [_mark_defaults(item, optional) for item in stored] if isinstance(stored, list) else stored
+        [_mark_defaults(item, defaults_by_class) for item in stored]
+        if isinstance(stored, list)
+        else stored
     )

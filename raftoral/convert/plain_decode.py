@@ -1,7 +1,8 @@
 """Convert plain values to declared types. A value that does not match raises `InvalidInput`.
 
-msgspec does most of the work. Classes that it does not support go to `_read`: Pydantic models, paths and similar
-classes, and those from `register_type`. Types that it rejects, such as unions of classes, go to `_read_parts`.
+msgspec does most of the work. Classes that it does not support go to `_read_unsupported`: Pydantic models, paths
+and similar classes, and those from `register_type`. Types that it rejects, such as unions of classes, go to
+`_read_parts`.
 """
 
 from __future__ import annotations
@@ -20,8 +21,13 @@ import msgspec
 
 from raftoral.codec import pack, unpack
 from raftoral.convert.annotations import signature_of
-from raftoral.convert.classes import AS_STORED, BARE, custom_of, is_text
-from raftoral.convert.hints import bare, has_fields, hints_of, type_text
+from raftoral.convert.classes import (
+    BARE_CONTAINERS,
+    PRIMITIVE_TYPES,
+    conversion_of,
+    is_stored_as_string,
+)
+from raftoral.convert.hints import has_fields, hints_of, type_text, underlying_type
 from raftoral.convert.plain_encode import to_plain
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.values import Money
@@ -35,13 +41,13 @@ def from_plain(value: object, kind: Any, at: str = "") -> Any:
     """
     if kind is Any or kind is None or kind is inspect.Parameter.empty or kind is object:
         return value
-    if type(value) is kind and kind in AS_STORED:
+    if type(value) is kind and kind in PRIMITIVE_TYPES:
         return value
     try:
         return _read_model(kind, value) if hasattr(kind, "model_validate") else read_as(kind, value)
-    except Misfit as misfit:
-        place = (at + misfit.place).lstrip(".")
-        raise InvalidInput(f"{place}: {misfit}" if place else str(misfit)) from None
+    except PlainMismatch as mismatch:
+        place = (at + mismatch.place).lstrip(".")
+        raise InvalidInput(f"{place}: {mismatch}" if place else str(mismatch)) from None
     except InvalidInput:
         raise
     except (TypeError, NameError) as error:
@@ -54,7 +60,7 @@ def from_plain(value: object, kind: Any, at: str = "") -> Any:
         raise InvalidInput(f"{at}{at and ': '}{type(error).__name__}: {error}") from None
 
 
-def fits(kind: Any, value: object, at: str = "") -> str | None:
+def find_mismatch(kind: Any, value: object, at: str = "") -> str | None:
     """Return why a stored ``value`` cannot be read as ``kind``, or None if it can."""
     try:
         from_plain(value, kind, at)
@@ -63,20 +69,20 @@ def fits(kind: Any, value: object, at: str = "") -> str | None:
     return None
 
 
-def copied(value: Any) -> Any:
+def copy_value(value: Any) -> Any:
     """Return a ``value`` as it would be read back without a declared type: each part as its own class."""
     kind = type(value)
-    if kind in AS_STORED:
+    if kind in PRIMITIVE_TYPES:
         return value
     if isinstance(value, Mapping):
-        return {key: copied(item) for key, item in value.items()}
-    if kind in BARE:
-        return kind(copied(item) for item in value)
+        return {key: copy_value(item) for key, item in value.items()}
+    if kind in BARE_CONTAINERS:
+        return kind(copy_value(item) for item in value)
     plain = unpack(pack(to_plain(value), floats=True))
-    return plain if fits(kind, plain) else from_plain(plain, kind)
+    return plain if find_mismatch(kind, plain) else from_plain(plain, kind)
 
 
-class Misfit(ValueError):
+class PlainMismatch(ValueError):
     """A value does not match its type. ``place`` is the path of the invalid part, such as ``.items[0].price``."""
 
     def __init__(self, reason: str, place: str = "") -> None:
@@ -84,26 +90,28 @@ class Misfit(ValueError):
         self.place = place
 
 
-_PLACE: Final = re.compile(r"(.*?)(?: - at (`key` in )?`\$(.*)`)?", re.DOTALL)
+_MSGSPEC_ERROR: Final = re.compile(r"(.*?)(?: - at (`key` in )?`\$(.*)`)?", re.DOTALL)
 _NO_FIELD: Final = "There is no such field"
-_STEP: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
+_SEGMENT: Final = re.compile(r"\.([^.\[]+)|\[(\d+|\.\.\.)\]")
 
 
 def read_as(kind: Any, value: object) -> Any:
-    """Convert a plain value to a type. Raises `Misfit` if it does not match."""
+    """Convert a plain value to a type. Raises `PlainMismatch` if it does not match."""
     try:
-        return msgspec.convert(value, kind, dec_hook=_read, str_keys=True)
+        return msgspec.convert(value, kind, dec_hook=_read_unsupported, str_keys=True)
     except msgspec.ValidationError as error:
-        found = _PLACE.fullmatch(str(error))
-        assert found is not None, "it matches any text"
-        steps = [name or n for name, n in _STEP.findall(found[3] or "")]
-        if found[2]:
+        parsed = _MSGSPEC_ERROR.fullmatch(str(error))
+        assert parsed is not None, "it matches any text"
+        steps = [name or n for name, n in _SEGMENT.findall(parsed[3] or "")]
+        if parsed[2]:
             steps.append("...")
         if "..." in steps:
             _find_keys(kind, value, steps, str(error))
         inner = error.__cause__
         place = "".join(f"[{step}]" if step.isdecimal() else f".{step}" for step in steps)
-        raise Misfit(found[1], place + (inner.place if isinstance(inner, Misfit) else "")) from None
+        raise PlainMismatch(
+            parsed[1], place + (inner.place if isinstance(inner, PlainMismatch) else "")
+        ) from None
     except (TypeError, NameError) as type_error:
         return _read_parts(kind, value, type_error)
 
@@ -117,8 +125,8 @@ def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
         if step != "...":
             continue
         items = [*_get_at(value, steps[:at]).items()]
-        first = partial(_fails_with, kind, value, steps[:at], items, message)
-        key, item = items[bisect_left(range(1, len(items)), True, key=first)]
+        reproduces_error = partial(_fails_with, kind, value, steps[:at], items, message)
+        key, item = items[bisect_left(range(1, len(items)), True, key=reproduces_error)]
         value = _replace_at(value, steps[:at], {key: item})
         steps[at] = key
 
@@ -129,7 +137,7 @@ def _fails_with(
     """Return whether the same error occurs when the map at ``steps`` is cut to its first ``count`` items."""
     try:
         truncated = _replace_at(value, steps, dict(items[:count]))
-        msgspec.convert(truncated, kind, dec_hook=_read, str_keys=True)
+        msgspec.convert(truncated, kind, dec_hook=_read_unsupported, str_keys=True)
     except Exception as error:  # The application's classes may raise anything.
         return str(error) == message
     return False
@@ -153,9 +161,9 @@ def _replace_at(value: Any, steps: Sequence[str], new: object) -> Any:
 
 def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
     """Read a value part by part, because msgspec rejects its type for a union of classes or an unresolved name."""
-    kind = bare(kind)
+    kind = underlying_type(kind)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
-    classes = [typing.get_origin(each) or each for each in (kind, *parts)]
+    classes = [typing.get_origin(item_types) or item_types for item_types in (kind, *parts)]
     if has_fields(type(value)) and type(value) in classes:
         return value  # An object inside raw data is not validated again.
     if outer in (typing.Union, types.UnionType):
@@ -168,9 +176,11 @@ def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
         if others:
             return read_as(typing.Union[others], value)  # noqa: UP007 - the number of members varies
     elif isinstance(value, list) and parts and outer in (list, set, frozenset, tuple, Sequence):
-        each = parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
-        if len(each) == len(value):
-            items = [_read_at(part, value[n], f"[{n}]") for n, part in enumerate(each)]
+        item_types = (
+            parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
+        )
+        if len(item_types) == len(value):
+            items = [_read_at(part, value[n], f"[{n}]") for n, part in enumerate(item_types)]
             return items if outer is Sequence else outer(items)
     elif isinstance(value, dict) and outer in (dict, Mapping) and parts:
         return {
@@ -184,60 +194,64 @@ def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
         try:
             signature_of(outer).bind(**fields)
         except TypeError as error:
-            raise Misfit(str(error)) from None
+            raise PlainMismatch(str(error)) from None
         return kind(**fields)
     elif not has_fields(outer) and not parts:
         raise type_error
-    raise Misfit(f"Expected `{type_text(kind)}`, got `{type(value).__name__}`")
+    raise PlainMismatch(f"Expected `{type_text(kind)}`, got `{type(value).__name__}`")
 
 
 def _read_at(kind: Any, value: object, place: str) -> Any:
     try:
         return read_as(kind, value)
-    except Misfit as misfit:
-        raise Misfit(str(misfit), place + misfit.place) from None
+    except PlainMismatch as mismatch:
+        raise PlainMismatch(str(mismatch), place + mismatch.place) from None
 
 
 def _read_one_of(kinds: Sequence[Any], value: dict[str, Any]) -> Any:
     """Read a map as the only class in ``kinds`` that it matches. An ambiguous value is rejected."""
-    found, reasons = [], []
+    matches, reasons = [], []
     for kind in kinds:
         try:
-            found.append(read_as(kind, value))
-        except Misfit as misfit:
-            reasons.append(f"{type_text(kind)}{misfit.place}: {misfit}")
+            matches.append(read_as(kind, value))
+        except PlainMismatch as mismatch:
+            reasons.append(f"{type_text(kind)}{mismatch.place}: {mismatch}")
     # A stored object has exactly the fields of its class.
-    exact = [one for one in found if to_plain(one) == value] or found
+    exact = [one for one in matches if to_plain(one) == value] or matches
     if len(exact) == 1:
         return exact[0]
     names = " and ".join(type_text(type(one)) for one in exact)
-    raise Misfit(
+    raise PlainMismatch(
         f"It could be {names}. Tell them apart by a field, such as `kind: Literal['card'] = 'card'`"
         if exact
         else "; ".join(reasons)
     )
 
 
-def _read(kind: Any, value: Any) -> Any:
+def _read_unsupported(kind: Any, value: Any) -> Any:
     """Convert a plain value to a class that msgspec does not support."""
-    custom = custom_of(kind)
+    custom = conversion_of(kind)
     if custom is not None:
         return custom.read(read_as(custom.stored, value))
     if hasattr(kind, "model_validate"):
         return _read_model(kind, value)
     if isinstance(kind, type) and isinstance(value, kind):
         return value
-    if is_text(kind) and type(value) is str:
+    if is_stored_as_string(kind) and type(value) is str:
         return kind(value)
-    raise Misfit(
+    raise PlainMismatch(
         f"Expected `{type_text(kind)}`, got `{type(value).__name__}`"
-        + ("" if kind is Money or is_text(kind) else "; say how it is stored with `register_type`")
+        + (
+            ""
+            if kind is Money or is_stored_as_string(kind)
+            else "; say how it is stored with `register_type`"
+        )
     )
 
 
 def _read_model(kind: Any, value: Any) -> Any:
     """Convert a plain value to a Pydantic model, or to any class with ``model_validate``."""
-    known = _options(kind) if isinstance(kind, type) else ()
+    known = _validate_options(kind) if isinstance(kind, type) else ()
     try:
         return kind.model_validate(value, **{name: True for name in known if name[:3] == "by_"})
     except ValueError as error:
@@ -254,38 +268,40 @@ def _read_model(kind: Any, value: Any) -> Any:
     for by_alias in (False, True):
         try:
             _check_subset(to_plain(model.model_dump(by_alias=by_alias)), value)
-        except Misfit as misfit:
-            errors.append(misfit)
+        except PlainMismatch as mismatch:
+            errors.append(mismatch)
         else:
             return model
-    raise min(errors, key=lambda misfit: str(misfit) == _NO_FIELD)
+    raise min(errors, key=lambda mismatch: str(mismatch) == _NO_FIELD)
 
 
 def _check_subset(whole: Any, part: Any, place: str = "") -> None:
-    """Raise `Misfit` unless ``part`` equals ``whole``, except that it may omit fields."""
+    """Raise `PlainMismatch` unless ``part`` equals ``whole``, except that it may omit fields."""
     if isinstance(whole, dict) and isinstance(part, dict):
         for name, item in part.items():
             if name not in whole:
-                raise Misfit(_NO_FIELD, f"{place}.{name}")
+                raise PlainMismatch(_NO_FIELD, f"{place}.{name}")
             _check_subset(whole[name], item, f"{place}.{name}")
     elif isinstance(whole, list) and isinstance(part, list) and len(whole) == len(part):
         for n, item in enumerate(part):
             _check_subset(whole[n], item, f"{place}[{n}]")
     elif whole != part:
-        raise Misfit(f"Expected `{type(whole).__name__}`, got `{type(part).__name__}`", place)
+        raise PlainMismatch(
+            f"Expected `{type(whole).__name__}`, got `{type(part).__name__}`", place
+        )
 
 
 @functools.cache
-def _options(kind: Any) -> tuple[str, ...]:
+def _validate_options(kind: Any) -> tuple[str, ...]:
     """Return the options of ``model_validate`` that the installed Pydantic supports."""
     names = signature_of(kind.model_validate).parameters
     return tuple(name for name in ("strict", "extra", "by_alias", "by_name") if name in names)
 
 
-def _from_pydantic_error(error: Any) -> Misfit:
-    """Convert the first error that Pydantic reports to a `Misfit`."""
+def _from_pydantic_error(error: Any) -> PlainMismatch:
+    """Convert the first error that Pydantic reports to a `PlainMismatch`."""
     if not hasattr(error, "errors"):
-        return Misfit(str(error))
+        return PlainMismatch(str(error))
     first = error.errors(include_url=False, include_context=False, include_input=False)[0]
     place = "".join(f"[{part}]" if type(part) is int else f".{part}" for part in first["loc"])
-    return Misfit(first["msg"], place)
+    return PlainMismatch(first["msg"], place)

@@ -14,12 +14,12 @@ import msgspec
 from raftoral.codec import pack
 from raftoral.convert.classes import (
     ATOMS,
-    BARE,
+    BARE_CONTAINERS,
     EXACT,
-    Custom,
+    Conversion,
     cached,
-    custom_of,
-    is_text,
+    conversion_of,
+    is_stored_as_string,
     register,
 )
 from raftoral.convert.hints import has_fields, type_text
@@ -49,7 +49,7 @@ def _writer(kind: Any) -> Callable[[Any], object]:
     """Return the function that converts objects of a class to plain values."""
     if issubclass(kind, Tagged):
         return _identity
-    custom = custom_of(kind)
+    custom = conversion_of(kind)
     if custom is not None:
         return lambda value: to_plain(custom.write(value))
     if issubclass(kind, Enum):
@@ -59,7 +59,7 @@ def _writer(kind: Any) -> Callable[[Any], object]:
     if issubclass(kind, (list, tuple)):
         return lambda value: [to_plain(item) for item in value]
     if issubclass(kind, (set, frozenset)):
-        return lambda value: in_order(to_plain(item) for item in value)
+        return lambda value: sort_members(to_plain(item) for item in value)
     if dataclasses.is_dataclass(kind):
         return _plain_fields([field.name for field in dataclasses.fields(kind)])
     if hasattr(kind, "__attrs_attrs__"):
@@ -68,7 +68,7 @@ def _writer(kind: Any) -> Callable[[Any], object]:
         return _plain_struct
     if hasattr(kind, "model_dump"):
         return lambda value: to_plain(value.model_dump())
-    return str if is_text(kind) else _identity
+    return str if is_stored_as_string(kind) else _identity
 
 
 def _plain_fields(names: Sequence[str]) -> Callable[[Any], object]:
@@ -103,7 +103,7 @@ def _plain_key(key: Any) -> Any:
     return str(plain) if type(plain) in (int, str) else key
 
 
-def in_order(members: Iterable[Any]) -> list[Any]:
+def sort_members(members: Iterable[Any]) -> list[Any]:
     """Sort a set's plain members by their packed bytes, so that every node produces the same list."""
     members = list(members)
     try:
@@ -131,7 +131,7 @@ def register_type(
         msgspec.convert(object(), kind, dec_hook=lambda _, value: unsupported.append(value))
     if not unsupported or hasattr(kind, "model_validate"):
         raise UsageError(f"{type_text(kind)} is stored already, and can have no other form")
-    register(kind, Custom(stored, write, read))
+    register(kind, Conversion(stored, write, read))
 
 
 def check_declared(value: object, kind: Any) -> None:
@@ -140,9 +140,9 @@ def check_declared(value: object, kind: Any) -> None:
     For example, a set would become a list, and a date a string. Objects with fields are allowed, and become maps.
     """
     if kind is Any or kind is inspect.Parameter.empty or kind is object:
-        lost = _undeclared(value)
-    elif kind in BARE:
-        lost = _undeclared(value if isinstance(value, Mapping) else [*cast("Any", value)])
+        lost = _find_undeclared(value)
+    elif kind in BARE_CONTAINERS:
+        lost = _find_undeclared(value if isinstance(value, Mapping) else [*cast("Any", value)])
     else:
         return
     if lost is not None:
@@ -152,7 +152,7 @@ def check_declared(value: object, kind: Any) -> None:
         )
 
 
-def _undeclared(value: Any) -> type | None:
+def _find_undeclared(value: Any) -> type | None:
     """Return the class of the first part that cannot be read back without a declared type, or None."""
     kind = type(value)
     if kind in ATOMS or isinstance(value, (Enum, Tagged)):
@@ -167,4 +167,4 @@ def _undeclared(value: Any) -> type | None:
         return None
     else:
         return kind
-    return next((lost for lost in map(_undeclared, parts) if lost is not None), None)
+    return next((lost for lost in map(_find_undeclared, parts) if lost is not None), None)

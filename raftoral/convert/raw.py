@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
-from raftoral.convert.annotations import written
-from raftoral.convert.classes import custom_of
+from raftoral.convert.annotations import raw_annotations
+from raftoral.convert.classes import conversion_of
 from raftoral.convert.hints import hints_of
-from raftoral.convert.json import relaxed
+from raftoral.convert.json import coerce_strings
 from raftoral.convert.layouts import arguments_of, is_root, layout_of, with_arguments
-from raftoral.convert.places import ValueMismatch, step_to
+from raftoral.convert.places import ValueMismatch, path_segment
 from raftoral.convert.plain_decode import from_plain
 from raftoral.errors import InvalidInput
 from raftoral.tagged import BUILTIN, NUMBER, Tagged, outer_tag
@@ -28,10 +28,10 @@ _AT: Final = "$"
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
-def validated(value: Any, kind: Any, read: Read) -> Any:
+def validate(value: Any, kind: Any, read: Read) -> Any:
     """Validate raw data and convert it to ``kind``. ``read`` converts a nested stored value to a type."""
     try:
-        return from_plain(relaxed(_prepare(value, [kind], read), kind, _AT), kind, _AT)
+        return from_plain(coerce_strings(_prepare(value, [kind], read), kind, _AT), kind, _AT)
     except InvalidInput as error:
         place, _, reason = str(error).partition(": ")
         raise (
@@ -39,13 +39,13 @@ def validated(value: Any, kind: Any, read: Read) -> Any:
         ) from None
 
 
-def key(text: str, kind: Any) -> Any:
+def convert_key(text: str, kind: Any) -> Any:
     """Convert the key of a JSON object to the declared type."""
     try:
-        (found,) = from_plain({text: None}, types.GenericAlias(dict, (kind, type(None))))
+        (key,) = from_plain({text: None}, types.GenericAlias(dict, (kind, type(None))))
     except InvalidInput as error:
         raise ValueMismatch(str(error)) from None
-    return found
+    return key
 
 
 def unwrap_alias(kind: Any) -> Any:
@@ -66,16 +66,16 @@ def unwrap_alias(kind: Any) -> Any:
 
 def required_keys(kind: Any) -> set[str]:
     """Return the required keys of a `TypedDict`. ``__required_keys__`` is wrong for string annotations."""
-    texts = {name: str(each) for name, each in written(kind).items()}
+    texts = {name: str(each) for name, each in raw_annotations(kind).items()}
     return {name for name in kind.__required_keys__ if "NotRequired[" not in texts.get(name, "")}
 
 
 def types_at(kinds: Sequence[Any], path: Sequence[str | int]) -> list[Any]:
     """Return the candidate types for the part at ``path`` in a value of any of ``kinds``."""
-    found = _flatten([*kinds])
+    candidates = _flatten([*kinds])
     for key in path:
-        found = _flatten([part for kind in found for part in _part_types(kind, key)])
-    return found
+        candidates = _flatten([part for kind in candidates for part in _part_types(kind, key)])
+    return candidates
 
 
 def _prepare(value: Any, kinds: list[Any], read: Read) -> Any:
@@ -106,21 +106,21 @@ def _prepare_part(value: Any, key: str | int, kinds: list[Any], read: Read) -> A
     try:
         return _prepare(value, [one for kind in kinds for one in _part_types(kind, key)], read)
     except ValueMismatch as error:
-        raise error.inside(step_to(key)) from None
+        raise error.inside(path_segment(key)) from None
 
 
 def _flatten(kinds: list[Any]) -> list[Any]:
     """Flatten unions and unwrap aliases in a list of types."""
-    found, pending = [], [*kinds]
+    flat, pending = [], [*kinds]
     while pending:
         kind = pending.pop(0)
         if typing.get_origin(kind) in (typing.Union, types.UnionType):
             pending += typing.get_args(kind)
         elif (other := unwrap_alias(kind)) is not kind:
             pending.append(other)
-        elif kind not in found:
-            found.append(Any if isinstance(kind, (str, typing.ForwardRef)) else kind)
-    return found
+        elif kind not in flat:
+            flat.append(Any if isinstance(kind, (str, typing.ForwardRef)) else kind)
+    return flat
 
 
 def _part_types(kind: Any, key: str | int) -> list[Any]:
@@ -128,19 +128,19 @@ def _part_types(kind: Any, key: str | int) -> list[Any]:
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     if kind is Any or kind is object:
         return [Any]
-    if (custom := custom_of(outer)) is not None:
+    if (custom := conversion_of(outer)) is not None:
         return [one for each in _flatten([custom.stored]) for one in _part_types(each, key)]
     if (layout := layout_of(outer)) is not None:
-        declared, given = layout.types(), arguments_of(kind)
+        declared, type_arguments = layout.types(), arguments_of(kind)
         if is_root(outer):
             return [one for each in _flatten([declared["root"]]) for one in _part_types(each, key)]
-        found = [
-            with_arguments(declared.get(field.attribute, Any), given)
+        field_types = [
+            with_arguments(declared.get(field.attribute, Any), type_arguments)
             for at, field in enumerate(layout.fields, len(layout.constants))
             if key in (field.key, at, *field.aliases)
         ]
         is_open = getattr(outer, "model_config", {}).get("extra") == "allow"
-        return found or [Any] * is_open
+        return field_types or [Any] * is_open
     if hasattr(outer, "__required_keys__"):
         return [with_arguments(hints_of(outer).get(str(key), Any), arguments_of(kind))]
     if not isinstance(outer, type) or not hasattr(outer, "__iter__") or outer in (str, bytes):

@@ -1,7 +1,10 @@
 """Read tagged stored values as their declared types.
 
-Each type has one reader, built on first use. Objects are rebuilt from their fields, without running application
-code. A value that is not yet of the declared type is raw data, which `raftoral.convert.raw` validates.
+Each type has one reader, built on first use: a function of a stored value and a ``mode``, which combines the flags
+below. The first character of a tag says what kind of value it marks (`raftoral.tagged`).
+
+Objects are rebuilt from their fields, without running application code.
+A value that is not yet of the declared type is raw data, which `raftoral.convert.raw` validates.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from typing import Any, Final, Literal, TypeAlias, cast
 import msgspec
 
 from raftoral.convert import raw
-from raftoral.convert.classes import cached, custom_of, is_text, registered
+from raftoral.convert.classes import cached, conversion_of, is_stored_as_string, registered_base
 from raftoral.convert.hints import hints_of, type_text
 from raftoral.convert.layouts import (
     COMPUTED,
@@ -35,12 +38,11 @@ from raftoral.convert.layouts import (
     layout_of,
     with_arguments,
 )
-from raftoral.convert.places import ValueMismatch, step_to
+from raftoral.convert.places import ValueMismatch, path_segment
 from raftoral.convert.tagged_encode import FACTORIES, holds_objects
 from raftoral.errors import UsageError
 from raftoral.tagged import (
     BUILTIN,
-    CARRIERS,
     CONVERTED,
     DUMPED,
     FOREIGN,
@@ -51,7 +53,8 @@ from raftoral.tagged import (
     NUMBER,
     RECORD,
     SPAN,
-    SPELLED,
+    TAGGED_TYPES,
+    TEXT_PARSERS,
     UNDECLARED,
     UNSET,
     Moment,
@@ -59,11 +62,11 @@ from raftoral.tagged import (
     TaggedList,
     TaggedMap,
     marks_of,
+    omit_marked,
     outer_tag,
     payload_of,
+    remove_outer_tag,
     tagged,
-    unwrapped,
-    without,
 )
 from raftoral.values import Money
 
@@ -108,7 +111,7 @@ def _reader(kind: Any) -> Reader:
     origin, parts = typing.get_origin(kind), typing.get_args(kind)
     outer = origin or kind
     if kind in (Any, object, inspect.Parameter.empty) or isinstance(kind, (str, typing.ForwardRef)):
-        return untyped
+        return read_untyped
     if kind is None:
         return _atom_reader(type(None))
     if origin is typing.Annotated:
@@ -127,7 +130,7 @@ def _reader(kind: Any) -> Reader:
 def _class_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
     if outer in _ATOMS:
         return _atom_reader(outer)
-    if custom_of(outer) is not None:
+    if conversion_of(outer) is not None:
         return _custom_reader(outer)
     if issubclass(outer, Enum):
         return _enum_reader(outer)
@@ -139,20 +142,20 @@ def _class_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
         return _mapping_reader(kind, outer, parts)
     if outer in _ABSTRACT or outer in (list, *_SEQUENCES.values()):
         return _sequence_reader(kind, outer, parts)
-    return _string_reader(outer) if is_text(outer) else _fallback_reader(kind)
+    return _string_reader(outer) if is_stored_as_string(outer) else _fallback_reader(kind)
 
 
 _cached_reader: Final = cached(_reader)
 
 
 # ------------------------------------------------------------------ without a declared type
-def untyped(value: Any, mode: int = 0) -> Any:
+def read_untyped(value: Any, mode: int = 0) -> Any:
     """Read a stored value using only its tags. Objects become plain data."""
     kind = type(value)
     if kind is list:
-        return _read_items(untyped, value, mode)
+        return _read_items(read_untyped, value, mode)
     if kind is dict or (kind is TaggedMap and not value.tag and value.extra is None):
-        return _read_values(untyped, value, mode)
+        return _read_values(read_untyped, value, mode)
     if not isinstance(value, Tagged):
         return value
     prefix = value.tag[:1]
@@ -160,14 +163,14 @@ def untyped(value: Any, mode: int = 0) -> Any:
         if mode & (ENTERING | STRICT):
             raise ValueMismatch(_undeclared_message(value))
         if prefix == RECORD and kind is TaggedMap:
-            return _read_values(untyped, dict(without(value, HIDDEN)), mode)
-        return untyped(_inner(value), mode)
+            return _read_values(read_untyped, dict(omit_marked(value, HIDDEN)), mode)
+        return read_untyped(_strip_tag(value), mode)
     if kind is TaggedMap:
-        return _restore_map_class(value, _read_map(value, untyped, untyped, mode))
+        return _restore_map_class(value, _read_map(value, read_untyped, read_untyped, mode))
     if kind is TaggedList:
         return _build_container(
             _SEQUENCES.get(value.tag, list),
-            _read_items(untyped, cast("list[Any]", value), mode),
+            _read_items(read_untyped, cast("list[Any]", value), mode),
             value,
         )
     try:
@@ -176,11 +179,11 @@ def untyped(value: Any, mode: int = 0) -> Any:
         raise ValueMismatch(f"this is no stored `{value.tag[1:40]}`") from None
 
 
-def _inner(value: Any) -> Any:
+def _strip_tag(value: Any) -> Any:
     """Strip the outermost tag. A container keeps its order and its keys."""
     if outer_tag(value) == value.tag and value.tag[:1] == FOREIGN and type(value) is TaggedMap:
         return tagged("", dict(value), value.extra)
-    return unwrapped(value)
+    return remove_outer_tag(value)
 
 
 def _undeclared_message(value: Any) -> str:
@@ -194,7 +197,8 @@ def _undeclared_message(value: Any) -> str:
     )
 
 
-def _datetime(value: Any) -> datetime:
+def _read_datetime(value: Any) -> datetime:
+    """Restore a datetime with its named time zone, keeping the stored UTC offset."""
     result = datetime.combine(value.date(), value.timetz())
     if value.extra is None:
         return result
@@ -202,14 +206,14 @@ def _datetime(value: Any) -> datetime:
     result = result.replace(fold=fold)
     if not name or (offset := result.utcoffset()) is None:
         return result
-    if (zone := _zone(name)) is not None:
+    if (zone := _find_zone(name)) is not None:
         for local in (result.replace(tzinfo=zone, fold=each) for each in (fold, 1 - fold)):
             if local.utcoffset() == offset:
                 return local
     return result.replace(tzinfo=timezone(offset, name))  # This node's time zone data differs.
 
 
-def _zone(name: str) -> Any:
+def _find_zone(name: str) -> Any:
     from zoneinfo import ZoneInfo
 
     try:
@@ -218,38 +222,38 @@ def _zone(name: str) -> Any:
         return None
 
 
-def _time(value: Any) -> time:
+def _read_time(value: Any) -> time:
     name, fold = value.extra or ("", 0)
-    found = time.fromisoformat(value).replace(fold=fold)
-    if name and (zone := _zone(name)) is not None:
-        return found.replace(tzinfo=zone)
-    if name and found.tzinfo is None:
+    parsed = time.fromisoformat(value).replace(fold=fold)
+    if name and (zone := _find_zone(name)) is not None:
+        return parsed.replace(tzinfo=zone)
+    if name and parsed.tzinfo is None:
         raise ValueMismatch(f"this node does not know the time zone `{name:.60}`; install `tzdata`")
-    return found
+    return parsed
 
 
-def _uuid(value: str) -> Any:
+def _read_uuid(value: str) -> Any:
     from uuid import UUID
 
     return UUID(value)
 
 
-def _number(value: Any) -> float | Decimal:
+def _read_number(value: Any) -> float | Decimal:
     number = float(value)
     return number if isfinite(number) else Decimal(value)
 
 
 _BUILTINS: Final[dict[str, abc.Callable[[Any], Any]]] = {
-    **SPELLED,
+    **TEXT_PARSERS,
     "": payload_of,
-    MOMENT: _datetime,
+    MOMENT: _read_datetime,
     SPAN: lambda value: timedelta(value.days, value.seconds, value.microseconds),
-    NUMBER: _number,
+    NUMBER: _read_number,
     "$date": date.fromisoformat,
-    "$time": _time,
+    "$time": _read_time,
     "$bytearray": bytearray,
     "$Path": lambda value: Path(str(value)),
-    "$UUID": _uuid,
+    "$UUID": _read_uuid,
 }
 
 
@@ -258,10 +262,10 @@ def _convert_raw(value: Any, kind: Any, mode: int) -> Any:
     """Convert raw data to the declared type. Raises `ValueMismatch` for a value that is tagged as another type."""
     tag = outer_tag(value)
     if tag[:1] == MEMBER and kind in (str, int) and not mode & STRICT:
-        value, tag = unwrapped(value), ""
+        value, tag = remove_outer_tag(value), ""
     if mode & STRICT or tag not in ("", NUMBER, "$tuple", "$text", "$int"):
         raise _mismatch(value, kind)
-    return raw.validated(value, kind, lambda part, part_kind: reader_of(part_kind)(part, mode))
+    return raw.validate(value, kind, lambda part, part_kind: reader_of(part_kind)(part, mode))
 
 
 def _mismatch(value: Any, kind: Any) -> ValueMismatch:
@@ -282,29 +286,29 @@ def _atom_reader(kind: Any) -> Reader:
             return value
         tag = outer_tag(value)
         if tag[:1] == BUILTIN and tag != NUMBER and not isinstance(value, (list, dict)):
-            found = untyped(value)
-            if type(found) is kind:
-                return found
-            if kind is bytes and type(found) is bytearray and not mode & STRICT:
-                return bytes(found)
+            result = read_untyped(value)
+            if type(result) is kind:
+                return result
+            if kind is bytes and type(result) is bytearray and not mode & STRICT:
+                return bytes(result)
         if (
             type(value) is Moment
             and tag[:1] == FOREIGN
             and kind is datetime
             and not mode & ENTERING
         ):
-            return untyped(value)
-        found = _convert_raw(value, kind, mode)
-        given = untyped(value) if tag == "$int" else value
+            return read_untyped(value)
+        result = _convert_raw(value, kind, mode)
+        given = read_untyped(value) if tag == "$int" else value
         if (
             kind is float
             and type(given) in (int, Decimal)
-            and given not in (found, Decimal(repr(found)))
+            and given not in (result, Decimal(repr(result)))
         ):
             raise ValueMismatch(
                 "a `float` cannot hold this number exactly; declare `int` or `Decimal`"
             )
-        return found
+        return result
 
     return read
 
@@ -315,8 +319,8 @@ def _string_reader(kind: Any) -> Reader:
         if not isinstance(value, str) or tag[:1] not in (BUILTIN, CONVERTED):
             return _convert_raw(value, kind, mode)
         if tag[:1] == BUILTIN:
-            if isinstance(found := untyped(value), kind):
-                return found
+            if isinstance(result := read_untyped(value), kind):
+                return result
         elif tag[1:] == kind.__name__ or (tag[1:] in _subclass_names(kind) and not mode & STRICT):
             try:
                 return kind(str(value))
@@ -328,8 +332,8 @@ def _string_reader(kind: Any) -> Reader:
 
 
 def _subclass_names(kind: type) -> set[str]:
-    found: list[type] = kind.__subclasses__()
-    return {each.__name__ for each in found}.union(*map(_subclass_names, found))
+    subclasses: list[type] = kind.__subclasses__()
+    return {each.__name__ for each in subclasses}.union(*map(_subclass_names, subclasses))
 
 
 def _is_other_class(value: Any, tag: str, mode: int) -> bool:
@@ -338,18 +342,18 @@ def _is_other_class(value: Any, tag: str, mode: int) -> bool:
     return own[:1] != tag[:1] or (own != tag and bool(mode & (ENTERING | STRICT)))
 
 
-def _has_no_tag(value: Any) -> bool:
+def _is_untaggable(value: Any) -> bool:
     """Return whether a value's type cannot carry a tag, so that the lack of one means nothing."""
-    return not isinstance(value, Tagged) and type(value) not in CARRIERS
+    return not isinstance(value, Tagged) and type(value) not in TAGGED_TYPES
 
 
 def _enum_reader(kind: Any) -> Reader:
     tag = MEMBER + kind.__name__
 
     def read(value: Any, mode: int) -> Any:
-        if _is_other_class(value, tag, mode) and not _has_no_tag(value):
+        if _is_other_class(value, tag, mode) and not _is_untaggable(value):
             return _convert_raw(value, kind, mode)
-        inner = untyped(unwrapped(value))
+        inner = read_untyped(remove_outer_tag(value))
         try:
             member = kind(inner)
         except (ValueError, TypeError):
@@ -372,31 +376,31 @@ def _literal_reader(kind: Any, allowed: tuple[Any, ...]) -> Reader:
         for attempt_mode in (mode | STRICT, mode):
             for reader in readers:
                 try:
-                    found = reader(value, attempt_mode)
+                    result = reader(value, attempt_mode)
                 except ValueMismatch:
                     continue
-                if any(is_default(found, each) for each in allowed):
-                    return found
+                if any(is_default(result, each) for each in allowed):
+                    return result
         raise ValueMismatch(
-            f"Invalid enum value {untyped(value)!r:.60}; expected `{type_text(kind)}`"
+            f"Invalid enum value {read_untyped(value)!r:.60}; expected `{type_text(kind)}`"
         )
 
     return read
 
 
 def _custom_reader(kind: Any) -> Reader:
-    custom, tag = custom_of(kind), CONVERTED + registered(kind).__name__
+    custom, tag = conversion_of(kind), CONVERTED + registered_base(kind).__name__
     assert custom is not None
     inner = _lazy_reader(custom.stored)
 
     def read(value: Any, mode: int) -> Any:
         if not _is_other_class(value, tag, mode):
-            value = unwrapped(value)
-        elif (mode & STRICT and not _has_no_tag(value)) or outer_tag(value)[:1] == CONVERTED:
+            value = remove_outer_tag(value)
+        elif (mode & STRICT and not _is_untaggable(value)) or outer_tag(value)[:1] == CONVERTED:
             raise _mismatch(value, kind)
-        found = inner(value, mode & ~STRICT)
+        result = inner(value, mode & ~STRICT)
         try:
-            return custom.read(found)
+            return custom.read(result)
         except Exception as error:
             raise ValueMismatch(f"{type(error).__name__}: {error}") from None
 
@@ -411,12 +415,12 @@ def _fallback_reader(kind: Any) -> Reader:
         if outer_tag(value)[:1] == DUMPED:
             return _read_dumped(value, kind, mode)
         if is_marker and not hasattr(kind, "get_secret_value"):
-            return untyped(value, mode)
+            return read_untyped(value, mode)
         if not hasattr(kind, "model_validate") and not holds_objects(value):
-            found = untyped(value)
+            result = read_untyped(value)
             try:
-                if isinstance(found, kind):
-                    return found
+                if isinstance(result, kind):
+                    return result
             except TypeError:
                 pass  # `kind` is not a class; validation reports that.
         return _convert_raw(value, kind, mode)
@@ -425,36 +429,39 @@ def _fallback_reader(kind: Any) -> Reader:
 
 
 def _read_dumped(value: Any, kind: Any, mode: int) -> Any:
+    """Rebuild an object that was stored as the input of its constructor, by validating that input."""
     name = (typing.get_origin(kind) or kind).__name__.partition("[")[0]
     if _is_other_class(value, DUMPED + name, mode):
         raise _mismatch(value, kind)
-    return raw.validated(
-        unwrapped(value), kind, lambda part, part_kind: reader_of(part_kind)(part, 0)
+    return raw.validate(
+        remove_outer_tag(value), kind, lambda part, part_kind: reader_of(part_kind)(part, 0)
     )
 
 
 def _annotated_reader(kind: Any) -> Reader:
+    """Return the reader for an `Annotated` type. Its msgspec constraints are checked when a value is stored."""
     inner = reader_of(kind.__origin__)
     if not any(isinstance(each, msgspec.Meta) for each in kind.__metadata__):
         return inner
 
     def read(value: Any, mode: int) -> Any:
         if mode & ENTERING and not holds_objects(value):
-            found = raw.validated(
+            result = raw.validate(
                 value, kind, lambda part, part_kind: reader_of(part_kind)(part, mode)
             )
             if not mode & STRICT:
-                return found
+                return result
         return inner(value, mode)
 
     return read
 
 
 def _union_reader(kind: Any, parts: tuple[Any, ...]) -> Reader:
+    """Return a reader that tries each member strictly, then the union as raw data, then each member normally."""
     # Equal unions share a reader, so the order of the members must not matter.
-    others = sorted((part for part in parts if part is not type(None)), key=type_text)
-    readers = [*map(reader_of, others)]
-    optional = len(others) < len(parts)
+    members = sorted((part for part in parts if part is not type(None)), key=type_text)
+    readers = [*map(reader_of, members)]
+    optional = len(members) < len(parts)
 
     def read(value: Any, mode: int) -> Any:
         if value is None and optional:
@@ -471,38 +478,40 @@ def _union_reader(kind: Any, parts: tuple[Any, ...]) -> Reader:
                 return _convert_raw(value, kind, mode)
             except UsageError:
                 pass  # msgspec does not support this union.
-        return _read_one_of(kind, others, readers, value, mode)
+        return _read_one_of(kind, members, readers, value, mode)
 
     return read
 
 
-def _read_one_of(kind: Any, others: list[Any], readers: list[Reader], value: Any, mode: int) -> Any:
+def _read_one_of(
+    kind: Any, members: list[Any], readers: list[Reader], value: Any, mode: int
+) -> Any:
     """Read a value as the union member that it matches. An object must match exactly one."""
     name = outer_tag(value)[1:]
-    found: list[Any] = []
+    matches: list[Any] = []
     best_error = _mismatch(value, kind)
-    for part, reader in zip(others, readers, strict=True):
+    for part, reader in zip(members, readers, strict=True):
         if name and type_text(part).partition("[")[0] == name:
             return reader(value, mode)
     for reader in readers:
         try:
-            found.append(reader(value, mode))
+            matches.append(reader(value, mode))
         except ValueMismatch as error:
             best_error = error if error.place and not best_error.place else best_error
             continue
         if outer_tag(value)[:1] != RECORD:
             break
-    if len(found) > 1:
-        names = " and ".join(type(each).__name__ for each in found)
+    if len(matches) > 1:
+        names = " and ".join(type(each).__name__ for each in matches)
         raise ValueMismatch(f"the stored `{name}` could be {names}")
-    if not found:
+    if not matches:
         raise best_error
-    return found[0]
+    return matches[0]
 
 
 # ------------------------------------------------------------------ containers
 def _read_items(reader: Reader, values: abc.Iterable[Any], mode: int) -> list[Any]:
-    if reader is untyped and type(values) is list and _ATOMS.issuperset(map(type, values)):
+    if reader is read_untyped and type(values) is list and _ATOMS.issuperset(map(type, values)):
         return [*values]
     items: list[Any] = []
     try:
@@ -514,14 +523,14 @@ def _read_items(reader: Reader, values: abc.Iterable[Any], mode: int) -> list[An
 
 
 def _read_values(reader: Reader, value: abc.Mapping[str, Any], mode: int) -> dict[Any, Any]:
-    if reader is untyped and _ATOMS.issuperset(map(type, value.values())):
+    if reader is read_untyped and _ATOMS.issuperset(map(type, value.values())):
         return dict(value)
     items, key = {}, ""
     try:
         for key, item in value.items():
             items[key] = reader(item, mode)
     except ValueMismatch as error:
-        raise error.inside(step_to(key)) from None
+        raise error.inside(path_segment(key)) from None
     return items
 
 
@@ -542,7 +551,7 @@ def _sequence_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
         tag = outer_tag(value)
         if not isinstance(value, list) or tag[:1] not in ("", BUILTIN, FOREIGN):
             if isinstance(value, (str, bytes, dict)) and outer in _ABSTRACT and not parts:
-                return untyped(value, mode)
+                return read_untyped(value, mode)
             if tag[:1] != RECORD or not isinstance(value, list) or mode & STRICT:
                 raise _mismatch(value, outer if tag else kind)
         container = _SEQUENCES.get(tag, list)
@@ -571,14 +580,14 @@ def _read_map(value: Any, key_reader: Reader, reader: Reader, mode: int) -> dict
             keys = items
         elif type(keys) is str:
             keys = [int(text) if keys == "$int" else tagged(keys, text) for text in items]
-        found = dict(zip(_read_items(key_reader, keys, mode), items.values(), strict=True))
+        result = dict(zip(_read_items(key_reader, keys, mode), items.values(), strict=True))
     except ValueMismatch as error:
         raise ValueMismatch(f"a key does not fit: {error.reason}") from None
     except (ValueError, TypeError):
         raise ValueMismatch("the keys of this map are damaged") from None
-    if len(found) < len(items):
+    if len(result) < len(items):
         raise ValueMismatch("two keys of this map become the same key")
-    return found
+    return result
 
 
 def _restore_map_class(stored: Any, items: dict[Any, Any]) -> Any:
@@ -605,7 +614,7 @@ def _mapping_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
         except ValueMismatch:
             if mode & STRICT or type(key) is not str:
                 raise
-            return raw.key(key, key_kind)
+            return raw.convert_key(key, key_kind)
 
     has_string_keys = outer is dict and (key_kind is str or key_kind is Any)
 
@@ -619,13 +628,13 @@ def _mapping_reader(kind: Any, outer: Any, parts: tuple[Any, ...]) -> Reader:
         if not isinstance(value, dict) or prefix not in ("", BUILTIN, FOREIGN):
             if not isinstance(value, dict) or mode & (ENTERING | STRICT):
                 raise _mismatch(value, kind)
-            value = dict(without(value, HIDDEN))
-        found = _restore_map_class(value, _read_map(value, read_key, reader, mode))
-        if isinstance(found, outer) and prefix != FOREIGN:
-            return found
+            value = dict(omit_marked(value, HIDDEN))
+        result = _restore_map_class(value, _read_map(value, read_key, reader, mode))
+        if isinstance(result, outer) and prefix != FOREIGN:
+            return result
         if mode & STRICT or outer is defaultdict:
             raise _mismatch(value, kind)
-        return _ABSTRACT.get(outer, outer)(found)
+        return _ABSTRACT.get(outer, outer)(result)
 
     return read
 
@@ -647,13 +656,13 @@ def _typed_dict_reader(kind: Any, outer: Any) -> Reader:
                 raise ValueMismatch(f"Object missing required field `{key}`").inside(
                     "", f"{outer.__name__}.{key}"
                 )
-        found, key = {}, ""
+        result, key = {}, ""
         try:
             for key, item in value.items():
-                found[key] = readers.get(key, untyped)(item, mode)
+                result[key] = readers.get(key, read_untyped)(item, mode)
         except ValueMismatch as error:
             raise error.inside(f".{key}", f"{outer.__name__}.{key}") from None
-        return found
+        return result
 
     return read
 
@@ -684,10 +693,10 @@ class _RecordReader:
             if outer_tag(value)[:1] == DUMPED:
                 return _read_dumped(value, self._kind, mode)
             if is_root(layout.kind):
-                return self._root(value, mode)
+                return self._read_root(value, mode)
             if _is_other_class(value, layout.tag, mode):
                 return _convert_raw(value, self._kind, mode)
-            value = _by_name(value)
+            value = _record_as_map(value)
         fields: dict[str, Any] = {}
         missing: list[str] = []
         for key, attribute, kind, reader, field in self._plan or self._build_plan():
@@ -702,9 +711,9 @@ class _RecordReader:
                     fields[attribute] = reader(item, mode)
                 except ValueMismatch as error:
                     # `count: int = None` is common, and no library validates defaults.
-                    if holds_objects(item) or not is_default(untyped(item), field.default):
+                    if holds_objects(item) or not is_default(read_untyped(item), field.default):
                         raise error.inside(f".{key}", f"{layout.name}.{attribute}") from None
-                    fields[attribute] = untyped(item)
+                    fields[attribute] = read_untyped(item)
         unset = missing
         if value.extra is not None:
             marked = zip(value, marks_of(value), strict=False)
@@ -733,7 +742,9 @@ class _RecordReader:
             try:
                 if marks & UNDECLARED:
                     self._check_undeclared(name, marks)
-                    (attributes if marks & HIDDEN else extras)[name] = untyped(value[key], mode)
+                    (attributes if marks & HIDDEN else extras)[name] = read_untyped(
+                        value[key], mode
+                    )
                 elif not (marks & IMPLIED or mode & LENIENT):
                     raise ValueMismatch("the value has this field, and the class does not")  # noqa: TRY301
             except ValueMismatch as error:
@@ -752,20 +763,20 @@ class _RecordReader:
         if not allowed:
             raise ValueMismatch("the value has this attribute, and the class has no place for it")
 
-    def _root(self, value: Any, mode: int) -> Any:
+    def _read_root(self, value: Any, mode: int) -> Any:
         layout = self._layout
         if _is_other_class(value, CONVERTED + layout.name, mode) and not (
-            _has_no_tag(value) and (mode & STRICT or not mode & ENTERING)
+            _is_untaggable(value) and (mode & STRICT or not mode & ENTERING)
         ):
             return _convert_raw(value, self._kind, mode)
         ((_, _, _, reader, _),) = self._plan or self._build_plan()
         try:
-            return layout.build({"root": reader(unwrapped(value), mode)}, (), {}, {})
+            return layout.build({"root": reader(remove_outer_tag(value), mode)}, (), {}, {})
         except ValueMismatch as error:
             raise error.inside("", f"{layout.name}.root") from None
 
 
-def _by_name(value: Any) -> Any:
+def _record_as_map(value: Any) -> Any:
     """Return a record as a map, even if it is stored as a list."""
     if type(value) is TaggedMap:
         return value

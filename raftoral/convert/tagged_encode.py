@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from raftoral.codec import pack
-from raftoral.convert.classes import cached, custom_of, is_text, registered
+from raftoral.convert.classes import cached, conversion_of, is_stored_as_string, registered_base
 from raftoral.convert.layouts import Layout, is_default, is_root, layout_of
-from raftoral.convert.places import ValueMismatch, step_to
+from raftoral.convert.places import ValueMismatch, path_segment
 from raftoral.errors import InvalidInput
 from raftoral.tagged import (
     BUILTIN,
@@ -40,10 +40,10 @@ from raftoral.tagged import (
     Tagged,
     TaggedMap,
     TaggedText,
-    flat,
-    normalized,
+    add_outer_tag,
+    flatten,
+    normalize,
     tagged,
-    wrapped,
 )
 from raftoral.values import EXACT, INT_MAX, INT_MIN, Money
 
@@ -71,12 +71,12 @@ def holds_objects(stored: Any) -> bool:
     return isinstance(stored, list) and any(map(holds_objects, stored))
 
 
-def is_from_elsewhere(stored: Any) -> bool:
+def holds_remote_objects(stored: Any) -> bool:
     """Return whether a stored value contains an object from another process, which cannot be dumped here."""
     if isinstance(stored, Tagged) and stored.tag[:1] == RECORD:
         return stored.source is None
     items = stored.values() if isinstance(stored, dict) else stored
-    return isinstance(stored, (dict, list)) and any(map(is_from_elsewhere, items))
+    return isinstance(stored, (dict, list)) and any(map(holds_remote_objects, items))
 
 
 class Writer:
@@ -94,41 +94,41 @@ class Writer:
         """Return the stored form of a value."""
         kind = type(value)
         if kind is str:
-            return value if value.isascii() else _string(value)
+            return value if value.isascii() else _write_string(value)
         if kind is int:
-            return value if INT_MIN <= value <= INT_MAX else _big_int(value)
+            return value if INT_MIN <= value <= INT_MAX else _write_big_int(value)
         return value if kind in _UNCHANGED else self._writer_of(kind)(value)
 
     def _build_writer(self, kind: Any) -> Callable[[Any], Any]:
         """Return the function that writes the objects of a class."""
-        if kind in _ATOMS:
-            return _ATOMS[kind]
+        if kind in _ATOM_WRITERS:
+            return _ATOM_WRITERS[kind]
         if issubclass(kind, Tagged):
             return lambda value: value  # Already in stored form, from a client.
-        if (custom := custom_of(kind)) is not None:
-            tag = CONVERTED + registered(kind).__name__
-            return lambda value: self._verified(
-                value, wrapped(tag, self.write(custom.write(value)))
+        if (custom := conversion_of(kind)) is not None:
+            tag = CONVERTED + registered_base(kind).__name__
+            return lambda value: self._check_round_trip(
+                value, add_outer_tag(tag, self.write(custom.write(value)))
             )
         if issubclass(kind, Enum):
-            return lambda value: wrapped(MEMBER + kind.__name__, self.write(value.value))
+            return lambda value: add_outer_tag(MEMBER + kind.__name__, self.write(value.value))
         if (layout := layout_of(kind)) is not None:
             return self._record_writer(layout)
         if issubclass(kind, Mapping):
-            return self._mapping
+            return self._write_mapping
         if issubclass(kind, (list, *_SEQUENCES)):
-            return self._items if kind is list else self._sequence
+            return self._write_items if kind is list else self._write_sequence
         if hasattr(kind, "model_dump"):
-            return lambda value: self._dumped(value, [value.model_dump()])
+            return lambda value: self._write_dump(value, [value.model_dump()])
         return _atom_writer(kind)
 
-    def _verified(self, value: Any, stored: Any) -> Any:
+    def _check_round_trip(self, value: Any, stored: Any) -> Any:
         if self._verify is not None:
             self._verify(value, stored)
         return stored
 
     # -------------------------------------------------------------- containers
-    def _items(self, values: Iterable[Any]) -> list[Any]:
+    def _write_items(self, values: Iterable[Any]) -> list[Any]:
         items: list[Any] = []
         try:
             for item in values:
@@ -137,41 +137,41 @@ class Writer:
             raise failure.inside(f"[{len(items)}]") from None
         return items
 
-    def _sequence(self, value: Any) -> Any:
-        kind, items = type(value), self._items(value)
+    def _write_sequence(self, value: Any) -> Any:
+        kind, items = type(value), self._write_items(value)
         if isinstance(value, (set, frozenset)):
             try:
                 items.sort(
-                    key=lambda item: (pack(normalized(item), floats=True), pack(item, floats=True))
+                    key=lambda item: (pack(normalize(item), floats=True), pack(item, floats=True))
                 )
             except InvalidInput as error:
                 raise ValueMismatch(str(error)) from None
         tag = (BUILTIN if kind in _SEQUENCES else FOREIGN) + kind.__name__
         return tagged(tag, items, value.maxlen if kind is deque else None)
 
-    def _mapping(self, value: Mapping[Any, Any]) -> Any:
+    def _write_mapping(self, value: Mapping[Any, Any]) -> Any:
         items, plain_keys, key = {}, True, None
         try:
             for key, item in value.items():
                 items[key] = item if type(item) is str and item.isascii() else self.write(item)
                 plain_keys = (
-                    plain_keys and type(key) is str and (key.isascii() or _string(key) is key)
+                    plain_keys and type(key) is str and (key.isascii() or _write_string(key) is key)
                 )
         except ValueMismatch as failure:
-            raise failure.inside(step_to(key)) from None
+            raise failure.inside(path_segment(key)) from None
         if not plain_keys:
-            return tagged(_mapping_tag(value), *self._with_other_keys(items))
+            return tagged(_mapping_tag(value), *self._stringify_keys(items))
         if type(value) is dict:
             return items if len(items) < 2 or [*items] == sorted(items) else TaggedMap(items)
         return tagged(_mapping_tag(value), items)
 
-    def _with_other_keys(self, items: dict[Any, Any]) -> tuple[dict[str, Any], Any]:
+    def _stringify_keys(self, items: dict[Any, Any]) -> tuple[dict[str, Any], Any]:
         """Return the map with string keys, and the original keys (or just their tag, if they all share it)."""
         try:
-            keys = self._items(items)
+            keys = self._write_items(items)
         except ValueMismatch as failure:
             raise ValueMismatch(f"a key of this map cannot be stored: {failure.reason}") from None
-        texts = [str(flat(key, packable=True)) for key in keys]
+        texts = [str(flatten(key, packable=True)) for key in keys]
         if len({*texts}) < len(texts):
             raise ValueMismatch(
                 "two keys of this map have the same text, such as 1 and '1'; use one type"
@@ -184,14 +184,15 @@ class Writer:
 
     # -------------------------------------------------------------- objects
     def _record_writer(self, layout: Layout) -> Callable[[Any], Any]:
-        write = self._root if is_root(layout.kind) else self._record
+        """Return a function that writes a record by its fields or, if that fails, as its constructor's input."""
+        write = self._write_root if is_root(layout.kind) else self._write_record
 
         def write_record(value: Any) -> Any:
             try:
                 stored = write(layout, value)
             except ValueMismatch as failure:
                 try:
-                    stored = self._dumped(value, _dumps(layout, value))
+                    stored = self._write_dump(value, _candidate_dumps(layout, value))
                 except ValueMismatch:
                     raise failure from None
             if isinstance(stored, Tagged):
@@ -200,14 +201,15 @@ class Writer:
 
         return write_record
 
-    def _root(self, layout: Layout, value: Any) -> Any:
+    def _write_root(self, layout: Layout, value: Any) -> Any:
         if self._verify is not None and layout.attributes(value):
             raise ValueMismatch(
                 "a root model is stored without private attributes; use a model with fields"
             )
-        return wrapped(CONVERTED + layout.name, self.write(value.root))
+        return add_outer_tag(CONVERTED + layout.name, self.write(value.root))
 
-    def _record(self, layout: Layout, value: Any) -> Any:
+    def _write_record(self, layout: Layout, value: Any) -> Any:
+        """Write an object field by field. Each field also has one byte of flags, its *mark*, such as `UNSET`."""
         items, unset, write = dict(layout.constants), layout.unset(value), self.write
         marks, key = bytearray(len(items)), ""
         try:
@@ -224,7 +226,7 @@ class Writer:
                 items[key] = write(item)
                 marks.append(UNDECLARED)
             for key, item in layout.attributes(value).items() if self._verify else ():
-                items[key] = _without_objects(write(item))
+                items[key] = _reject_objects(write(item))
                 marks.append(UNDECLARED | HIDDEN)
         except ValueMismatch as failure:
             raise failure.inside(f".{key}") from None
@@ -237,19 +239,19 @@ class Writer:
             stored.extra = trimmed
         return stored
 
-    def _dumped(self, value: Any, dumps: Iterable[Any]) -> Any:
+    def _write_dump(self, value: Any, dumps: Iterable[Any]) -> Any:
         """Return the first of an object's dumps from which its constructor rebuilds an equal object."""
         last_error = ValueMismatch("it has no form that can be stored")
         for dump in dumps:
             try:
                 tag = DUMPED + type(value).__name__.partition("[")[0]
-                return self._verified(value, wrapped(tag, self.write(dump)))
+                return self._check_round_trip(value, add_outer_tag(tag, self.write(dump)))
             except ValueMismatch as failure:
                 last_error = failure
         raise last_error
 
 
-def _dumps(layout: Layout, value: Any) -> Iterable[Any]:
+def _candidate_dumps(layout: Layout, value: Any) -> Iterable[Any]:
     """Yield candidate constructor inputs for an object that holds something unstorable."""
     if hasattr(value, "model_dump"):
         try:
@@ -261,7 +263,7 @@ def _dumps(layout: Layout, value: Any) -> Iterable[Any]:
         yield {field.key: getattr(value, field.attribute) for field in layout.fields}
 
 
-def _without_objects(stored: Any) -> Any:
+def _reject_objects(stored: Any) -> Any:
     if holds_objects(stored):
         raise ValueMismatch("this attribute holds an object, and is not a field; declare it as one")
     return stored
@@ -281,7 +283,7 @@ def _mapping_tag(value: Any) -> str:
 
 
 # ------------------------------------------------------------------ atoms
-def _string(value: str) -> Any:
+def _write_string(value: str) -> Any:
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -289,13 +291,13 @@ def _string(value: str) -> Any:
     return value
 
 
-def _big_int(value: int) -> Any:
+def _write_big_int(value: int) -> Any:
     if value.bit_length() > 14_000:
         raise ValueMismatch("this integer has more than 4,000 digits; store it as bytes")
     return tagged("$int", str(value))
 
 
-def _decimal(value: Decimal) -> Any:
+def _write_decimal(value: Decimal) -> Any:
     if not value.is_finite():
         raise ValueMismatch(f"{value} is not a number that can be stored; use None")
     is_exact = len(str(value)) <= EXACT.prec or len(value.as_tuple().digits) <= EXACT.prec
@@ -304,44 +306,44 @@ def _decimal(value: Decimal) -> Any:
     return Decimal(value) if is_exact else tagged("$decimal", str(value))
 
 
-def _zone(value: datetime | time) -> list[Any] | None:
+def _zone_and_fold(value: datetime | time) -> list[Any] | None:
     """Return [time zone name, fold], or None if the value has neither."""
     name = getattr(value.tzinfo, "key", None) or getattr(value.tzinfo, "zone", None) or ""
     return [name, value.fold] if name or value.fold else None
 
 
-def _datetime(value: datetime) -> Any:
+def _write_datetime(value: datetime) -> Any:
     zone = value.tzinfo
     if zone is UTC and not value.microsecond % 1000 and type(value) is datetime:
         return value
-    named = _zone(value)
+    named = _zone_and_fold(value)
     stored = tagged(MOMENT, datetime.isoformat(value), named)
     if zone is not None and not (named and named[0]) and zone.utcoffset(None) is None:
-        return wrapped(FOREIGN + type(zone).__name__, stored)
+        return add_outer_tag(FOREIGN + type(zone).__name__, stored)
     if named is None and stored.tzinfo is UTC and not value.microsecond % 1000:
         return datetime.fromisoformat(stored.isoformat())
     return stored
 
 
-def _time(value: time) -> Any:
-    named = _zone(value)
+def _write_time(value: time) -> Any:
+    named = _zone_and_fold(value)
     if value.tzinfo is not None and value.utcoffset() is None and not (named and named[0]):
         raise ValueMismatch("the zone of this time has no name; use `zoneinfo.ZoneInfo`")
     return tagged("$time", value.isoformat(), named)
 
 
-def _duration(value: timedelta) -> Any:
+def _write_duration(value: timedelta) -> Any:
     micros = value // timedelta(microseconds=1)
     return tagged(SPAN, str(micros)) if micros % 1000 else timedelta(microseconds=micros)
 
 
-_ATOMS: Final[dict[type, Callable[[Any], Any]]] = {
+_ATOM_WRITERS: Final[dict[type, Callable[[Any], Any]]] = {
     float: lambda value: value if isfinite(value) else tagged("$float", repr(float(value))),
-    Decimal: _decimal,
-    datetime: _datetime,
-    timedelta: _duration,
+    Decimal: _write_decimal,
+    datetime: _write_datetime,
+    timedelta: _write_duration,
     date: lambda value: tagged("$date", value.isoformat()),
-    time: _time,
+    time: _write_time,
     bytearray: lambda value: tagged("$bytearray", bytes(value)),
     PosixPath: lambda value: tagged("$Path", str(value)),
 }
@@ -350,10 +352,10 @@ _ATOMS: Final[dict[type, Callable[[Any], Any]]] = {
 def _atom_writer(kind: Any) -> Callable[[Any], Any]:
     for base in (Decimal, datetime, timedelta):
         if issubclass(kind, base):
-            return _ATOMS[base]
+            return _ATOM_WRITERS[base]
     if (kind.__module__, kind.__name__) == ("uuid", "UUID"):
         return lambda value: tagged("$UUID", str(value))
-    if is_text(kind):
+    if is_stored_as_string(kind):
         return lambda value: tagged(CONVERTED + kind.__name__, str(value))
 
     def refuse(_value: Any) -> Any:

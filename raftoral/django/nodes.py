@@ -65,7 +65,7 @@ class ProjectNode(BlockingNode):
         """Make this process a server or, if a workflow is given, start a run. See `Node.start`."""
         if workflow is None:
             return super().start() if self._is_server else self._become_server()
-        if recording.current() is None:
+        if recording.current_recording() is None:
             return super().start(workflow, *args, **options)
         start_options = {
             key: options.pop(key, None) for key in ("id", "version", "policy", "request")
@@ -74,7 +74,7 @@ class ProjectNode(BlockingNode):
 
     def _become_server(self) -> Self:
         self.stop()
-        self.node.role = project.configured().get("role")
+        self.node.role = project.read_setting().get("role")
         if self.node.config.data is None:
             log.warning('RAFTORAL has no "data" folder, so runs are lost when this process ends')
         self._is_server = True
@@ -91,9 +91,9 @@ class ProjectNode(BlockingNode):
 
     def start_run(self, workflow: Any, input: Any = None, **options: Any) -> BlockingRun[Any]:
         """Start a run; see `Node.start_run`. Inside `record_starts`, the start is only recorded."""
-        if (recorded := recording.current()) is None:
+        if (recorded := recording.current_recording()) is None:
             return super().start_run(workflow, input, **options)
-        start = recording.checked(workflow, input, options.get("id"), options.get("version"))
+        start = recording.validate_start(workflow, input, options.get("id"), options.get("version"))
         recorded.starts.append(start)
         return BlockingRun(self, Run(self.node, start.id))
 
@@ -104,7 +104,7 @@ class ProjectNode(BlockingNode):
                 'this process has not called `node.start()`, and RAFTORAL has no "data" folder through which it '
                 "could reach a server"
             )
-        if _in_async_activity():
+        if _is_in_async_activity():
             work.close()
             raise UsageError(
                 "an async activity must not block its loop: call the node through `sync_to_async`"
@@ -112,7 +112,7 @@ class ProjectNode(BlockingNode):
         return super()._wait(work)
 
 
-def _in_async_activity() -> bool:
+def _is_in_async_activity() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:

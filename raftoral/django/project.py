@@ -20,7 +20,7 @@ from raftoral.registry.app import Registry
 from raftoral.replay.effects import Activity, Queue, Workflow
 
 
-def configured() -> dict[str, Any]:
+def read_setting() -> dict[str, Any]:
     """Return the ``RAFTORAL`` setting with lowercase keys. Raises `ImproperlyConfigured` for an unknown key."""
     from raftoral.runtime.node import Node
 
@@ -41,7 +41,7 @@ def configured() -> dict[str, Any]:
 
 def options() -> dict[str, Any]:
     """Return the node's arguments. The setting overrides the environment, which overrides the config file."""
-    return raftoral.settings(**configured())
+    return raftoral.settings(**read_setting())
 
 
 @functools.cache
@@ -49,15 +49,15 @@ def registry() -> Registry:
     """Build a registry from the workflows, activities, queues and registries in all apps' `workflows` modules."""
     if not apps.loading:
         django.setup()  # For `--app raftoral.django:registry`.
-    found: dict[int, Any] = {}
+    by_identity: dict[int, Any] = {}
     for app in apps.get_app_configs():
         if module_has_submodule(app.module, "workflows"):
             for value in vars(import_module(f"{app.name}.workflows")).values():
                 # Check with `type`, since `isinstance` would evaluate lazy objects such as `settings`.
-                found.update((id(each), each) for each in _members(value))
+                by_identity.update((id(each), each) for each in _members(value))
 
     def of(kind: type) -> list[Any]:
-        return [each for each in found.values() if issubclass(type(each), kind)]
+        return [each for each in by_identity.values() if issubclass(type(each), kind)]
 
     return Registry(
         workflows=of(Workflow),

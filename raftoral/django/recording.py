@@ -31,7 +31,7 @@ class Recording:
     """The starts that were recorded in one `record_starts` block."""
 
     starts: list[Start] = field(default_factory=list)
-    rolled_back: list[tuple[Start, Callable[[], bool]]] = field(default_factory=list)
+    pending_commit: list[tuple[Start, Callable[[], bool]]] = field(default_factory=list)
     """The starts that await a commit, each with a function that returns whether it was rolled back."""
 
 
@@ -39,28 +39,28 @@ active: list[Recording] = []
 """Global, so that it includes the threads of async views and of a live test server."""
 
 
-def current() -> Recording | None:
+def current_recording() -> Recording | None:
     """Return the innermost recording."""
     return active[-1] if active else None
 
 
-def checked(workflow: Any, input: Any, id: str | None, version: int | None = None) -> Start:
+def validate_start(workflow: Any, input: Any, id: str | None, version: int | None = None) -> Start:
     """Validate a start and return it as a `Start`. Raises the errors of `start_run` for a bad input or id."""
     code = workflow if isinstance(workflow, Workflow) else registered(workflow, version)
     name = workflow if code is None else code.name
-    given = {} if input is None else input
-    plain: Any = EXACT_VALUES.data(given) if code is None else caller_input(code, given)
+    raw_input = {} if input is None else input
+    plain: Any = EXACT_VALUES.encode(raw_input) if code is None else caller_input(code, raw_input)
     pack(plain, floats=True)
     run_id = f"{name}-{os.urandom(12).hex()}" if id is None else id
     return Start(name, plain if code is None else python_arguments(code, plain), _run_id(run_id))
 
 
-def _run_id(given: object) -> str:
-    if not isinstance(given, str):
+def _run_id(value: object) -> str:
+    if not isinstance(value, str):
         raise UsageError(
-            f'a run id must be a string such as f"order-{{order.pk}}", not {given!r:.60}'
+            f'a run id must be a string such as f"order-{{order.pk}}", not {value!r:.60}'
         )
-    return check_run_id(given)
+    return check_run_id(value)
 
 
 def registered(name: object, version: int | None) -> Workflow[Any, Any] | None:

@@ -32,8 +32,8 @@ def start_on_commit(
     inside the transaction. Outside a transaction, the run starts immediately. A crash right after the commit
     loses the start, so derive ``id`` from a primary key to make it safe to repeat.
     """
-    start = recording.checked(workflow, input, id)
-    if (recorded := recording.current()) is not None:
+    start = recording.validate_start(workflow, input, id)
+    if (recorded := recording.current_recording()) is not None:
         _record(recorded, start, using)
         return start.id
     input_copy = deepcopy(input)
@@ -48,6 +48,7 @@ def start_on_commit(
 
 
 def _record(recorded: Recording, start: Start, using: str | None) -> None:
+    """Record a start, with a function that later reports whether its transaction was rolled back."""
     connection, committed = transaction.get_connection(using), False
 
     def commit() -> None:
@@ -55,12 +56,13 @@ def _record(recorded: Recording, start: Start, using: str | None) -> None:
         committed = True
 
     def is_rolled_back() -> bool:
-        # A `TestCase` never commits, so a callback that is still pending counts as a start.
-        return not committed and all(each[1] is not commit for each in connection.run_on_commit)
+        # A rollback removes `commit` from Django's pending hooks, whose second item is the function. A `TestCase`
+        # never commits, so a hook that is still pending counts as a start.
+        return not committed and all(hook[1] is not commit for hook in connection.run_on_commit)
 
     transaction.on_commit(commit, using)
     recorded.starts.append(start)
-    recorded.rolled_back.append((start, is_rolled_back))
+    recorded.pending_commit.append((start, is_rolled_back))
 
 
 @contextmanager
@@ -77,6 +79,6 @@ def record_starts() -> Iterator[list[Start]]:
     finally:
         recording.active.pop()
         rolled_back = {
-            id(start) for start, is_rolled_back in recorded.rolled_back if is_rolled_back()
+            id(start) for start, is_rolled_back in recorded.pending_commit if is_rolled_back()
         }
         recorded.starts[:] = [start for start in recorded.starts if id(start) not in rolled_back]

@@ -60,7 +60,7 @@ def transactional(function: Any = None, /, *, using: str = DEFAULT_DB_ALIAS) -> 
     async def on_loop(*args: Any, **kwargs: Any) -> Any:
         return await sync_to_async(plain)(*args, **kwargs)
 
-    return transactions.wrapping(function, on_loop if is_async else plain)
+    return transactions.copy_signature(function, on_loop if is_async else plain)
 
 
 def purge(*, older_than: Span = "7d", using: str = DEFAULT_DB_ALIAS) -> int:
@@ -144,8 +144,8 @@ class _Database:
             )
 
     def rows(self, before: int, after_key: str, limit: int) -> Sequence[Row]:
-        found = self._results.filter(created_at__lt=before, key__gt=after_key).order_by("key")
-        return [Row(key.hex, *rest) for key, *rest in found.values_list(*Row._fields)[:limit]]
+        queryset = self._results.filter(created_at__lt=before, key__gt=after_key).order_by("key")
+        return [Row(key.hex, *rest) for key, *rest in queryset.values_list(*Row._fields)[:limit]]
 
     def delete(self, keys: Sequence[str]) -> int:
         return int(self._results.filter(key__in=keys).delete()[0])

@@ -23,7 +23,7 @@ from raftoral.groups.proposals import (
     Proposal,
     Waiter,
     Waiters,
-    dropped,
+    dropped_error,
     unknown_after_snapshot,
 )
 from raftoral.ids import NO_NODE, GroupId, Index, Millis, NodeId, Term
@@ -45,7 +45,7 @@ _STAMP_BYTES: Final = 8
 _NORMAL: Final = EntryKind.NORMAL
 
 
-def stamped(data: bytes) -> tuple[Millis, bytes]:
+def split_timestamp(data: bytes) -> tuple[Millis, bytes]:
     """Split the data of a non-empty log entry into its timestamp and its command."""
     return Millis(int.from_bytes(data[:_STAMP_BYTES], "big")), data[_STAMP_BYTES:]
 
@@ -228,7 +228,7 @@ class Group:
         if index <= self.store.applied:
             proposal.fail(unknown_after_snapshot())
         elif term < self._committed_term:
-            proposal.fail(dropped())
+            proposal.fail(dropped_error())
         else:
             self.waiters.add(index, term, proposal)
 
@@ -310,7 +310,7 @@ class Group:
         outcomes, self._outcomes = self._outcomes, []
         for waiter, result in outcomes:
             if result is None:
-                waiter.fail(dropped())
+                waiter.fail(dropped_error())
             else:
                 waiter.resolve(result)
         self.reads.applied(self.store.applied)

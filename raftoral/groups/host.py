@@ -368,9 +368,9 @@ class Host:
                 active[gid] = self.groups[gid]
         # Include the groups that are about to sleep: their last heartbeats have not been sent yet.
         self._due.update(self._awake)
-        self._awake = self.sleep.awake_among(active, self._ticks)
+        self._awake = self.sleep.put_idle_to_sleep(active, self._ticks)
         self._due.update(self._awake)
-        self._beat()
+        self._on_heartbeat_tick()
         now = self._clock.monotonic()
         self._forwarded.expire(now)
         for gid in self._forwarded.groups():
@@ -380,7 +380,7 @@ class Host:
             group.expire(now)
             if group.waiters and (silent := self.missing(group.gid)):
                 group.waiters.fail_all(_no_majority(group.gid, silent))
-            group.compact(self.config, self._snapshots.needed(group))
+            group.compact(self.config, self._snapshots.oldest_needed_index(group))
         self._snapshots.tick()
 
     def _on_timer(self) -> None:
@@ -399,7 +399,7 @@ class Host:
                 self._fail(error)
             self.schedule()
 
-    def _beat(self) -> None:
+    def _on_heartbeat_tick(self) -> None:
         """Send our wall clock to the peers, update the median, and disconnect silent peers."""
         beat = frame_of(Kind.BEAT, self._clock.wall())
         self._fellow_voters = self.sleep.voters.union(

@@ -114,7 +114,7 @@ class Waiters:
         """
         former = self._by_index.get(index)
         if former is not None:
-            former[1].fail(_unknown("another leader reused its log index"))
+            former[1].fail(_unknown_error("another leader reused its log index"))
         self._by_index[index] = (term, waiter)
 
     def pop(self, index: Index) -> tuple[Term, Waiter] | None:
@@ -151,7 +151,7 @@ class Waiters:
             for index, (_, waiter) in self._by_index.items()
             if type(waiter) is Proposal and waiter.deadline <= now
         ]:
-            self._by_index.pop(index)[1].fail(_unknown("it did not commit in time"))
+            self._by_index.pop(index)[1].fail(_unknown_error("it did not commit in time"))
 
     def __len__(self) -> int:
         return len(self._by_index)
@@ -225,7 +225,7 @@ class Forwarded:
             sent = self._sent.get(number)
             if sent is not None and sent.node == sender:
                 del self._sent[number]
-                sent.proposal.fail(_refusal(code, NodeId(leader), reason))
+                sent.proposal.fail(_refusal_error(code, NodeId(leader), reason))
         return appended
 
     def on_applied(self, sender: NodeId, frame: Frame) -> None:
@@ -241,9 +241,11 @@ class Forwarded:
                 continue
             del self._sent[number]
             if data == _DROPPED:
-                sent.proposal.fail(dropped())
+                sent.proposal.fail(dropped_error())
             elif data == _TOO_LARGE:
-                sent.proposal.fail(_unknown("it was applied, but its result is too large to send"))
+                sent.proposal.fail(
+                    _unknown_error("it was applied, but its result is too large to send")
+                )
             else:
                 sent.proposal.resolve(_decode_result(data))
 
@@ -251,7 +253,7 @@ class Forwarded:
         """Fail the pending proposals that were forwarded to ``node``."""
         for number in [n for n, sent in self._sent.items() if sent.node == node]:
             self._sent.pop(number).proposal.fail(
-                _unknown(f"the connection to node {node} was lost before it responded")
+                _unknown_error(f"the connection to node {node} was lost before it responded")
             )
 
     def groups(self) -> set[GroupId]:
@@ -272,7 +274,7 @@ class Forwarded:
     def expire(self, now: float) -> None:
         """Fail the proposals whose deadline has passed."""
         for number in [n for n, sent in self._sent.items() if sent.proposal.deadline <= now]:
-            self._sent.pop(number).proposal.fail(_unknown("no response arrived in time"))
+            self._sent.pop(number).proposal.fail(_unknown_error("no response arrived in time"))
 
 
 def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
@@ -377,26 +379,26 @@ class _RemoteWaiter(NamedTuple):
 
 
 # ------------------------------------------------------------------ errors
-def _unknown(reason: str) -> ProposalUnknown:
+def _unknown_error(reason: str) -> ProposalUnknown:
     return ProposalUnknown(f"the proposal may or may not take effect: {reason}")
 
 
-def dropped() -> ProposalDropped:
+def dropped_error() -> ProposalDropped:
     """Return the error for an entry that will never commit."""
     return ProposalDropped("the proposal was replaced by another leader's entry")
 
 
 def unknown_after_snapshot() -> ProposalUnknown:
     """Return the error for an entry that was skipped by a snapshot."""
-    return _unknown("its entry was replaced by a snapshot")
+    return _unknown_error("its entry was replaced by a snapshot")
 
 
 def unknown_after_removal() -> ProposalUnknown:
     """Return the error for an entry whose group was removed from this node."""
-    return _unknown("the group was removed from this node")
+    return _unknown_error("the group was removed from this node")
 
 
-def _refusal(code: str, leader: NodeId, reason: str) -> RaftoralError:
+def _refusal_error(code: str, leader: NodeId, reason: str) -> RaftoralError:
     if code == NotLeader.code:
         return NotLeader(leader or None)
     if code == ProposalDropped.code:

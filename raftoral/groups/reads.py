@@ -1,6 +1,6 @@
 """Read barriers: wait until this member has applied everything committed before the read.
 
-All reads of a group that arrive between two drains share one ReadIndex request. If the request is lost, the
+All reads of a group that arrive between two passes of the host share one ReadIndex request. If it is lost, the
 callers retry.
 
 Source: Raft thesis, section 6.4.

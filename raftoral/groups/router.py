@@ -79,7 +79,7 @@ class Router:
         for to, body in out.items():
             if to in self._deferred:
                 body += self._deferred.pop(to)
-            for frame in _frames(body):
+            for frame in _split_into_frames(body):
                 if not self._transport.send(to, frame):
                     lost += [(gid, to) for gid, _ in frame.body]
         return lost
@@ -135,7 +135,7 @@ def _requires_log(message: Message) -> bool:
     return message.type is MessageType.VOTE or message.type is MessageType.PRE_VOTE
 
 
-def _frames(body: list[Any]) -> list[Frame]:
+def _split_into_frames(body: list[Any]) -> list[Frame]:
     """Split ``[(group, message), ...]`` into frames."""
     if len(body) == 1:
         return [Frame(Kind.RAFT, MANAGEMENT, body)]

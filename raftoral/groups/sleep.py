@@ -86,17 +86,17 @@ class Sleep:
     # -------------------------------------------------------------- at each heartbeat
     def overdue(self, tick: int) -> list[GroupId]:
         """Return the groups to wake: those that their leader no longer lists, or that have a silent member."""
-        found, self._unlisted = self._unlisted, []
+        to_wake, self._unlisted = self._unlisted, []
         for peer, at in self._received_at.items():
             if tick - at > MISSED_BEATS * self._beat_ticks and peer in self._bodies:
                 del self._bodies[peer]
-                found += self._received.pop(peer)
+                to_wake += self._received.pop(peer)
         for peer, listed in self._sent.items():
             if listed and self._is_silent(peer):
-                found += listed
-        return found
+                to_wake += listed
+        return to_wake
 
-    def awake_among(self, groups: dict[GroupId, Group], tick: int) -> dict[GroupId, Group]:
+    def put_idle_to_sleep(self, groups: dict[GroupId, Group], tick: int) -> dict[GroupId, Group]:
         """Put the idle ones among ``groups`` to sleep, and return the others."""
         awake = {}
         for gid, group in groups.items():
@@ -107,6 +107,7 @@ class Sleep:
                 continue
             awake[gid] = group
             if leader and leader == group.raw.leader != self._node:
+                # A follower woke up: deliver the ticks since the last IDLE frame, in whole heartbeat intervals.
                 missed = tick - self._received_at[leader]
                 for _ in range(missed - missed % self._beat_ticks):
                     group.raw.tick()
@@ -126,6 +127,7 @@ class Sleep:
         self._frames = None
 
     def _try_sleep(self, group: Group) -> bool:
+        """Put an idle group to sleep if possible. A follower sleeps only if its leader lists its term and commit."""
         raw = group.raw
         if raw.is_alone:
             return True
@@ -145,7 +147,7 @@ class Sleep:
 
 def _decode_idle(frame: Frame) -> _Listed:
     """Decode an IDLE frame. Raises `PeerError` if it is malformed."""
-    for each in frame.body:
-        if type(each) is not list or [*map(type, each)] != [int, int, int]:
+    for entry in frame.body:
+        if type(entry) is not list or [*map(type, entry)] != [int, int, int]:
             raise PeerError("the peer sent a malformed IDLE frame")
     return {gid: (term, commit) for gid, term, commit in frame.body}

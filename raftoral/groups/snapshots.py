@@ -56,7 +56,7 @@ class _Part(IntEnum):
     END = 2  # the digest of all chunks
 
 
-class _Verdict(IntEnum):
+class _AckStatus(IntEnum):
     """The receiver's response to a part."""
 
     CONTINUE = 0
@@ -161,7 +161,7 @@ class Snapshots:
         transfer = self._next_transfer
         self._next_transfer += 1
         self._outgoing[transfer] = _Outgoing(
-            group, message.to, group.raw.term, export, _parts(message, export), now, now, now
+            group, message.to, group.raw.term, export, _encode_parts(message, export), now, now, now
         )
         self._set_bulk()
         self._pump(transfer)
@@ -177,7 +177,7 @@ class Snapshots:
             else:
                 group.raw.report_snapshot(message.to, ok=False)
 
-    def needed(self, group: Group) -> Index | None:
+    def oldest_needed_index(self, group: Group) -> Index | None:
         """Return the index after which entries must be kept for current and recent snapshot receivers.
 
         Returns None if there are no such receivers. `tick` drops those that have stalled.
@@ -190,13 +190,13 @@ class Snapshots:
 
     def on_ack(self, sender: NodeId, frame: Frame) -> None:
         """Process an acknowledgement: send more parts, or finish the transfer and report it to the core."""
-        transfer, number, verdict = fields_of(frame, int, int, int)
+        transfer, number, status = fields_of(frame, int, int, int)
         outgoing = self._outgoing.get(transfer)
         if outgoing is None or outgoing.to != sender:
             return
-        if verdict == _Verdict.DONE:
+        if status == _AckStatus.DONE:
             self._complete(transfer)
-        elif verdict == _Verdict.FAILED:
+        elif status == _AckStatus.FAILED:
             self._abort(transfer)
         elif 0 <= number - outgoing.acknowledged <= len(outgoing.unacknowledged):
             if number > outgoing.acknowledged:
@@ -204,7 +204,7 @@ class Snapshots:
             while outgoing.acknowledged < number:
                 outgoing.acknowledged += 1
                 outgoing.unacknowledged.popleft()
-            outgoing.sent = number if verdict == _Verdict.GAP else max(outgoing.sent, number)
+            outgoing.sent = number if status == _AckStatus.GAP else max(outgoing.sent, number)
             self._pump(transfer)
         self._start_queued()
 
@@ -274,27 +274,29 @@ class Snapshots:
         transfer, number, kind, data = fields_of(frame, int, int, int, bytes)
         incoming = self._incoming.get(group.gid)
         if incoming is not None and (incoming.sender, incoming.transfer) == (sender, transfer):
-            verdict = self._receive_part(group, incoming, number, kind, data)
+            status = self._receive_part(group, incoming, number, kind, data)
         elif kind == _Part.BEGIN:
-            verdict = self._receive_begin(group, sender, transfer, data)
+            status = self._receive_begin(group, sender, transfer, data)
         else:
-            verdict = _Verdict.FAILED
+            status = _AckStatus.FAILED
         incoming = self._incoming.get(group.gid)
         received = incoming.received if incoming is not None else 0
-        ack = Frame(Kind.SNAPSHOT_ACK, group.gid, [transfer, received, int(verdict)])
+        ack = Frame(Kind.SNAPSHOT_ACK, group.gid, [transfer, received, int(status)])
         self._transport.send(sender, ack)
 
-    def _receive_begin(self, group: Group, sender: NodeId, transfer: int, data: bytes) -> _Verdict:
+    def _receive_begin(
+        self, group: Group, sender: NodeId, transfer: int, data: bytes
+    ) -> _AckStatus:
         term, meta = _decode_begin(data)
         message = Message(
             MessageType.SNAPSHOT, self._transport.local.node, sender, term, snapshot=Snapshot(meta)
         )
         if not group.raw.wants_snapshot(message):
             group.raw.step(message)  # The core's response gives the leader our position.
-            return _Verdict.DONE
+            return _AckStatus.DONE
         self._drop_incoming(group.gid)
         if len(self._incoming) >= INCOMING_MAX:
-            return _Verdict.FAILED
+            return _AckStatus.FAILED
         self._incoming[group.gid] = _Incoming(
             sender,
             transfer,
@@ -302,13 +304,13 @@ class Snapshots:
             group.store.importer(meta),
             self._monotonic(),
         )
-        return _Verdict.CONTINUE
+        return _AckStatus.CONTINUE
 
     def _receive_part(
         self, group: Group, incoming: _Incoming, number: int, kind: int, data: bytes
-    ) -> _Verdict:
+    ) -> _AckStatus:
         if number != incoming.received:
-            return _Verdict.CONTINUE if number < incoming.received else _Verdict.GAP
+            return _AckStatus.CONTINUE if number < incoming.received else _AckStatus.GAP
         incoming.received += 1
         incoming.progress_at = self._monotonic()
         if kind == _Part.END:
@@ -318,9 +320,9 @@ class Snapshots:
         except (LimitExceeded, UsageError, PeerError) as error:
             self._drop_incoming(group.gid)
             raise PeerError(f"the peer sent an invalid snapshot: {error}") from None
-        return _Verdict.CONTINUE
+        return _AckStatus.CONTINUE
 
-    def _install(self, group: Group, digest: bytes) -> _Verdict:
+    def _install(self, group: Group, digest: bytes) -> _AckStatus:
         """Replace the group's state and step the snapshot into the core, with nothing in between."""
         incoming = self._incoming.pop(group.gid)
         if not group.raw.wants_snapshot(incoming.message):
@@ -329,9 +331,9 @@ class Snapshots:
             try:
                 incoming.importer.finish(digest)
             except PeerError:
-                return _Verdict.FAILED
+                return _AckStatus.FAILED
         group.raw.step(incoming.message)
-        return _Verdict.DONE
+        return _AckStatus.DONE
 
     def _drop_incoming(self, gid: GroupId) -> None:
         incoming = self._incoming.pop(gid, None)
@@ -407,7 +409,7 @@ def _decode_begin(data: bytes) -> tuple[Term, SnapshotMeta]:
     return Term(term), meta_from_wire(meta)
 
 
-def _parts(message: Message, export: SnapshotExport) -> Iterator[tuple[_Part, bytes]]:
+def _encode_parts(message: Message, export: SnapshotExport) -> Iterator[tuple[_Part, bytes]]:
     assert message.snapshot is not None, "a SNAPSHOT message carries a snapshot"
     yield _Part.BEGIN, pack_record([message.term, *meta_to_wire(message.snapshot.meta)])
     for chunk in export:

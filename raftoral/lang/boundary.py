@@ -61,7 +61,7 @@ def decode_input(unit: Unit, given: object) -> dict[str, Value]:
     """
     try:
         return _decoder(unit, strict=True).fields(
-            _by_name(unit.inputs, given, "input"), unit.inputs, "input"
+            _arguments_by_name(unit.inputs, given, "input"), unit.inputs, "input"
         )
     except TypeMismatch as mismatch:
         raise InvalidInput(str(mismatch)) from None
@@ -74,11 +74,13 @@ def decode_mail(unit: Unit, noun: str, name: str, given: object) -> dict[str, Va
     """
     declared = {row[0]: row[1] for row in (unit.signals if noun == "signal" else unit.updates)}
     if name not in declared:
-        raise unknown_mail(noun, name, unit.name, declared)
+        raise unknown_message_error(noun, name, unit.name, declared)
     fields = declared[name]
     try:
         where = f"{noun} {name}"
-        return _decoder(unit, strict=True).fields(_by_name(fields, given, where), fields, where)
+        return _decoder(unit, strict=True).fields(
+            _arguments_by_name(fields, given, where), fields, where
+        )
     except TypeMismatch as mismatch:
         signature = ", ".join(f"{field}: {show(kind)}" for field, kind, _ in fields)
         raise InvalidInput(f"{mismatch}; workflow {unit.name} takes {name}({signature})") from None
@@ -91,7 +93,9 @@ class Payload:
         self.model_validate = partial(decode_mail, unit, noun, name)
 
 
-def unknown_mail(noun: str, name: str, workflow: str, known: Iterable[str]) -> InvalidInput:
+def unknown_message_error(
+    noun: str, name: str, workflow: str, known: Iterable[str]
+) -> InvalidInput:
     """Return the error for a signal or an update that the workflow does not declare."""
     suggestion = closest_match(name, known)
     hint = f"did you mean {suggestion}?" if suggestion else f"it takes {', '.join(known) or 'none'}"
@@ -113,7 +117,7 @@ def _decoder(unit: Unit, *, strict: bool) -> Decoder:
     return Decoder(dict(unit.records), dict(unit.enums), strict=strict)
 
 
-def _by_name(fields: Node, given: object, where: str) -> Mapping[str, object]:
+def _arguments_by_name(fields: Node, given: object, where: str) -> Mapping[str, object]:
     """Normalize arguments passed as a map, a list or None to a map by name."""
     if given is None:
         return {}
@@ -141,23 +145,23 @@ class Decoder:
 
     def fields(self, given: Mapping[Any, object], fields: Node, where: str) -> dict[str, Value]:
         """Decode named fields. Each must be present, be optional, or have a default."""
-        found: dict[str, Value] = {}
+        decoded: dict[str, Value] = {}
         for name, kind, default in fields:
             if name in given:
-                found[name] = self.value(given[name], kind, f"{where}.{name}")
+                decoded[name] = self.value(given[name], kind, f"{where}.{name}")
             elif default:
-                found[name] = decode_value(default[0])
+                decoded[name] = decode_value(default[0])
             elif kind[0] == "optional":
-                found[name] = None
+                decoded[name] = None
             else:
                 raise TypeMismatch(f"{where}.{name} is missing: expected {show(kind)}")
         if self.strict:
             for name in given:
-                if name not in found:
-                    suggestion = closest_match(str(name), found)
+                if name not in decoded:
+                    suggestion = closest_match(str(name), decoded)
                     hint = f"; did you mean {suggestion}?" if suggestion else ""
                     raise TypeMismatch(f"{where}.{str(name)[:60]} is not declared{hint}")
-        return found
+        return decoded
 
     def value(self, given: object, kind: Node, where: str) -> Value:
         """Decode a value of the type ``kind``. Raises `TypeMismatch` if it does not match."""
@@ -168,7 +172,7 @@ class Decoder:
                 return None if given is None else self.value(given, inner, where)
             case ["list", inner]:
                 if not isinstance(given, (list, tuple)):
-                    raise _expected(where, kind, given)
+                    raise _mismatch_error(where, kind, given)
                 _check_size(given, where)
                 return [self.value(item, inner, f"{where}[{n}]") for n, item in enumerate(given)]
             case ["map", inner]:
@@ -178,16 +182,16 @@ class Decoder:
                 }
             case ["record", name]:
                 if not isinstance(given, Mapping):
-                    raise _expected(where, kind, given)
+                    raise _mismatch_error(where, kind, given)
                 return dict(self.fields(given, self.records[name], where))
             case ["enum", name]:
                 return self.case(given, kind, self.enums[name], where)
             case ["money", currency]:
-                return _money(given, currency, kind, where)
+                return _decode_money(given, currency, kind, where)
             case ["json"]:
                 return self.json(given, where)
             case [name]:
-                return _SIMPLE[name](given, kind, where)
+                return _SCALAR_DECODERS[name](given, kind, where)
             case _:
                 raise AssertionError(f"decode admits no type {kind!r}")
 
@@ -197,18 +201,18 @@ class Decoder:
         if isinstance(given, (list, tuple)) and len(given) == 2:
             name, values = given
         if not isinstance(name, str) or name not in cases:
-            raise _expected(where, kind, given, f", one of {', '.join(cases)}")
+            raise _mismatch_error(where, kind, given, f", one of {', '.join(cases)}")
         fields = cases[name]
         if not fields and not values:
             return name
         if values is not None and not isinstance(values, Mapping):
-            raise _expected(f"{where}.{name}", ["map", ["json"]], values)
+            raise _mismatch_error(f"{where}.{name}", ["map", ["json"]], values)
         return [name, dict(self.fields(values or {}, fields, f"{where}.{name}"))]
 
     def mapping(self, given: object, kind: Node, where: str) -> Mapping[str, object]:
         """Check that ``given`` is a map with string keys and within the size limit, and return it."""
         if not isinstance(given, Mapping):
-            raise _expected(where, kind, given)
+            raise _mismatch_error(where, kind, given)
         for key in given:
             if type(key) is not str:
                 raise TypeMismatch(f"{where} has a key that is no text: {_describe(key)}")
@@ -228,11 +232,11 @@ class Decoder:
         if given is None or isinstance(given, (bool, Money, bytes)):
             return given
         if isinstance(given, float):
-            return _decimal(given, ["decimal"], where)
-        for name, accepted in _JSON:
+            return _decode_decimal(given, ["decimal"], where)
+        for name, accepted in _JSON_SCALARS:
             if isinstance(given, accepted):
-                return _SIMPLE[name](given, [name], where)
-        raise _expected(where, ["json"], given)
+                return _SCALAR_DECODERS[name](given, [name], where)
+        raise _mismatch_error(where, ["json"], given)
 
 
 def _check_size(given: Any, where: str) -> None:
@@ -241,7 +245,7 @@ def _check_size(given: Any, where: str) -> None:
 
 
 # ------------------------------------------------------------------ scalar types
-def _expected(where: str, kind: Node, given: object, detail: str = "") -> TypeMismatch:
+def _mismatch_error(where: str, kind: Node, given: object, detail: str = "") -> TypeMismatch:
     return TypeMismatch(f"{where}: expected {show(kind)}{detail}, not {_describe(given)}")
 
 
@@ -262,15 +266,15 @@ def _describe(given: object) -> str:
     return f"the {kind} {str(given)[:40]}"
 
 
-def _bool(given: object, kind: Node, where: str) -> Value:
+def _decode_bool(given: object, kind: Node, where: str) -> Value:
     if isinstance(given, bool):
         return given
-    raise _expected(where, kind, given)
+    raise _mismatch_error(where, kind, given)
 
 
-def _string(given: object, kind: Node, where: str) -> Value:
+def _decode_string(given: object, kind: Node, where: str) -> Value:
     if not isinstance(given, str):
-        raise _expected(where, kind, given)
+        raise _mismatch_error(where, kind, given)
     if len(given) > STRING_MAX:
         raise TypeMismatch(
             f"{where} has {len(given):,} characters; at most {STRING_MAX:,} are kept"
@@ -282,7 +286,7 @@ def _string(given: object, kind: Node, where: str) -> Value:
     return str(given)
 
 
-def _bytes(given: object, kind: Node, where: str) -> Value:
+def _decode_bytes(given: object, kind: Node, where: str) -> Value:
     if isinstance(given, bytes):
         return given
     if isinstance(given, str):
@@ -290,18 +294,18 @@ def _bytes(given: object, kind: Node, where: str) -> Value:
             return base64.b64decode(given, validate=True)
         except (binascii.Error, ValueError):
             pass
-    raise _expected(where, kind, given, " (in JSON as base64)")
+    raise _mismatch_error(where, kind, given, " (in JSON as base64)")
 
 
-def _int(given: object, kind: Node, where: str) -> Value:
+def _decode_int(given: object, kind: Node, where: str) -> Value:
     if isinstance(given, bool) or not isinstance(given, int):
-        raise _expected(where, kind, given)
+        raise _mismatch_error(where, kind, given)
     if not INT_MIN <= given <= INT_MAX:
         raise TypeMismatch(f"{where} is beyond 64 bit")
     return int(given)
 
 
-def _decimal(given: object, kind: Node, where: str) -> Value:
+def _decode_decimal(given: object, kind: Node, where: str) -> Value:
     text: str | None = None
     if isinstance(given, bool):
         pass
@@ -318,23 +322,23 @@ def _decimal(given: object, kind: Node, where: str) -> Value:
                 return EXACT.plus(number) if number.is_zero() else number
         except (InvalidOperation, ValueError):
             pass
-    raise _expected(where, kind, given, ' such as "0.60"')
+    raise _mismatch_error(where, kind, given, ' such as "0.60"')
 
 
-def _money(given: object, currency: str | None, kind: Node, where: str) -> Value:
+def _decode_money(given: object, currency: str | None, kind: Node, where: str) -> Value:
     money: Money | None = None
     if isinstance(given, Money):
         money = given
-    elif isinstance(given, str) and (found := _MONEY.match(given)):
-        money = Money(Decimal(found[1]), found[2])
+    elif isinstance(given, str) and (match_ := _MONEY.match(given)):
+        money = Money(Decimal(match_[1]), match_[2])
     if money is None or len(money.amount.as_tuple().digits) > EXACT.prec:
-        raise _expected(where, kind, given, ' such as "9.99EUR"')
+        raise _mismatch_error(where, kind, given, ' such as "9.99EUR"')
     if currency is not None and money.currency != currency:
         raise TypeMismatch(f"{where}: expected {currency}, not {money}")
     return money
 
 
-def _duration(given: object, kind: Node, where: str) -> Value:
+def _decode_duration(given: object, kind: Node, where: str) -> Value:
     if isinstance(given, timedelta):
         return span_of(millis_of(given))
     if isinstance(given, str):
@@ -342,56 +346,56 @@ def _duration(given: object, kind: Node, where: str) -> Value:
             return -parse_span(given[1:]) if given.startswith("-") else parse_span(given)
         except ValueError:
             pass
-    raise _expected(where, kind, given, ' such as "1h30m"')
+    raise _mismatch_error(where, kind, given, ' such as "1h30m"')
 
 
-def _timestamp(given: object, kind: Node, where: str) -> Value:
+def _decode_timestamp(given: object, kind: Node, where: str) -> Value:
     timestamp: datetime | None = None
     if isinstance(given, datetime):
         timestamp = given
-    elif isinstance(given, str) and (found := _TIMESTAMP.match(given)):
+    elif isinstance(given, str) and (match_ := _TIMESTAMP.match(given)):
         # Avoid `fromisoformat`: the formats that it accepts differ between Python versions.
-        year, month, day, hour, minute, second, fraction, zone = found.groups()
+        year, month, day, hour, minute, second, fraction, zone = match_.groups()
         parts = [int(part or 0) for part in (year, month, day, hour, minute, second)]
         micros = int((fraction or "").ljust(6, "0")[:6])
         try:
-            timestamp = datetime(*parts, micros, tzinfo=_zone(zone))  # type: ignore[arg-type, misc]
+            timestamp = datetime(*parts, micros, tzinfo=_parse_zone(zone))  # type: ignore[arg-type, misc]
         except ValueError:
             timestamp = None
     if timestamp is None or timestamp.tzinfo is None:
-        raise _expected(where, kind, given, ' with a zone, such as "2026-05-01T12:00:00Z"')
+        raise _mismatch_error(where, kind, given, ' with a zone, such as "2026-05-01T12:00:00Z"')
     try:
         timestamp = timestamp.astimezone(UTC)
     except (OverflowError, ValueError):
-        raise _expected(where, kind, given, " of the years 1 to 9999") from None
+        raise _mismatch_error(where, kind, given, " of the years 1 to 9999") from None
     return timestamp.replace(microsecond=timestamp.microsecond // 1000 * 1000)
 
 
-def _zone(zone: str) -> timezone:
+def _parse_zone(zone: str) -> timezone:
     if zone in ("Z", "z"):
         return UTC
     span = timedelta(hours=int(zone[1:3]), minutes=int(zone[-2:]))
     return timezone(-span if zone[0] == "-" else span)
 
 
-def _none(given: object, kind: Node, where: str) -> Value:
+def _decode_none(given: object, kind: Node, where: str) -> Value:
     if given is None:
         return None
-    raise _expected(where, kind, given)
+    raise _mismatch_error(where, kind, given)
 
 
-_SIMPLE: Final[dict[str, Callable[[object, Node, str], Value]]] = {
-    "bool": _bool,
-    "string": _string,
-    "bytes": _bytes,
-    "int": _int,
-    "decimal": _decimal,
-    "duration": _duration,
-    "timestamp": _timestamp,
-    "none": _none,
-    "never": _none,
+_SCALAR_DECODERS: Final[dict[str, Callable[[object, Node, str], Value]]] = {
+    "bool": _decode_bool,
+    "string": _decode_string,
+    "bytes": _decode_bytes,
+    "int": _decode_int,
+    "decimal": _decode_decimal,
+    "duration": _decode_duration,
+    "timestamp": _decode_timestamp,
+    "none": _decode_none,
+    "never": _decode_none,
 }
-_JSON: Final[tuple[tuple[str, type], ...]] = (
+_JSON_SCALARS: Final[tuple[tuple[str, type], ...]] = (
     ("int", int),
     ("string", str),
     ("decimal", Decimal),

@@ -23,7 +23,7 @@ _DESCRIPTIONS: Final = {
 
 def statements(block: ast.Block) -> list[ast.Stmt]:
     """Return all statements of a body in source order, which is how the IR's side table numbers them."""
-    found: list[ast.Stmt] = []
+    collected: list[ast.Stmt] = []
     todo: list[Any] = [block]
     while todo:
         node = todo.pop()
@@ -31,13 +31,13 @@ def statements(block: ast.Block) -> list[ast.Stmt]:
             todo.extend(node)
             continue
         if isinstance(node, ast.Block):
-            found += [
+            collected += [
                 statement
                 for statement in node.statements
                 if not isinstance(statement, _DECLARATIONS)
             ]
         todo.extend(getattr(node, name) for name in getattr(type(node), "__match_args__", ()))
-    return sorted(found, key=lambda statement: statement.span.start)
+    return sorted(collected, key=lambda statement: statement.span.start)
 
 
 def describe_branch_briefly(label: str) -> str:

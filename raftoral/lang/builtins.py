@@ -30,12 +30,12 @@ from raftoral.lang.types import (
     Type,
     common_type,
     is_assignable,
-    number,
+    is_number,
+    is_ordered,
+    is_storable,
     optional,
-    ordered,
     required,
     show,
-    storable,
 )
 from raftoral.values import Money
 
@@ -65,7 +65,7 @@ class Resolution:
 Rule: TypeAlias = "Callable[[list[Type]], Resolution]"
 
 
-def _items(kind: Type, name: str) -> Type:
+def _list_item_type(kind: Type, name: str) -> Type:
     if isinstance(kind, ListType):
         return kind.item
     if kind == UNKNOWN:
@@ -81,7 +81,7 @@ def _length(args: list[Type]) -> Resolution:
 
 
 def _sum(args: list[Type]) -> Resolution:
-    item = _items(args[0], "sum")
+    item = _list_item_type(args[0], "sum")
     zero: Value
     match item:
         case MoneyType(currency):
@@ -99,7 +99,7 @@ def _sum(args: list[Type]) -> Resolution:
 def _min_or_max(name: str) -> Rule:
     def rule(args: list[Type]) -> Resolution:
         if len(args) == 1:
-            item = _items(args[0], name)
+            item = _list_item_type(args[0], name)
             packed = False
         else:
             item, packed = args[0], True
@@ -108,7 +108,7 @@ def _min_or_max(name: str) -> Rule:
                 if shared is None:
                     raise ArgumentError(f"`{name}` cannot compare {show(item)} with {show(other)}")
                 item = shared
-        if not ordered(item):
+        if not is_ordered(item):
             raise ArgumentError(f"`{name}` takes values that can be ordered, not {show(item)}")
         return Resolution(name, item, (), packed)
 
@@ -131,7 +131,7 @@ def _text(args: list[Type]) -> Resolution:
     return Resolution("text.case" if case else "text", STRING)
 
 
-def _plain(name: str, primitive: str, expected: tuple[Type, ...], result: Type) -> Rule:
+def _fixed_signature(name: str, primitive: str, expected: tuple[Type, ...], result: Type) -> Rule:
     def rule(args: list[Type]) -> Resolution:
         for kind, parameter in zip(args, expected, strict=True):
             _require(kind, parameter, name)
@@ -141,15 +141,15 @@ def _plain(name: str, primitive: str, expected: tuple[Type, ...], result: Type) 
 
 
 def _keys(args: list[Type]) -> Resolution:
-    _map(args[0], "keys")
+    _map_value_type(args[0], "keys")
     return Resolution("keys", ListType(STRING))
 
 
 def _values(args: list[Type]) -> Resolution:
-    return Resolution("values", ListType(_map(args[0], "values")))
+    return Resolution("values", ListType(_map_value_type(args[0], "values")))
 
 
-def _map(kind: Type, name: str) -> Type:
+def _map_value_type(kind: Type, name: str) -> Type:
     if isinstance(kind, MapType):
         return kind.item
     if kind == UNKNOWN:
@@ -176,26 +176,28 @@ def _round(args: list[Type]) -> Resolution:
 
 def _first_or_last(name: str) -> Rule:
     def rule(args: list[Type]) -> Resolution:
-        return Resolution(name, optional(_items(args[0], name)))
+        return Resolution(name, optional(_list_item_type(args[0], name)))
 
     return rule
 
 
 def _reverse(args: list[Type]) -> Resolution:
-    _items(args[0], "reverse")
+    _list_item_type(args[0], "reverse")
     return Resolution("reverse", args[0])
 
 
 def _any_or_all(name: str) -> Rule:
     def rule(args: list[Type]) -> Resolution:
-        _require(_items(args[0], name), BOOL, name)
+        _require(_list_item_type(args[0], name), BOOL, name)
         return Resolution(name, BOOL)
 
     return rule
 
 
 def _merge(args: list[Type]) -> Resolution:
-    shared = common_type(MapType(_map(args[0], "merge")), MapType(_map(args[1], "merge")))
+    shared = common_type(
+        MapType(_map_value_type(args[0], "merge")), MapType(_map_value_type(args[1], "merge"))
+    )
     if shared is None:
         raise ArgumentError(
             f"cannot merge {show(args[0])} and {show(args[1])}: their value types differ"
@@ -215,14 +217,14 @@ def _split(args: list[Type]) -> Resolution:
 
 
 def _distinct(args: list[Type]) -> Resolution:
-    if not storable(_items(args[0], "distinct")):
+    if not is_storable(_list_item_type(args[0], "distinct")):
         raise ArgumentError("`distinct` cannot compare errors or callbacks")
     return Resolution("distinct", args[0])
 
 
 def _abs(args: list[Type]) -> Resolution:
     kind = args[0]
-    if number(kind):
+    if is_number(kind):
         return Resolution("abs.int" if kind == INT else "abs.decimal", kind)
     if isinstance(kind, MoneyType):
         return Resolution("abs.money", kind)
@@ -239,13 +241,13 @@ def _whole(args: list[Type]) -> Resolution:
 
 
 def _count(args: list[Type]) -> Resolution:
-    _require(_items(args[0], "count"), BOOL, "count")
+    _require(_list_item_type(args[0], "count"), BOOL, "count")
     return Resolution("count", INT)
 
 
-def _stored(name: str, primitive: str) -> Rule:
+def _storable_to_string(name: str, primitive: str) -> Rule:
     def rule(args: list[Type]) -> Resolution:
-        if not storable(args[0]):
+        if not is_storable(args[0]):
             raise ArgumentError(f"`{name}` takes a storable value, not {show(args[0])}")
         return Resolution(primitive, STRING)
 
@@ -262,11 +264,11 @@ BUILTINS: Final[dict[str, tuple[int, int, Rule]]] = {
     "keys": (1, 1, _keys),
     "values": (1, 1, _values),
     "round": (1, 2, _round),
-    "join": (2, 2, _plain("join", "join", (ListType(STRING), STRING), STRING)),
-    "lower": (1, 1, _plain("lower", "lower", (STRING,), STRING)),
-    "upper": (1, 1, _plain("upper", "upper", (STRING,), STRING)),
-    "starts_with": (2, 2, _plain("starts_with", "starts", (STRING, STRING), BOOL)),
-    "replace": (3, 3, _plain("replace", "replace", (STRING, STRING, STRING), STRING)),
+    "join": (2, 2, _fixed_signature("join", "join", (ListType(STRING), STRING), STRING)),
+    "lower": (1, 1, _fixed_signature("lower", "lower", (STRING,), STRING)),
+    "upper": (1, 1, _fixed_signature("upper", "upper", (STRING,), STRING)),
+    "starts_with": (2, 2, _fixed_signature("starts_with", "starts", (STRING, STRING), BOOL)),
+    "replace": (3, 3, _fixed_signature("replace", "replace", (STRING, STRING, STRING), STRING)),
     "first": (1, 1, _first_or_last("first")),
     "last": (1, 1, _first_or_last("last")),
     "reverse": (1, 1, _reverse),
@@ -277,12 +279,12 @@ BUILTINS: Final[dict[str, tuple[int, int, Rule]]] = {
     "distinct": (1, 1, _distinct),
     "abs": (1, 1, _abs),
     "count": (1, 1, _count),
-    "number": (1, 1, _plain("number", "number", (STRING,), OptionalType(DECIMAL))),
+    "number": (1, 1, _fixed_signature("number", "number", (STRING,), OptionalType(DECIMAL))),
     "whole": (1, 1, _whole),
-    "trim": (1, 1, _plain("trim", "trim", (STRING,), STRING)),
-    "hash": (1, 1, _stored("hash", "hash")),
-    "encode_json": (1, 1, _stored("encode_json", "json")),
-    "date_part": (2, 2, _plain("date_part", "date_part", (TIMESTAMP, STRING), INT)),
+    "trim": (1, 1, _fixed_signature("trim", "trim", (STRING,), STRING)),
+    "hash": (1, 1, _storable_to_string("hash", "hash")),
+    "encode_json": (1, 1, _storable_to_string("encode_json", "json")),
+    "date_part": (2, 2, _fixed_signature("date_part", "date_part", (TIMESTAMP, STRING), INT)),
 }
 """Name -> (fewest arguments, most arguments, rule). `sort` has named arguments and is checked separately."""
 

@@ -19,7 +19,7 @@ from raftoral.lang.source import Source
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftoral.lang.check.test_blocks import Trial
+    from raftoral.lang.check.test_blocks import CheckedTest
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.ir import Node, Unit
     from raftoral.values import Value
@@ -84,7 +84,7 @@ class Compiled:
     source: Source
     units: tuple[WorkflowUnit, ...]
     diagnostics: tuple[Diagnostic, ...]
-    trials: tuple[Trial, ...] = ()
+    tests: tuple[CheckedTest, ...] = ()
 
     @property
     def has_errors(self) -> bool:
@@ -108,16 +108,18 @@ def compile_source(source: Source, load: Load | None = None) -> Compiled:
 
     result = read(main, find)
     if not result.units:
-        return Compiled(main, (), result.diagnostics.all(), result.trials)
-    others = {path: Source(path, _formatted(file)) for path, file in result.sources.items()}
-    canonical = imports.bundled(Source(main.path, _formatted(main)), others)
+        return Compiled(main, (), result.diagnostics.all(), result.tests)
+    others = {
+        path: Source(path, _format_canonically(file)) for path, file in result.sources.items()
+    }
+    canonical = imports.join_files(Source(main.path, _format_canonically(main)), others)
     text_hash = sha256(canonical.encode("utf-8", "replace")).hexdigest()
-    text = imports.bundled(main, result.sources)
+    text = imports.join_files(main, result.sources)
     units = tuple(_workflow_unit(unit, unit.encode(), text, text_hash) for unit in result.units)
-    return Compiled(main, units, result.diagnostics.all(), result.trials)
+    return Compiled(main, units, result.diagnostics.all(), result.tests)
 
 
-def _formatted(source: Source) -> str:
+def _format_canonically(source: Source) -> str:
     from raftoral.lang.format import format_source
 
     text = format_source(source, Diagnostics())

@@ -57,12 +57,12 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A parameter, or a field of a record or error. Its default is evaluated in the file ``home``."""
+    """A parameter, or a field of a record or error. Its default is evaluated in the file ``origin``."""
 
     name: Ident
     type: Type
     default: ast.Expr | None
-    home: Definitions = field(repr=False, compare=False)
+    origin: Definitions = field(repr=False, compare=False)
 
     @property
     def required(self) -> bool:
@@ -94,7 +94,7 @@ class Activity:
     params: dict[str, Field]
     result: Type
     definition: ast.ActivityDef
-    home: Definitions = field(repr=False, compare=False)
+    origin: Definitions = field(repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,12 +105,12 @@ class Function:
     params: dict[str, Field]
     result: Type
     definition: ast.FnDef
-    home: Definitions = field(repr=False, compare=False)
+    origin: Definitions = field(repr=False, compare=False)
 
     @property
     def key(self) -> tuple[str, str]:
         """The file and name of the function, which are unique in the program."""
-        return self.home.path, self.name.text
+        return self.origin.path, self.name.text
 
 
 @node
@@ -268,11 +268,11 @@ class Definitions:
 
     def _reserve_type(self, name: Ident) -> bool:
         """Reserve a type name in the whole program. If it is taken, report an error and return False."""
-        home = self.known.defined_in.get(name.text)
-        if home is not None and home != self.path:
+        origin = self.known.defined_in.get(name.text)
+        if origin is not None and origin != self.path:
             self.diagnostics.error(
                 "RWF0120",
-                f"`{name.text}` is already defined in {home}",
+                f"`{name.text}` is already defined in {origin}",
                 name.span,
                 "redefined here",
                 notes=(
@@ -299,34 +299,34 @@ class Definitions:
 
     def fields(self, params: Iterable[ast.Param], *, silent: bool = False) -> dict[str, Field]:
         """Resolve the types of fields and return the fields by name, in declaration order."""
-        found: dict[str, Field] = {}
+        by_name: dict[str, Field] = {}
         for param in params:
             name = param.name
-            if name.text in found:
+            if name.text in by_name:
                 if not silent:
-                    first = Label(found[name.text].name.span, "first defined here")
+                    first = Label(by_name[name.text].name.span, "first defined here")
                     message = f"`{name.text}` is declared twice"
                     self.diagnostics.error(
                         "RWF0120", message, name.span, "redefined here", labels=(first,)
                     )
                 continue
-            found[name.text] = Field(name, self.type_of(param.type), param.default, self)
-        return found
+            by_name[name.text] = Field(name, self.type_of(param.type), param.default, self)
+        return by_name
 
     def error_fields(self, params: Iterable[ast.Param]) -> dict[str, Field]:
         """Resolve the fields of an error, and report any that clash with `name`, `message` or `attempts`."""
-        found = self.fields(params)
+        by_name = self.fields(params)
         for name in ("name", "attempts", "message"):
-            if name in found:
+            if name in by_name:
                 # `message` can be passed like a field anyway. Keep the others, so that their uses still check.
-                field_ = found.pop(name) if name == "message" else found[name]
+                field_ = by_name.pop(name) if name == "message" else by_name[name]
                 advice = (
                     "remove this field" if name == "message" else "give this field another name"
                 )
                 self.diagnostics.error(
                     "RWF0120", f"every error already has `.{name}`; {advice}", field_.name.span
                 )
-        return found
+        return by_name
 
     # -------------------------------------------------------------- lookup
     def find(self, table: str, name: str) -> Any:
@@ -351,10 +351,10 @@ class Definitions:
 
     def names(self, table: str) -> list[str]:
         """Return all names that `find` can resolve in ``table``."""
-        found = list(getattr(self, table))
+        names = list(getattr(self, table))
         for alias, other in self.imports.items():
-            found += [f"{alias}.{name}" for name in getattr(other, table)]
-        return found
+            names += [f"{alias}.{name}" for name in getattr(other, table)]
+        return names
 
     def error_name(self, name: Ident) -> str | None:
         """Return the unqualified name of an error, or report that it is undefined and return None."""
@@ -467,7 +467,7 @@ class Definitions:
             idents[name] = enum.name
             fields = [f for case in enum.cases.values() for f in case.fields.values()]
             uses[name] = {u for f in fields for u in named_types_in(f.type)}
-        for cycle in cycles(uses):
+        for cycle in find_cycles(uses):
             what = "record" if cycle[0] in self.records else "enum"
             message = f"{what} `{cycle[0]}` is recursive: {' -> '.join((*cycle, cycle[0]))}"
             help_ = ("store an id instead of the nested value",)
@@ -479,15 +479,17 @@ def _type_names(file: ast.File, known: ProgramTypes) -> dict[str, Type]:
 
     If a name is defined twice, the first definition wins. Names that another file of the program defines are omitted.
     """
-    found: dict[str, Type] = {}
+    types_by_name: dict[str, Type] = {}
     taken = {*known.defined_in, *ERRORS}
     for item in file.items:
         if isinstance(item, ast.RecordDef | ast.EnumDef | ast.ErrorDef):
             name = item.name.text
             if name not in taken and not isinstance(item, ast.ErrorDef):
-                found[name] = (RecordType if isinstance(item, ast.RecordDef) else EnumType)(name)
+                types_by_name[name] = (RecordType if isinstance(item, ast.RecordDef) else EnumType)(
+                    name
+                )
             taken.add(name)
-    return found
+    return types_by_name
 
 
 def named_types_in(kind: Type) -> set[str]:
@@ -501,11 +503,12 @@ def named_types_in(kind: Type) -> set[str]:
             return set()
 
 
-def cycles(uses: dict[Any, set[Any]]) -> list[tuple[Any, ...]]:
+def find_cycles(uses: dict[Any, set[Any]]) -> list[tuple[Any, ...]]:
     """Return one cycle for each group of mutually dependent names, searching in sorted order."""
-    found: list[tuple[Any, ...]] = []
+    result: list[tuple[Any, ...]] = []
     done: set[Any] = set()
     for start in sorted(uses):
+        # Depth-first search. `path` is the ordered set of names on the stack; an edge back into it closes a cycle.
         stack: list[tuple[Any, list[Any]]] = [(start, sorted(uses[start], reverse=True))]
         path = {start: None}
         while stack and start not in done:
@@ -518,10 +521,10 @@ def cycles(uses: dict[Any, set[Any]]) -> list[tuple[Any, ...]]:
             successor = rest.pop()
             if successor in path:
                 names = list(path)
-                found.append(tuple(names[names.index(successor) :]))
+                result.append(tuple(names[names.index(successor) :]))
                 done.update(path)
                 break
             if successor in uses and successor not in done:
                 stack.append((successor, sorted(uses[successor], reverse=True)))
                 path[successor] = None
-    return found
+    return result

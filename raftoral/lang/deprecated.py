@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.lang import ast
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.diagnostics import Diagnostic, replace_fix
-from raftoral.lang.node import changed
+from raftoral.lang.node import copy_with
 from raftoral.lang.source import STRING_OR_COMMENT, Source, Span, code_only
 
 if TYPE_CHECKING:
@@ -28,9 +28,9 @@ _NEVER: Final = re.compile(
     r"[{}]|(?:(?<![\w.])retry\s+|(?P<policy>\bpolicy\s+\w+\s*=\s*))(?P<word>never)\b(?!\s*[.:=])"
 )
 _POLICY_NAMED_NEVER: Final = re.compile(r"\bpolicy\s+never\s*=")
-_TIGHT: Final = frozenset({"+", "-", "*", "/", "//", "%"})
-"""Operators that bind more tightly than `in`. Those in `_LOOSE` bind less tightly."""
-_LOOSE: Final = frozenset({"and", "or", "??", "not"})
+_TIGHTER_THAN_IN: Final = frozenset({"+", "-", "*", "/", "//", "%"})
+"""Operators that bind more tightly than `in`. Those in `_LOOSER_THAN_IN` bind less tightly."""
+_LOOSER_THAN_IN: Final = frozenset({"and", "or", "??", "not"})
 
 
 def may_contain(source: Source) -> bool:
@@ -38,7 +38,7 @@ def may_contain(source: Source) -> bool:
     return "never" in source.text or "contains" in source.text
 
 
-def parseable(source: Source) -> Source:
+def make_parseable(source: Source) -> Source:
     """Replace `never` as a retry count with `00001`, which the parser accepts and which keeps all offsets."""
     text = source.text
     for start, end in _never_spans(text):
@@ -50,14 +50,14 @@ def _never_spans(text: str) -> Iterator[Span]:
     if "never" not in text:
         return
     masked = STRING_OR_COMMENT.sub(
-        lambda found: (" " if found[0][0] == "#" else '"') * len(found[0]), text
+        lambda token: (" " if token[0][0] == "#" else '"') * len(token[0]), text
     )
     is_name, depth = _POLICY_NAMED_NEVER.search(masked), 0
-    for found in _NEVER.finditer(masked):
-        if found["word"] is None:
-            depth += 1 if found[0] == "{" else -1
-        elif depth == 0 if found["policy"] else depth > 0 and not is_name:
-            yield Span(*found.span("word"))
+    for token in _NEVER.finditer(masked):
+        if token["word"] is None:
+            depth += 1 if token[0] == "{" else -1
+        elif depth == 0 if token["policy"] else depth > 0 and not is_name:
+            yield Span(*token.span("word"))
 
 
 def warnings(file: ast.File, source: Source) -> Iterator[Diagnostic]:
@@ -76,7 +76,7 @@ def warnings(file: ast.File, source: Source) -> Iterator[Diagnostic]:
     for node, parent in nodes:
         match node:
             case ast.Call(_, ast.Name(_, "contains"), (ast.Arg(_, None), ast.Arg(_, None))):
-                yield _contains(node, parent, source.text)
+                yield _contains_warning(node, parent, source.text)
             case _:
                 pass
 
@@ -88,15 +88,15 @@ def redundant_none_checks(diagnostics: Iterable[Diagnostic]) -> list[Diagnostic]
         return []
     note = "handling none after the variable was already checked for it is deprecated"
     return [
-        changed(diagnostic, code=_CODE, severity="warning", notes=(note,), fixes=())
+        copy_with(diagnostic, code=_CODE, severity="warning", notes=(note,), fixes=())
         for diagnostic in errors
     ]
 
 
-def _contains(call: ast.Call, parent: object, text: str) -> Diagnostic:
+def _contains_warning(call: ast.Call, parent: object, text: str) -> Diagnostic:
     message, advice = "`contains(xs, x)` is deprecated", "write `x in xs`"
     container, item = (arg.value for arg in call.args)
-    pieces = _arguments(text[call.callee.span.end : call.span.end])
+    pieces = _split_arguments(text[call.callee.span.end : call.span.end])
     if pieces is None or _numbered_kinds(container) & _numbered_kinds(item):
         note = (
             "`fmt` does not rewrite this call, because swapping its arguments changes the meaning hash; "
@@ -108,28 +108,28 @@ def _contains(call: ast.Call, parent: object, text: str) -> Diagnostic:
         span, operator = parent.span, "not in"
     new = f"{_operand(item, pieces[1])} {operator} {_operand(container, pieces[0])}{pieces[2]}"
     if isinstance(parent, ast.IsNone | ast.IsShape) or (
-        isinstance(parent, ast.Binary) and parent.operator not in _LOOSE
+        isinstance(parent, ast.Binary) and parent.operator not in _LOOSER_THAN_IN
     ):
         new = f"({new})"
     fixes = replace_fix(span, new, safe=True)
     return Diagnostic(_CODE, message, call.span, advice, severity="warning", fixes=fixes)
 
 
-def _arguments(text: str) -> tuple[str, str, str] | None:
+def _split_arguments(text: str) -> tuple[str, str, str] | None:
     """Split ``(a, b)`` into both arguments, each with its comments, and the comments outside them."""
     masked = code_only(text)
     if not masked.lstrip().startswith("("):
         return None
     cuts, depth = [masked.index("(")], 0
-    for found in re.finditer(r"[()\[\]{},]", masked):
-        depth += (found[0] in "([{") - (found[0] in ")]}")
-        if (found[0], depth) in ((",", 1), (")", 0)):
-            cuts.append(found.start())
+    for token in re.finditer(r"[()\[\]{},]", masked):
+        depth += (token[0] in "([{") - (token[0] in ")]}")
+        if (token[0], depth) in ((",", 1), (")", 0)):
+            cuts.append(token.start())
     first, second = text[cuts[0] + 1 : cuts[1]], text[cuts[1] + 1 : cuts[2]]
-    return _trimmed(first), _trimmed(second), _trimmed(text[: cuts[0]] + text[cuts[2] + 1 : -1])
+    return _trim(first), _trim(second), _trim(text[: cuts[0]] + text[cuts[2] + 1 : -1])
 
 
-def _trimmed(text: str) -> str:
+def _trim(text: str) -> str:
     """Strip surrounding whitespace, but keep the newline that ends a trailing comment."""
     text = text.strip()
     last = [*STRING_OR_COMMENT.finditer(text)][-1:]
@@ -140,7 +140,7 @@ def _operand(node: ast.Expr, text: str) -> str:
     """Return the source of an expression as an operand of `in`, in parentheses if needed."""
     match node:
         case ast.Binary(_, operator) | ast.Unary(_, operator):
-            return text if operator in _TIGHT else f"({text})"
+            return text if operator in _TIGHTER_THAN_IN else f"({text})"
         case ast.Choice() | ast.IsNone() | ast.IsShape():
             return f"({text})"
         case _:
@@ -149,7 +149,7 @@ def _operand(node: ast.Expr, text: str) -> str:
 
 def _numbered_kinds(node: ast.Expr) -> set[type]:
     """Return the node types in an expression that the IR numbers in source order."""
-    found: set[type] = set()
+    node_types: set[type] = set()
     for part, _ in _walk(node):
         match part:
             case ast.Call(_, ast.Name(_, name)) if name in NAMES or name == "contains":
@@ -157,10 +157,10 @@ def _numbered_kinds(node: ast.Expr) -> set[type]:
             case ast.Call(_, ast.TypeName()):
                 pass
             case ast.Call() | ast.Comprehension():
-                found.add(type(part))
+                node_types.add(type(part))
             case _:
                 pass
-    return found
+    return node_types
 
 
 def _walk(root: object) -> Iterator[tuple[object, object]]:

@@ -12,7 +12,7 @@ import difflib
 import re
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from raftoral.lang.node import changed, node
+from raftoral.lang.node import copy_with, node
 from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 Severity: TypeAlias = Literal["error", "warning"]
 
-_UNUSED: Final = frozenset({"RWF0501", "RWF0502", "RWF0506"})
+_UNUSED_NAME_CODES: Final = frozenset({"RWF0501", "RWF0502", "RWF0506"})
 
 DIAGNOSTICS_MAX: Final = 50
 """The most errors, and the most warnings, that are kept for one source."""
 
-NEAR_MAX: Final = 400
+CANDIDATES_MAX: Final = 400
 """The most candidates that an unknown name is compared with."""
 
 
@@ -130,7 +130,7 @@ class Diagnostics:
         Warnings beyond that limit are dropped.
         """
         if isinstance(diagnostic.label, Suggestion) and not diagnostic.fixes:
-            diagnostic = changed(
+            diagnostic = copy_with(
                 diagnostic, fixes=replace_fix(diagnostic.span, diagnostic.label.word)
             )
         key = (diagnostic.code, diagnostic.span.start)
@@ -195,7 +195,7 @@ class Diagnostics:
         kept = [
             diagnostic
             for diagnostic in self._by_location.values()
-            if not (has_errors and diagnostic.code in _UNUSED)
+            if not (has_errors and diagnostic.code in _UNUSED_NAME_CODES)
         ]
         return tuple(sorted(kept, key=lambda diagnostic: (diagnostic.span.start, diagnostic.code)))
 
@@ -208,9 +208,9 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
         if name.lower() == folded:
             return name
     size = len(word)
-    candidates = [name for name in pool if abs(len(name) - size) <= 1 + size // 3][:NEAR_MAX]
-    found = difflib.get_close_matches(word[:80], candidates, 5, 0.5)
-    best = max(found, key=lambda name: similarity(word, name), default="")
+    candidates = [name for name in pool if abs(len(name) - size) <= 1 + size // 3][:CANDIDATES_MAX]
+    similar = difflib.get_close_matches(word[:80], candidates, 5, 0.5)
+    best = max(similar, key=lambda name: similarity(word, name), default="")
     return best if similarity(word, best) >= 0.7 else None
 
 

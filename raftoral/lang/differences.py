@@ -24,23 +24,25 @@ class Difference(NamedTuple):
 
 def differences(old: Unit, new: Unit) -> list[Difference]:
     """Return the interface changes from ``old`` to ``new``, breaking changes first."""
-    found = [*_fields("input", old.inputs, new.inputs)]
+    changes = [*_compare_fields("input", old.inputs, new.inputs)]
     if old.output != new.output:
         text = f"the result changed from {show(old.output)} to {show(new.output)}"
-        found.append(Difference(text, breaks=True))
+        changes.append(Difference(text, breaks=True))
     for noun, before, after in (
         ("signal", old.signals, new.signals),
         ("update", old.updates, new.updates),
     ):
         old_rows, new_rows = _by_name(before), _by_name(after)
-        found += _names(noun, old_rows, new_rows)
+        changes += _compare_names(noun, old_rows, new_rows)
         for name in old_rows.keys() & new_rows.keys():
-            found += _fields(f"{noun} {name}", old_rows[name][1], new_rows[name][1])
+            changes += _compare_fields(f"{noun} {name}", old_rows[name][1], new_rows[name][1])
             if old_rows[name][2:] != new_rows[name][2:]:
-                found.append(Difference(f"{noun} {name} has a different result type", breaks=True))
+                changes.append(
+                    Difference(f"{noun} {name} has a different result type", breaks=True)
+                )
     old_queries, new_queries = _by_name(old.queries), _by_name(new.queries)
-    found += _names("query", old_queries, new_queries)
-    found += [
+    changes += _compare_names("query", old_queries, new_queries)
+    changes += [
         Difference(
             f"query {name} changed from {show(old_queries[name][1])} to {show(new_queries[name][1])}",
             True,
@@ -48,26 +50,26 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
         for name in old_queries.keys() & new_queries.keys()
         if old_queries[name][1] != new_queries[name][1]
     ]
-    found += [
+    changes += [
         Difference(f"error {name} is new", breaks=False)
         for name in new.raises
         if name not in old.raises
     ]
     records, new_rows = _by_name(old.records), _by_name(new.records)
     for name in records.keys() & new_rows.keys():
-        found += _fields(f"record {name}", records[name][1], new_rows[name][1])
+        changes += _compare_fields(f"record {name}", records[name][1], new_rows[name][1])
     enums, new_rows = _by_name(old.enums), _by_name(new.enums)
     for name in enums.keys() & new_rows.keys():
         cases, cases_now = _by_name(enums[name][1]), _by_name(new_rows[name][1])
-        found += _names(f"case of {name}", cases, cases_now)
-    return sorted(found, key=lambda difference: (not difference.breaks, difference.text))
+        changes += _compare_names(f"case of {name}", cases, cases_now)
+    return sorted(changes, key=lambda difference: (not difference.breaks, difference.text))
 
 
 def _by_name(rows: Node) -> dict[str, Node]:
     return {row[0]: row for row in rows}
 
 
-def _names(noun: str, old: dict[str, Node], new: dict[str, Node]) -> Iterator[Difference]:
+def _compare_names(noun: str, old: dict[str, Node], new: dict[str, Node]) -> Iterator[Difference]:
     yield from (
         Difference(f"{noun} {name} is new", breaks=False) for name in new.keys() - old.keys()
     )
@@ -76,14 +78,14 @@ def _names(noun: str, old: dict[str, Node], new: dict[str, Node]) -> Iterator[Di
     )
 
 
-def _fields(owner: str, old: Node, new: Node) -> Iterator[Difference]:
+def _compare_fields(owner: str, old: Node, new: Node) -> Iterator[Difference]:
     """Yield the differences between two lists of ``[name, type, default]``."""
     old_rows, new_rows = _by_name(old), _by_name(new)
     for name, (_, kind, default) in new_rows.items():
         if name not in old_rows:
-            needed = not default and kind[0] != "optional"
+            is_required = not default and kind[0] != "optional"
             text = f"{owner}: {name} ({show(kind)}) is new"
-            yield Difference(text + (" and required" if needed else ""), needed)
+            yield Difference(text + (" and required" if is_required else ""), is_required)
         elif old_rows[name][1] != kind:
             yield Difference(
                 f"{owner}: {name} changed from {show(old_rows[name][1])} to {show(kind)}",

@@ -40,13 +40,13 @@ def apply_safe_fixes(
     """Apply all safe fixes. Returns the new source and the diagnostics that were fixed."""
     fixed: list[Diagnostic] = []
     for _ in range(ROUNDS_MAX):
-        found = [
+        fixable = [
             diagnostic for diagnostic in check(source) if any(fix.safe for fix in diagnostic.fixes)
         ]
-        safe = [next(fix for fix in diagnostic.fixes if fix.safe) for diagnostic in found]
+        safe = [next(fix for fix in diagnostic.fixes if fix.safe) for diagnostic in fixable]
         text, count = apply_fixes(source.text, safe)
         if not count:
             break
-        fixed += found[:count]
+        fixed += fixable[:count]
         source = Source(source.path, text)
     return source, fixed

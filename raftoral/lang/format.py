@@ -37,7 +37,7 @@ from raftoral.lang.layout import (
     Tok,
     Trail,
 )
-from raftoral.lang.parse import bounded, parse
+from raftoral.lang.parse import check_limits, parse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -62,7 +62,7 @@ MEMBERS: Final = frozenset({"field", "variant"})
 
 _OPTIONS: Final = frozenset({"activity_option", "raises", "search", "compensate"})
 # For each rule, the keywords and subrules before which a line may break.
-_SOFT: Final[dict[str, set[str]]] = {
+_BREAK_BEFORE: Final[dict[str, set[str]]] = {
     "require_stmt": {"else"},
     "if_expr": {"then", "else"},
     "comp_arg": {"each"},
@@ -72,8 +72,8 @@ _SOFT: Final[dict[str, set[str]]] = {
     "retry_body": {"backoff", "jitter", "retry_on", "retry_never"},
     "alternatives": {"|"},
 }
-_FLAT_SOFT: Final = frozenset({"comp_arg", "comprehension item", "each"})
-_LEAVES: Final = frozenset(
+_UNGROUPED_RULES: Final = frozenset({"comp_arg", "comprehension item", "each"})
+_SIMPLE_STATEMENTS: Final = frozenset(
     {"return", "fail", "give", "break", "continue", "log", "sleep", "undo", "assign_stmt"}
 )
 _PRECEDENCE: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
@@ -91,11 +91,11 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
 
     On a syntax error, adds it to ``diagnostics`` and returns None. Formatting is idempotent.
     """
-    if not bounded(source, diagnostics):
+    if not check_limits(source, diagnostics):
         return None
     parser = _parser()
     try:
-        tree = parser.parse(deprecated.parseable(source).text, start="start")
+        tree = parser.parse(deprecated.make_parseable(source).text, start="start")
     except UnexpectedInput:
         parse(source, diagnostics)
         assert diagnostics.has_errors
@@ -108,7 +108,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
     return text
 
 
-def modernized(source: Source) -> Source:
+def modernize(source: Source) -> Source:
     """Replace the deprecated syntax in a clean source. The meaning hash does not change."""
 
     def warnings(candidate: Source) -> Iterable[Diagnostic]:
@@ -148,7 +148,7 @@ def _walk(tree: Tree[Token]) -> Iterator[Token]:
 
 def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
     """Return the tokens by offset, with their comments attached, plus a token for the end of the file."""
-    found: dict[int, Tok] = {}
+    by_offset: dict[int, Tok] = {}
     last: Tok | None = None
     position = 0
     for token in [*_walk(tree), Token("$END", "", len(text))]:
@@ -162,9 +162,9 @@ def _tokens(tree: Tree[Token], text: str) -> dict[int, Tok]:
                 tok.lead.append(Comment(comment[0].rstrip(), space.count("\n") > 1))
             position = comment.end()
         tok.blank = text.count("\n", position, start) > 1
-        found[start] = last = tok
+        by_offset[start] = last = tok
         position = start + len(token.value)
-    return found
+    return by_offset
 
 
 # ------------------------------------------------------------------ laying out the tree, bottom-up
@@ -219,15 +219,15 @@ class _Layout:
 
     def _piece(self, rule: str, children: list[_Child]) -> _Piece:
         if rule in _CHAINS:
-            return self._chained(rule, children)
+            return self._lay_out_chain(rule, children)
         if rule in ("args", "params"):
             items = self._items(rule, children)
             return _Piece(rule, _first(children[0]), _last(children[-1]), "", items)
         if rule in MEMBERS and _text(children[-1]) == ",":
             _drop_comma(children.pop(), children[-1])
-        return self._plain(rule, children)
+        return self._lay_out_sequence(rule, children)
 
-    def _chained(self, rule: str, children: list[_Child]) -> _Piece:
+    def _lay_out_chain(self, rule: str, children: list[_Child]) -> _Piece:
         """Lay out a chain of operators. If it does not fit, it breaks before each operator."""
         left, *operators, right = children
         precedence = _PRECEDENCE.get(_text(operators[0]), "comparison")
@@ -249,7 +249,7 @@ class _Layout:
             rule, _first(left), _last(right), doc, precedence=precedence, chain=(head, rest)
         )
 
-    def _plain(self, rule: str, children: list[_Child]) -> _Piece:
+    def _lay_out_sequence(self, rule: str, children: list[_Child]) -> _Piece:
         """Lay out the children in sequence, with brackets as groups and clauses at the end."""
         parts: list[Doc] = []
         tail: list[Doc] = []
@@ -263,12 +263,12 @@ class _Layout:
                 break  # after a multi-line header, the opening brace gets its own line
             is_clause = number > 0 and _rule(child) in _clauses() | _OPTIONS
             clauses += is_clause
-            if is_clause or (number and _is_soft(rule, child, children[number - 1])):
+            if is_clause or (number and _may_break_before(rule, child, children[number - 1])):
                 tail.append(Line())
             else:
                 (tail or parts).append(_space(rule, before, _first(child)))
             if _text(child) in _CLOSING:
-                end = _closing(children, number)
+                end = _end_of_bracket(children, number)
                 inner = children[number + 1 : end - 1]
                 doc = self._bracket(rule, _first(child), inner, _last(children[end - 1]), blocks)
             else:
@@ -320,19 +320,19 @@ class _Layout:
         item: list[_Child] = []
         for child in children:
             if _text(child) == "," and isinstance(child, Tok):
-                items.append(self._joined(rule, item))
+                items.append(self._join_item(rule, item))
                 _drop_comma(child, items[-1])
                 item = []
             else:
                 item.append(child)
         if item:
-            items.append(self._joined(rule, item))
+            items.append(self._join_item(rule, item))
         return items
 
-    def _joined(self, rule: str, item: list[_Child]) -> _Piece:
+    def _join_item(self, rule: str, item: list[_Child]) -> _Piece:
         if len(item) == 1 and isinstance(item[0], _Piece):
             return item[0]
-        return self._plain(f"{rule} item", item)
+        return self._lay_out_sequence(f"{rule} item", item)
 
     def _braces(
         self, rule: str, opening: Tok, inner: list[_Child], close: Tok, blocks: list[_Block]
@@ -364,7 +364,7 @@ class _Layout:
                 parts += [comment, Hard(after.blank)]
             first.lead = []
             if fold and isinstance(member, _Piece):
-                _fold(member)
+                _allow_one_line_block(member)
             parts += [_doc(member), _detach_trailing(_last(member))]
         for comment in close.lead:
             if parts:
@@ -374,16 +374,16 @@ class _Layout:
         return Cat([*parts, close]) if close is self._end else Cat(parts)
 
 
-def _is_soft(rule: str, child: _Child, before: _Child) -> bool:
+def _may_break_before(rule: str, child: _Child, before: _Child) -> bool:
     """Return whether a line may break before ``child``."""
-    if (_rule(child) or _text(child)) in _SOFT.get(rule, ()):
+    if (_rule(child) or _text(child)) in _BREAK_BEFORE.get(rule, ()):
         return True
     return rule == "names" and _text(before) == ","
 
 
 def _with_clauses(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) -> Doc:
     """Lay out a head and its clauses. Several clauses get a line each; those of a definition break as a group."""
-    if rule in _FLAT_SOFT:
+    if rule in _UNGROUPED_RULES:
         return Cat([*parts, *tail])
     if rule.endswith("_def"):
         tail = [tail[0], Group(Cat(tail[1:]))]
@@ -392,10 +392,12 @@ def _with_clauses(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) ->
 
 
 def _is_leaf(member: _Piece) -> bool:
-    return not member.blocks and (member.first.text in _LEAVES or member.rule in _LEAVES)
+    return not member.blocks and (
+        member.first.text in _SIMPLE_STATEMENTS or member.rule in _SIMPLE_STATEMENTS
+    )
 
 
-def _fold(member: _Piece) -> None:
+def _allow_one_line_block(member: _Piece) -> None:
     """Allow a statement's block on one line if it is its only block, comes last and has one simple statement."""
     match member.blocks:
         case [_Block(group, close, True)] if close is member.last:
@@ -416,7 +418,7 @@ def _drop_comma(comma: _Child, before: _Child) -> None:
     _last(before).trail += [comment.text for comment in comma.lead] + comma.trail
 
 
-def _closing(children: list[_Child], number: int) -> int:
+def _end_of_bracket(children: list[_Child], number: int) -> int:
     """Return the index after the bracket that closes the one at ``number``."""
     wanted = _CLOSING[_text(children[number])]
     return next(n for n in range(number, len(children)) if _text(children[n]) == wanted) + 1

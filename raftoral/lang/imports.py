@@ -22,7 +22,7 @@ FILES_MAX: Final = 64
 _MARK = re.compile(r'^#~ file "([^"\n]*)"\n', re.MULTILINE)
 
 
-def bundled(source: Source, imported: Mapping[str, Source]) -> str:
+def join_files(source: Source, imported: Mapping[str, Source]) -> str:
     """Return the bundled text of a main file and its imports."""
     parts = [source.text]
     for path in sorted(imported):
@@ -60,14 +60,14 @@ def bundle_imports(source: Source, load: Callable[[str], Source | None]) -> Sour
     """
     main = source.clean()
     name = source.path.replace("\\", "/").rsplit("/", 1)[-1]
-    found: dict[str, Source] = {}
+    files: dict[str, Source] = {}
     todo = [(name, main)]
-    while todo and len(found) < FILES_MAX:
+    while todo and len(files) < FILES_MAX:
         importer, current = todo.pop()
         for written in _IMPORT.findall(current.text):
             path = path_of(importer, written)
-            file = None if path in found or path == name else load(path)
+            file = None if path in files or path == name else load(path)
             if file is not None:
-                found[path] = file.clean()
-                todo.append((path, found[path]))
-    return Source(source.path, bundled(main, found))
+                files[path] = file.clean()
+                todo.append((path, files[path]))
+    return Source(source.path, join_files(main, files))

@@ -18,8 +18,8 @@ from raftoral.lang import imports, types
 from raftoral.lang.boundary import Decoder
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.check.expressions import Expressions
-from raftoral.lang.check.functions import closed, order_of
-from raftoral.lang.check.nodes import numbered
+from raftoral.lang.check.functions import in_call_order, link_functions
+from raftoral.lang.check.nodes import number_calls
 from raftoral.lang.check.program import Program
 from raftoral.lang.check.units import types_of
 from raftoral.lang.diagnostics import Diagnostics, TooManyErrors
@@ -76,12 +76,12 @@ class Inspector:
         def find(path: str) -> Source | None:
             return files.get(path) or (load(path) if load else None)
 
-        self._program = _checked(self.source, find)
+        self._program = _check_program(self.source, find)
         self.units = self._program.units
         """All workflows of the source."""
-        self.has_tests = bool(self._program.trials)
+        self.has_tests = bool(self._program.tests)
         if not self.units and not name:
-            self._program = _checked(Source(source.path, self.source.text + _EMPTY), find)
+            self._program = _check_program(Source(source.path, self.source.text + _EMPTY), find)
         self.imported = self._program.sources
         named = [unit for unit in self._program.units if name in ("", unit.name)]
         if not named:
@@ -105,17 +105,18 @@ class Inspector:
     def functions(self) -> list[tuple[Compiled, Source]]:
         """Return the functions of `unit` in IR order, each with the source that defines it."""
         functions = self._program.functions
-        found = (
-            functions[key] for key in order_of([f.key for _, f in self.workflow.calls], functions)
+        ordered = (
+            functions[key]
+            for key in in_call_order([f.key for _, f in self.workflow.calls], functions)
         )
         return [
             (
                 compiled,
                 self.source
-                if compiled.function.home is self._definitions
-                else self.imported[compiled.function.home.path],
+                if compiled.function.origin is self._definitions
+                else self.imported[compiled.function.origin.path],
             )
-            for compiled in found
+            for compiled in ordered
         ]
 
     # -------------------------------------------------------------- expressions
@@ -166,10 +167,10 @@ class Inspector:
             if isinstance(compiled, str):
                 compiled = self._compile(text, body, at, wanted, present)
             self._compiled[key] = compiled
-        found = self._compiled[key]
-        if isinstance(found, str):
-            raise UsageError(found)
-        run, kind, slots = found
+        entry = self._compiled[key]
+        if isinstance(entry, str):
+            raise UsageError(entry)
+        run, kind, slots = entry
         meter = Meter(self.unit.fuel, frame[0].shared)
         with ErrorBoundary(meter):
             return Typed(run([meter, *values, *[None] * slots]), kind)
@@ -198,7 +199,7 @@ class Inspector:
                     else diagnostic.message
                 )
         functions = self._program.functions
-        numbers, called = closed(checker.calls, functions)
+        numbers, called = link_functions(checker.calls, functions)
         decoded = [
             *checker.decoded,
             *(decoded_type for key in numbers for decoded_type in functions[key].decoded),
@@ -207,15 +208,15 @@ class Inspector:
         compiler = Compiler(self.unit)
         compiler.context = ExpressionContext(Decoder(dict(records), dict(enums), strict=False))
         compiler.functions_of(called)
-        return compiler.expr(numbered(ir, numbers)), kind, len(checker.scope.variables)
+        return compiler.expr(number_calls(ir, numbers)), kind, len(checker.scope.variables)
 
     def names(self) -> list[str]:
         """Return the names other than variables that an expression can use: functions, constants, types and cases."""
         tables = ("functions", "constants", "records", "errors")
-        found = [*NAMES, *(name for table in tables for name in self._definitions.names(table))]
+        names = [*NAMES, *(name for table in tables for name in self._definitions.names(table))]
         for enum in self._definitions.names("enums"):
-            found += [f"{enum}.{case}" for case in self._definitions.find("enums", enum).cases]
-        return sorted(found)
+            names += [f"{enum}.{case}" for case in self._definitions.find("enums", enum).cases]
+        return sorted(names)
 
     # -------------------------------------------------------------- values
     def parts(self, whole: Typed) -> Iterator[tuple[str, Typed]]:
@@ -273,20 +274,22 @@ class Inspector:
         if not self.has_type(*whole):
             whole = Typed(whole.value)
         value, kind = whole.value, types.required(whole.type)
-        bracketed = partial(self._bracketed, for_display=for_display)
+        bracketed = partial(self._format_bracketed, for_display=for_display)
         if value is None or isinstance(value, bool):
             yield str(value).lower()
         elif isinstance(value, WorkflowFailed):
-            yield from bracketed(f"{self.named('errors', value.name)}(", whole, ")")
+            yield from bracketed(f"{self.qualified_name('errors', value.name)}(", whole, ")")
         elif isinstance(kind, types.EnumType | types.OutcomeType):
-            yield self.named("enums", getattr(kind, "name", "outcome"))
+            yield self.qualified_name("enums", getattr(kind, "name", "outcome"))
             if isinstance(value, str):
                 yield f".{value}"
             else:
                 yield from bracketed(f".{value[0]}(", whole, ")")
         elif isinstance(kind, types.RecordType) and isinstance(value, dict):
             is_record = kind.name in self._definitions.known.records
-            yield from bracketed(f"{self.named('records', kind.name) * is_record}(", whole, ")")
+            yield from bracketed(
+                f"{self.qualified_name('records', kind.name) * is_record}(", whole, ")"
+            )
         elif isinstance(value, list):
             yield from bracketed("[", whole, "]")
         elif isinstance(value, dict | OpenCallback):
@@ -294,20 +297,20 @@ class Inspector:
         elif isinstance(value, datetime) and for_display:
             yield text_of(value)
         else:
-            yield _simple(value)
+            yield _format_scalar(value)
 
-    def _bracketed(
+    def _format_bracketed(
         self, opening: str, whole: Typed, closing: str, *, for_display: bool
     ) -> Iterator[str]:
         yield opening
         for at, (name, part) in enumerate(self.parts(whole)):
             yield ", " if at else ""
             if closing != "]":
-                yield f"{name if closing == ')' else _simple(name)}: "
+                yield f"{name if closing == ')' else _format_scalar(name)}: "
             yield from self.literal(part, for_display=for_display)
         yield closing
 
-    def named(self, table: str, name: str) -> str:
+    def qualified_name(self, table: str, name: str) -> str:
         """Return the name by which this file refers to a definition, with the import alias if it needs one."""
         for alias, other in self._definitions.imports.items():
             if name in getattr(other, table):
@@ -318,7 +321,7 @@ class Inspector:
 _EMPTY = '\nworkflow no.workflow version 1 () { log "" }\n'
 
 
-def _checked(source: Source, load: Load) -> Program:
+def _check_program(source: Source, load: Load) -> Program:
     program, diagnostics = Program(load), Diagnostics()
     with suppress(TooManyErrors):
         if (tree := parse(source, diagnostics)) is not None:
@@ -329,7 +332,7 @@ def _checked(source: Source, load: Load) -> Program:
     return program
 
 
-def _simple(value: object) -> str:
+def _format_scalar(value: object) -> str:
     match value:
         case str():
             text = value.translate({ord(c): f"\\{c}" for c in '\\"{}'} | {10: "\\n", 9: "\\t"})

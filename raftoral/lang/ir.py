@@ -160,15 +160,15 @@ def decode_value(plain: Any, depth: int = 0) -> Value:
 def pairs_of(pairs: Any) -> list[tuple[str, Any]]:
     """Return a list of ``[key, value]`` pairs as tuples. Raises `CorruptionError` if it is malformed."""
     if type(pairs) is not list:
-        raise damaged("a list of pairs")
-    found = []
+        raise corruption_error("a list of pairs")
+    result = []
     for pair in pairs:
         match pair:
             case [str(key), value]:
-                found.append((key, value))
+                result.append((key, value))
             case _:
-                raise damaged("a pair")
-    return found
+                raise corruption_error("a pair")
+    return result
 
 
 def query_slots(cells: Node, expr: Any) -> int:
@@ -192,18 +192,18 @@ def errors_read(*blocks: Node) -> set[str]:
 
     Only a program with such a pattern stores error fields in its outcomes, as ``details``.
     """
-    found, todo = set(), [*blocks]
+    names, todo = set(), [*blocks]
     while todo:
         match todo.pop():
             case ["error_fields", str(name), list()]:
-                found.add(name)
+                names.add(name)
             case list(parts) if parts[:1] != ["const"]:
                 todo += parts
             case _:
                 pass
-    return found
+    return names
 
 
-def damaged(what: str) -> CorruptionError:
+def corruption_error(what: str) -> CorruptionError:
     """Return the error for a malformed part of a stored program."""
     return CorruptionError(f"the stored program is malformed at {what}")

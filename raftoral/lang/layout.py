@@ -106,6 +106,7 @@ class Printer:
 
     def print(self, doc: Doc) -> str:
         """Return the document as text that ends in a single newline."""
+        # A stack of (indentation, whether the enclosing group is broken over several lines, document).
         todo: list[tuple[int, bool, Doc]] = [(0, True, doc)]
         while todo:
             depth, broken, item = todo.pop()

@@ -21,11 +21,12 @@ def node(template: type[T]) -> type[T]:
     body |= {"__slots__": names, "__match_args__": names, **_METHODS}
     cls: Any = type(template.__name__, template.__bases__, body)
     cls.defaults = defaults
+    # The setters of the slots, with which `_init` bypasses the `__setattr__` that rejects changes.
     cls.put = tuple(vars(cls)[name].__set__ for name in names)
     return cls  # type: ignore[no-any-return]
 
 
-def changed(original: T, **fields: Any) -> T:
+def copy_with(original: T, **fields: Any) -> T:
     """Return a copy of a node with the given fields replaced."""
     instance: Any = original
     return type(original)(

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from raftoral.errors import UsageError
 from raftoral.lang import types
 from raftoral.replay.describe import last_key
-from raftoral.replay.notation import Notation, joined
-from raftoral.tagged import flat
+from raftoral.replay.notation import Notation, join_fragments
+from raftoral.tagged import flatten
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -50,23 +50,23 @@ class RwfNotation(Notation):
 
     def value(self, value: Any, role: Role = "any", name: str = "", columns: int = 0) -> str:
         """Format a value; see `Notation.value`."""
-        value, fields = flat(value), self._fields(role, name)
+        value, fields = flatten(value), self._fields(role, name)
         if fields is not None and isinstance(value, dict):
-            return joined(self._named(value, fields), columns or self.width)
-        kinds = (each for each in self._types(role, name) if self._inspector.has_type(value, each))
+            return join_fragments(self._format_named(value, fields), columns or self.width)
+        kinds = (kind for kind in self._types(role, name) if self._inspector.has_type(value, kind))
         return self.typed(value, next(kinds, types.JSON), columns)
 
     def typed(self, value: Any, kind: Type, columns: int = 0) -> str:
         """Format a value whose type is known."""
-        return joined(self._literal(flat(value), kind), columns or self.width)
+        return join_fragments(self._literal(flatten(value), kind), columns or self.width)
 
     def arguments(self, activity: str, args: list[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Format each argument of a call of an activity."""
         declared = self._inspector.workflow.activities.get(activity)
-        kinds = [each.type for each in declared.params.values()] if declared else []
+        kinds = [item.type for item in declared.params.values()] if declared else []
         return [
             *map(self.typed, args, chain(kinds, repeat(types.JSON))),
-            *(f"{name}: {self.value(each)}" for name, each in kwargs.items()),
+            *(f"{name}: {self.value(item)}" for name, item in kwargs.items()),
         ]
 
     def is_timeout(self, path: str) -> bool:
@@ -78,9 +78,9 @@ class RwfNotation(Notation):
 
         return self._inspector.literal(Typed(value, kind), for_display=True)
 
-    def _named(self, values: dict[str, Any], fields: Mapping[str, Field]) -> Iterator[str]:
+    def _format_named(self, values: dict[str, Any], fields: Mapping[str, Field]) -> Iterator[str]:
         yield "("
-        for at, name in enumerate(each for each in {**fields, **values} if each in values):
+        for at, name in enumerate(key for key in {**fields, **values} if key in values):
             yield f"{', ' * bool(at)}{name}: "
             yield from self._literal(
                 values[name], fields[name].type if name in fields else types.JSON
@@ -94,8 +94,10 @@ class RwfNotation(Notation):
             case "input":
                 return workflow.inputs
             case "child input":
-                found = (each.params for key, each in workflow.children.items() if key[0] == name)
-                return next(found, {})
+                params = (
+                    child.params for key, child in workflow.children.items() if key[0] == name
+                )
+                return next(params, {})
             case "signal" | "update":
                 shape = workflow.shapes.get(f"{role} {last_key(name)}")
                 return shape.fields if shape else {}
@@ -108,7 +110,7 @@ class RwfNotation(Notation):
     def _types(self, role: Role, name: str) -> list[Type]:
         """Return the types that a value may have. Steps in different blocks can share a name."""
         workflow, key = self._inspector.workflow, last_key(name)
-        variables = [each for each in workflow.scope.variables if each.name.text == key]
+        variables = [item for item in workflow.scope.variables if item.name.text == key]
         match role:
             case "result":
                 return [workflow.output]
@@ -117,11 +119,11 @@ class RwfNotation(Notation):
             case "response" if key in workflow.updates:
                 return [workflow.updates[key]]
             case "checkpoint":
-                return [each.type for each in variables if each.role == "checkpoint"]
+                return [item.type for item in variables if item.role == "checkpoint"]
             case "callback":
                 return [v.type.item for v in variables if isinstance(v.type, types.CallbackType)]
             case "child":
-                called = (each for (child, _), each in workflow.children.items() if child == key)
-                return [*(each.result for each in called), *(each.type for each in variables)]
+                called = (item for (child, _), item in workflow.children.items() if child == key)
+                return [*(item.result for item in called), *(item.type for item in variables)]
             case _:
                 return []

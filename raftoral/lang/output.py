@@ -61,9 +61,11 @@ def findings(reports: Iterable[Report]) -> list[dict[str, Any]]:
             "severity": diagnostic.severity,
             "message": diagnostic.message,
             "file": report.source.path,
-            **place(diagnostic.span, report.source),
+            **span_position(diagnostic.span, report.source),
             "label": diagnostic.label,
-            "labels": [{"text": m.text, **place(m.span, report.source)} for m in diagnostic.labels],
+            "labels": [
+                {"text": m.text, **span_position(m.span, report.source)} for m in diagnostic.labels
+            ],
             "help": list(diagnostic.help),
             "notes": list(diagnostic.notes),
             "fixes": [
@@ -71,7 +73,8 @@ def findings(reports: Iterable[Report]) -> list[dict[str, Any]]:
                     "title": fix.title,
                     "safe": fix.safe,
                     "edits": [
-                        {"text": edit.text, **place(edit.span, report.source)} for edit in fix.edits
+                        {"text": edit.text, **span_position(edit.span, report.source)}
+                        for edit in fix.edits
                     ],
                 }
                 for fix in diagnostic.fixes
@@ -82,7 +85,7 @@ def findings(reports: Iterable[Report]) -> list[dict[str, Any]]:
     ]
 
 
-def place(span: Span, source: Source) -> dict[str, int]:
+def span_position(span: Span, source: Source) -> dict[str, int]:
     """Return the lines and columns at which a span starts and ends."""
     line, column = source.place(span.start)
     end_line, end_column = source.place(span.end)
@@ -120,7 +123,7 @@ def sarif(
 
 
 def _result(diagnostic: Diagnostic, source: Source, used: list[str]) -> dict[str, Any]:
-    found: dict[str, Any] = {
+    result: dict[str, Any] = {
         "ruleId": diagnostic.code,
         "ruleIndex": used.index(diagnostic.code),
         "level": diagnostic.severity,
@@ -130,12 +133,12 @@ def _result(diagnostic: Diagnostic, source: Source, used: list[str]) -> dict[str
         "locations": [_location(diagnostic.span, source)],
     }
     if diagnostic.labels:
-        found["relatedLocations"] = [
+        result["relatedLocations"] = [
             {**_location(label.span, source), "message": {"text": label.text}}
             for label in diagnostic.labels
         ]
     if diagnostic.fixes:
-        found["fixes"] = [
+        result["fixes"] = [
             {
                 "description": {"text": fix.title},
                 "artifactChanges": [
@@ -153,7 +156,7 @@ def _result(diagnostic: Diagnostic, source: Source, used: list[str]) -> dict[str
             }
             for fix in diagnostic.fixes
         ]
-    return found
+    return result
 
 
 def _location(span: Span, source: Source) -> dict[str, Any]:
@@ -162,7 +165,7 @@ def _location(span: Span, source: Source) -> dict[str, Any]:
 
 
 def _region(span: Span, source: Source) -> dict[str, int]:
-    at = place(span, source)
+    at = span_position(span, source)
     return {
         "startLine": at["line"],
         "startColumn": at["column"],

@@ -53,20 +53,20 @@ class Page:
 def pages() -> Mapping[str, Page]:
     """Return the pages of all compiler codes, sorted by code."""
     files = sorted((asset("grammar") / "codes").glob("RWF*.md"))
-    found = [_page(path.read_text(encoding="utf-8")) for path in files]
-    return {page.code: page for page in found}
+    parsed = [_parse_page(path.read_text(encoding="utf-8")) for path in files]
+    return {page.code: page for page in parsed}
 
 
-def _page(text: str) -> Page:
+def _parse_page(text: str) -> Page:
     head, wrong = text.split("\n## Wrong\n", 1)
     wrong, right = wrong.split("\n## Right\n", 1)
     title = _TITLE.match(head)
     assert title is not None
     why = " ".join(head[title.end() :].split())
-    return Page(title[1], title[2], why, text, (_example(wrong), _example(right)))
+    return Page(title[1], title[2], why, text, (_parse_example(wrong), _parse_example(right)))
 
 
-def _example(text: str) -> Example:
+def _parse_example(text: str) -> Example:
     program, files = "", {}
     for _, name, body in _FENCE.findall(text):
         if name:

@@ -14,7 +14,7 @@ from lark import Lark, TextSlice
 from lark.exceptions import UnexpectedInput
 
 from raftoral.lang import ast, grammar
-from raftoral.lang.deprecated import parseable
+from raftoral.lang.deprecated import make_parseable
 from raftoral.lang.reductions.definitions import Definitions
 from raftoral.lang.reductions.tokens import Reading, reading
 from raftoral.lang.source import Source, Span, code_only
@@ -42,7 +42,7 @@ TEXT_BYTES_MAX: Final = 256 * 1024
 def parse(source: Source, diagnostics: Diagnostics, *, explain: bool = True) -> ast.File | None:
     """Return the syntax tree, or None on a syntax error. The error may go unreported if ``explain`` is false."""
     tree = cast("ast.File | None", _parse_rule(source, diagnostics, "start"))
-    if tree is None and explain and bounded(source, diagnostics):
+    if tree is None and explain and check_limits(source, diagnostics):
         for diagnostic in diagnose_syntax(source).reports:
             diagnostics.add(diagnostic)
     return tree
@@ -53,10 +53,14 @@ def diagnose_syntax(
     judge: Callable[[str], set[int] | None] | None = None,
     refuted: Collection[int] = (),
 ) -> Explanation:
-    """Diagnose the syntax errors of a source that passed `bounded`. A valid source yields no diagnostics."""
+    """Diagnose the syntax errors of a source that passed `check_limits`. A valid source yields no diagnostics.
+
+    ``judge`` returns the lines with errors in a candidate repair, or None if it cannot check the candidate.
+    ``refuted`` are the lines whose repair failed to type-check in an earlier pass.
+    """
     from raftoral.lang.recovery.syntax import Explanation  # lazy: valid source never needs it
 
-    return Explanation(_parser(), parseable(source), judge, refuted)
+    return Explanation(_parser(), make_parseable(source), judge, refuted)
 
 
 def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | None:
@@ -65,14 +69,14 @@ def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | Non
 
 
 def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
-    if not bounded(source, diagnostics):
+    if not check_limits(source, diagnostics):
         return None
     controls = list(_BIDI_CONTROL.finditer(source.text))
-    for found in controls:
+    for control in controls:
         diagnostics.error(
             "RWF0002",
-            f"invisible character U+{ord(found[0]):04X} changes the text direction",
-            Span(found.start(), found.end()),
+            f"invisible character U+{ord(control[0]):04X} changes the text direction",
+            Span(control.start(), control.end()),
             "remove it, or write it as an escape such as `\\u{202e}`",
         )
     if controls:
@@ -96,7 +100,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
 
     token = reading.set(Reading(source.text, diagnostics, parse_interpolation))
     try:
-        return _parser().parse(parseable(source).text, start=rule)
+        return _parser().parse(make_parseable(source).text, start=rule)
     except UnexpectedInput as error:
         if rule != "start":
             at = getattr(error, "pos_in_stream", None) or 0
@@ -107,7 +111,7 @@ def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
         reading.reset(token)
 
 
-def bounded(source: Source, diagnostics: Diagnostics) -> bool:
+def check_limits(source: Source, diagnostics: Diagnostics) -> bool:
     """Return whether a source is within the size and nesting limits, and report an error if it is not."""
     text = source.text
     if len(text.encode("utf-8", "replace")) > TEXT_BYTES_MAX:
@@ -125,11 +129,11 @@ def bounded(source: Source, diagnostics: Diagnostics) -> bool:
         diagnostics.error("RWF0404", message, Span(long.start(), long.start() + NAME_MAX))
         return False
     depth = 0
-    for found in _BRACKET.finditer(masked):
-        depth += 1 if found[0] in "([{" else -1
+    for bracket in _BRACKET.finditer(masked):
+        depth += 1 if bracket[0] in "([{" else -1
         if depth > BRACKETS_MAX:
             message = f"brackets are nested deeper than {BRACKETS_MAX} levels"
-            at = Span(found.start(), found.end())
+            at = Span(bracket.start(), bracket.end())
             diagnostics.error("RWF0403", message, at, "move a part into a `let`")
             return False
     return True

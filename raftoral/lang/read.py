@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Final
 from raftoral.lang import deprecated
 from raftoral.lang.check.program import Program
 from raftoral.lang.diagnostics import Diagnostic, Diagnostics, TooManyErrors
-from raftoral.lang.node import changed, node
-from raftoral.lang.parse import bounded, diagnose_syntax, parse
+from raftoral.lang.node import copy_with, node
+from raftoral.lang.parse import check_limits, diagnose_syntax, parse
 from raftoral.lang.source import Source
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftoral.lang import ast
-    from raftoral.lang.check.test_blocks import Trial
+    from raftoral.lang.check.test_blocks import CheckedTest
     from raftoral.lang.definitions import Mention
     from raftoral.lang.ir import Unit
     from raftoral.lang.source import Span
@@ -38,7 +38,7 @@ class Read:
     """
 
     units: tuple[Unit, ...]
-    trials: tuple[Trial, ...]
+    tests: tuple[CheckedTest, ...]
     sources: Mapping[str, Source]
     diagnostics: Diagnostics
     file: ast.File | None
@@ -48,8 +48,8 @@ class Read:
 
 def read(source: Source, load: Callable[[str], Source | None] | None = None) -> Read:
     """Parse and check a clean source, with error recovery. ``load`` reads imported files by path."""
-    result = checked(source, load)
-    if (result.file is not None and not result.diagnostics.has_errors) or not bounded(
+    result = parse_and_check(source, load)
+    if (result.file is not None and not result.diagnostics.has_errors) or not check_limits(
         source, Diagnostics()
     ):
         return result
@@ -58,7 +58,7 @@ def read(source: Source, load: Callable[[str], Source | None] | None = None) -> 
     with suppress(TooManyErrors):
         for diagnostic in reports:
             improved.add(diagnostic)
-    return changed(result, diagnostics=improved)
+    return copy_with(result, diagnostics=improved)
 
 
 class _ErrorRecovery:
@@ -87,7 +87,7 @@ class _ErrorRecovery:
             if not self._budget:
                 return None
             self._budget -= 1
-            self._cache[text] = checked(Source(self._source.path, text), self._load)
+            self._cache[text] = parse_and_check(Source(self._source.path, text), self._load)
         return None if self._cache[text].file is None else self._cache[text]
 
     def _diagnostics_of(self, text: str) -> tuple[Diagnostic, ...] | None:
@@ -104,7 +104,7 @@ class _ErrorRecovery:
         )
         return {text.count("\n", 0, diagnostic.span.start) + 1 for diagnostic in errors}
 
-    def _improved(self, source: Source, result: Read) -> list[Diagnostic]:
+    def _improve(self, source: Source, result: Read) -> list[Diagnostic]:
         from raftoral.lang.recovery.meaning import improve_diagnostics
         from raftoral.lang.symbols import Index
 
@@ -123,29 +123,32 @@ class _ErrorRecovery:
         self._limit_budget(result)
         return repaired, [
             diagnostic
-            for diagnostic in self._improved(repaired, result)
+            for diagnostic in self._improve(repaired, result)
             if diagnostic.severity == "error"
         ]
 
     def reports(self) -> list[Diagnostic]:
         """Return one diagnostic per root cause."""
-        from raftoral.lang.recovery.behind import independent, refuted
+        from raftoral.lang.recovery.behind import independent_errors, refuted_lines
 
         syntax = diagnose_syntax(self._source, self._error_lines)
         if not syntax.reports:
-            return self._improved(self._source, self._original)
+            return self._improve(self._source, self._original)
         repaired, errors = self._errors_after_repair(syntax.text)
-        if lines := refuted(syntax.guesses(), repaired, errors):
+        if lines := refuted_lines(syntax.guesses(), repaired, errors):
             syntax = diagnose_syntax(self._source, self._error_lines, lines)
             repaired, errors = self._errors_after_repair(syntax.text)
-        return [*syntax.reports, *independent(syntax.guesses(), self._source, repaired, errors)]
+        return [
+            *syntax.reports,
+            *independent_errors(syntax.guesses(), self._source, repaired, errors),
+        ]
 
 
-def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read:
+def parse_and_check(source: Source, load: Callable[[str], Source | None] | None) -> Read:
     """Like `read`, but without error recovery. A syntax error may produce no diagnostic."""
-    result = _checked(source, Program(load or _no_files))
+    result = _check_program(source, Program(load or _no_files))
     if warnings := deprecated.redundant_none_checks(result.diagnostics.all()):
-        earlier = _checked(source, Program(load or _no_files, narrows_variables=False))
+        earlier = _check_program(source, Program(load or _no_files, narrows_variables=False))
         if not earlier.diagnostics.has_errors:
             for diagnostic in warnings:
                 earlier.diagnostics.add(diagnostic)
@@ -153,7 +156,7 @@ def checked(source: Source, load: Callable[[str], Source | None] | None) -> Read
     return result
 
 
-def _checked(source: Source, program: Program) -> Read:
+def _check_program(source: Source, program: Program) -> Read:
     diagnostics = Diagnostics()
     file = None
     with suppress(TooManyErrors):
@@ -164,7 +167,7 @@ def _checked(source: Source, program: Program) -> Read:
             program.check(file, source, diagnostics)
     return Read(
         program.units,
-        program.trials,
+        program.tests,
         program.sources,
         diagnostics,
         file,

@@ -52,7 +52,7 @@ def render(diagnostic: Diagnostic, source: Source) -> str:
                 f"{blank} {pad[:_LINE_MAX]}{marker * min(length, _LINE_MAX)} {words}".rstrip()
             )
         before = number
-    help_ = (*_corrected(diagnostic, source), *diagnostic.help)
+    help_ = (*_show_first_fix(diagnostic, source), *diagnostic.help)
     if help_ or diagnostic.notes:
         out.append(blank)
     out += [f"{' ' * gutter} = help: {words}" for words in help_]
@@ -60,7 +60,7 @@ def render(diagnostic: Diagnostic, source: Source) -> str:
     return "\n".join(map(sanitize, out))
 
 
-def _corrected(diagnostic: Diagnostic, source: Source) -> list[str]:
+def _show_first_fix(diagnostic: Diagnostic, source: Source) -> list[str]:
     """Return help lines that show the source after an error's first fix."""
     if not diagnostic.fixes or diagnostic.severity != "error":
         return []

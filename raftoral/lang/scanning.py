@@ -46,8 +46,8 @@ class _Lexers(dict[int, "_Lexer"]):
         self._states = states
 
     def __missing__(self, state: int) -> _Lexer:
-        found = self[state] = self._shared.lexer(frozenset(self._states[state]))
-        return found
+        lexer = self[state] = self._shared.lexer(frozenset(self._states[state]))
+        return lexer
 
 
 class _Shared:
@@ -102,10 +102,10 @@ class _Lexer(BasicLexer):
 
     def match(self, text: TextSlice[str], pos: int) -> tuple[str, str] | None:
         """Return the text and type of the token at ``pos``, or None."""
-        found = self._match(text.text, pos, text.end)
-        if found is None:
+        matched = self._match(text.text, pos, text.end)
+        if matched is None:
             return None
-        value, name = found[0], found.lastgroup
+        value, name = matched[0], matched.lastgroup
         if name == _NAME:
             name = self._words.get(value, self._other)
         return None if name is None else (value, name)

@@ -95,7 +95,7 @@ class Scope:
             self.blocks[-1][name.text] = variable
         return variable
 
-    def hidden(self, kind: Type) -> int:
+    def allocate_slot(self, kind: Type) -> int:
         """Allocate an unnamed slot for the evaluator, and return its number."""
         unnamed = ast.Ident(Span(0, 0), "")
         variable = Variable(unnamed, kind, len(self.variables) + 1, "loop", used=True)
@@ -106,7 +106,7 @@ class Scope:
         """Return the names in scope."""
         return [name for block in self.blocks for name in block]
 
-    def unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
+    def report_unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
         """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended."""
         if any(name in names for names in self.declared_later):
             message = f"`{name}` is used before it is declared"

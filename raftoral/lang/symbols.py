@@ -85,29 +85,29 @@ class Index:
 
     def at(self, offset: int) -> Symbol | None:
         """Return the symbol at an offset, or None."""
-        found = [
+        candidates = [
             (use.end - use.start, use != symbol.span, number)
             for number, symbol in enumerate(self.symbols)
             for use in symbol.uses
             if use.start <= offset <= use.end
         ]
-        return self.symbols[min(found)[2]] if found else None
+        return self.symbols[min(candidates)[2]] if candidates else None
 
-    def renamed(self, symbol: Symbol, name: str) -> dict[Span, str]:
+    def rename_edits(self, symbol: Symbol, name: str) -> dict[Span, str]:
         """Return the replacement text for each span that must change to rename a symbol.
 
         In the pattern ``Lost(why)``, one word is both a field and a binding. One use can also refer to the fields
         of several errors.
         """
-        found = dict.fromkeys(symbol.uses, name)
+        edits = dict.fromkeys(symbol.uses, name)
         if isinstance(symbol.node, ast.FieldPattern):
-            found[symbol.span] = f"{symbol.name}: {name}"
+            edits[symbol.span] = f"{symbol.name}: {name}"
         for other in self.symbols if symbol.kind == "field" else ():
-            if isinstance(other.node, ast.FieldPattern) and other.span in found:
-                found[other.span] = f"{name}: {symbol.name}"
-            elif other.kind == "field" and found.keys() & other.uses:
-                found = dict.fromkeys(other.uses, name) | found
-        return dict(sorted(found.items()))
+            if isinstance(other.node, ast.FieldPattern) and other.span in edits:
+                edits[other.span] = f"{name}: {symbol.name}"
+            elif other.kind == "field" and edits.keys() & other.uses:
+                edits = dict.fromkeys(other.uses, name) | edits
+        return dict(sorted(edits.items()))
 
     def visible(self, offset: int) -> list[Symbol]:
         """Return the symbols in scope at an offset, innermost first."""

@@ -162,7 +162,7 @@ def is_assignable(value: Type, target: Type) -> bool:
         case ErrorType(), ErrorType(None):
             return True
         case _, Simple("json"):
-            return storable(value)
+            return is_storable(value)
         case OptionalType(a), OptionalType(b):
             return is_assignable(a, b)
         case Simple("none"), OptionalType():
@@ -189,9 +189,9 @@ def common_type(a: Type, b: Type) -> Type | None:
         case MoneyType(), MoneyType():
             return MoneyType(None)
         case Simple("none"), _:
-            return optional(b) if storable(b) else None
+            return optional(b) if is_storable(b) else None
         case _, Simple("none"):
-            return optional(a) if storable(a) else None
+            return optional(a) if is_storable(a) else None
         case OptionalType(), _:
             inner = common_type(a.item, required(b))
             return None if inner is None else optional(inner)
@@ -213,13 +213,13 @@ def common_type(a: Type, b: Type) -> Type | None:
             return None
 
 
-def storable(kind: Type) -> bool:
+def is_storable(kind: Type) -> bool:
     """Return whether a history can store values of the type. It cannot store errors or callbacks."""
     match kind:
         case ErrorType() | CallbackType():
             return False
         case ListType(item) | MapType(item) | OptionalType(item) | OutcomeType(item):
-            return storable(item)
+            return is_storable(item)
         case _:
             return True
 
@@ -229,14 +229,14 @@ def may_be_none(kind: Type) -> bool:
     return isinstance(kind, OptionalType) or kind in (UNKNOWN, JSON, NOTHING)
 
 
-def ordered(kind: Type) -> bool:
+def is_ordered(kind: Type) -> bool:
     """Return whether values of the type can be compared with `<`."""
     return kind in (INT, DECIMAL, STRING, DURATION, TIMESTAMP, UNKNOWN, NEVER) or isinstance(
         kind, MoneyType
     )
 
 
-def number(kind: Type) -> bool:
+def is_number(kind: Type) -> bool:
     """Return whether the type is int or decimal."""
     return kind in (INT, DECIMAL)
 

@@ -17,7 +17,7 @@ from raftoral.lang.ir import (
     IR_VERSION,
     MEANING,
     Unit,
-    damaged,
+    corruption_error,
     decode_value,
     pairs_of,
     query_slots,
@@ -114,11 +114,11 @@ def decode(data: bytes) -> Unit:
             fields: list[Any] = [*meaning, path, doc, tuple(spans), variables, *places]
             unit = Unit(*fields)
         case _:
-            raise damaged("the program")
+            raise corruption_error("the program")
     try:
         _Reader(unit).check()
     except RecursionError:
-        raise damaged("the nesting") from None
+        raise corruption_error("the nesting") from None
     return unit
 
 
@@ -131,7 +131,7 @@ def new_forms(data: bytes, cluster_format: int = 1) -> list[str]:
 
 def _expect(value: Any, kind: type) -> Any:
     if type(value) is not kind:
-        raise damaged(f"{value!r:.30}")
+        raise corruption_error(f"{value!r:.30}")
     return value
 
 
@@ -164,7 +164,7 @@ class _Reader:
         unit = self.unit
         self.text(unit.name)
         if _expect(unit.version, int) < 1 or _expect(unit.fuel, int) < 1:
-            raise damaged("the version")
+            raise corruption_error("the version")
         self.fields(unit.inputs)
         self.type(unit.output)
         self.each(self.text, unit.raises)
@@ -187,7 +187,7 @@ class _Reader:
         self.effects = True
         self.slots = self.count(unit.slots)
         if self.slots > _SLOTS_MAX or len(unit.inputs) > self.slots:
-            raise damaged("the frame")
+            raise corruption_error("the frame")
         self.statements = 0
         self.block(unit.body)
         self.side_table()
@@ -197,25 +197,25 @@ class _Reader:
         if not self.unit.places:
             return
         if len(_expect(self.unit.places, list)) != len(sizes):
-            raise damaged("the table of functions")
+            raise corruption_error("the table of functions")
         for place, size in zip(self.unit.places, sizes, strict=True):
             match place:
                 case [str(), str(), list(lines)] if len(lines) == size:
                     self.each(self.count, lines)
                 case _:
-                    raise damaged("the table of functions")
+                    raise corruption_error("the table of functions")
 
     def side_table(self) -> None:
         unit = self.unit
         self.each(self.count, list(unit.spans))
         if len(unit.spans) != 2 * self.statements:
-            raise damaged("the table of lines")
+            raise corruption_error("the table of lines")
         for variable in unit.variables:
             match variable:
                 case [str(), int(slot), bool(), int(), int()] if 0 < slot <= self.slots:
                     pass
                 case _:
-                    raise damaged("the table of variables")
+                    raise corruption_error("the table of variables")
 
     # definitions
     def fields(self, fields: Any) -> None:
@@ -227,14 +227,14 @@ class _Reader:
                     self.type(kind)
                     decode_value(value)
                 case _:
-                    raise damaged("a field")
+                    raise corruption_error("a field")
 
     def shape(self, shape: Any) -> None:
         match shape:
             case [str(), fields]:
                 self.fields(fields)
             case _:
-                raise damaged("a record")
+                raise corruption_error("a record")
 
     def activity(self, activity: Any) -> None:
         match activity:
@@ -243,14 +243,14 @@ class _Reader:
                 self.type(result)
                 self.each(self.text, raises)
             case _:
-                raise damaged("an activity")
+                raise corruption_error("an activity")
 
     def enum(self, enum: Any) -> None:
         match enum:
             case [str(), [_, *_] as cases]:
                 self.each(self.shape, cases)
             case _:
-                raise damaged("an enum")
+                raise corruption_error("an enum")
 
     def child(self, child: Any) -> None:
         match child:
@@ -258,7 +258,7 @@ class _Reader:
                 self.fields(params)
                 self.type(result)
             case _:
-                raise damaged("a child")
+                raise corruption_error("a child")
 
     def update_of(self, update: Any) -> None:
         match update:
@@ -266,7 +266,7 @@ class _Reader:
                 self.fields(fields)
                 self.type(result)
             case _:
-                raise damaged("an update")
+                raise corruption_error("an update")
 
     def query(self, query: Any) -> None:
         match query:
@@ -277,10 +277,10 @@ class _Reader:
                     self.new_forms.add("query ... = input")
                 self.slots = query_slots(cells, expr)
                 if self.slots > _SLOTS_MAX:
-                    raise damaged("a query")
+                    raise corruption_error("a query")
                 self.expr(expr)
             case _:
-                raise damaged("a query")
+                raise corruption_error("a query")
 
     def function(self, function: Any) -> None:
         match function:
@@ -288,11 +288,11 @@ class _Reader:
                 self.slots = slots
                 self.block(body)
             case _:
-                raise damaged("a function")
+                raise corruption_error("a function")
 
     def type(self, kind: Any, depth: int = 0) -> None:
         if depth > 100:
-            raise damaged("a type")
+            raise corruption_error("a type")
         match kind:
             case ["list" | "map" | "optional", inner]:
                 self.type(inner, depth + 1)
@@ -305,7 +305,7 @@ class _Reader:
             case [str(name)] if name in _PLAIN_TYPES:
                 pass
             case _:
-                raise damaged("a type")
+                raise corruption_error("a type")
 
     # operands; the tables refer to these methods by name
     def each(self, check: Any, items: Any) -> None:
@@ -320,25 +320,25 @@ class _Reader:
 
     def count(self, value: Any) -> int:
         if _expect(value, int) < 0:
-            raise damaged("a number")
+            raise corruption_error("a number")
         return int(value)
 
     def slot(self, value: Any) -> None:
         if not 0 < _expect(value, int) <= self.slots:
-            raise damaged("a variable")
+            raise corruption_error("a variable")
 
     def value(self, plain: Any) -> None:
         decode_value(plain)
 
     def primitive(self, name: Any) -> None:
         if _expect(name, str) not in PRIMITIVES:
-            raise damaged(f"operation {name!r:.30}")
+            raise corruption_error(f"operation {name!r:.30}")
         if name == "slice":
             self.new_forms.add("xs[a:b]")
 
     def function_number(self, number: Any) -> None:
         if not 0 <= _expect(number, int) < self.functions:
-            raise damaged("a function call")
+            raise corruption_error("a function call")
 
     def pairs(self, pairs: Any) -> None:
         for _, value in pairs_of(pairs):
@@ -352,9 +352,9 @@ class _Reader:
         if operation == "do":
             arity = PRIMITIVES[node[1]][0]
             if arity >= 0 and len(node[2]) != arity:
-                raise damaged(f"operation {node[1]}")
+                raise corruption_error(f"operation {node[1]}")
         if operation == "call" and len(node[2]) != self.unit.functions[node[1]][0]:
-            raise damaged("a function call")
+            raise corruption_error("a function call")
 
     def block(self, block: Any) -> None:
         for statement in _expect(block, list):
@@ -365,9 +365,9 @@ class _Reader:
                 operation in ("call", "call_within", "start")
                 and tuple(statement[3:5]) not in self.children
             ):
-                raise damaged("a child")
+                raise corruption_error("a child")
             if operation == "await" and statement[2][0] == "signal" and statement[2][3:]:
-                raise damaged("the source of a wait")
+                raise corruption_error("the source of a wait")
             if operation in _NEW_STATEMENTS:
                 self.new_forms.add(_NEW_STATEMENTS[operation])
 
@@ -378,7 +378,7 @@ class _Reader:
                     self.expr(condition)
                     self.block(block)
                 case _:
-                    raise damaged("an arm")
+                    raise corruption_error("an arm")
 
     def cases(self, cases: Any) -> None:
         for case in _expect(cases, list):
@@ -389,12 +389,12 @@ class _Reader:
                         self.expr(guard)
                     self.block(block)
                 case _:
-                    raise damaged("a case")
+                    raise corruption_error("a case")
 
     def pattern(self, pattern: Any) -> None:
         self.depth += 1
         if self.depth > DEPTH_MAX:
-            raise damaged("the nesting")
+            raise corruption_error("the nesting")
         match pattern:
             case ["any"]:
                 pass
@@ -411,7 +411,7 @@ class _Reader:
                 self.new_forms.add("outcome.Failed(name: ..., field)")
                 self.pattern(["record", fields])
             case _:
-                raise damaged("a pattern")
+                raise corruption_error("a pattern")
         self.depth -= 1
 
     def catches(self, catches: Any) -> None:
@@ -423,11 +423,11 @@ class _Reader:
                         self.slot(slot)
                     self.block(block)
                 case _:
-                    raise damaged("a catch")
+                    raise corruption_error("a catch")
 
     def own(self, name: Any) -> None:
         if name not in ("id", "version", "started", "parent", "generation"):
-            raise damaged("a field of `self`")
+            raise corruption_error("a field of `self`")
 
     def options(self, options: Any) -> None:
         match options:
@@ -437,7 +437,7 @@ class _Reader:
                     if limit is not None:
                         self.expr(limit)
             case _:
-                raise damaged("the clauses of a compute")
+                raise corruption_error("the clauses of a compute")
 
     def queue(self, queue: list[Any]) -> list[Any]:
         """Check the queue of a compute, if it has one, and return the expressions in it."""
@@ -448,7 +448,7 @@ class _Reader:
                 self.new_forms.add("compute ... limit")
                 return [by]
             case _:
-                raise damaged("the queue of a compute")
+                raise corruption_error("the queue of a compute")
 
     def policy(self, policy: Any) -> None:
         match policy:
@@ -466,11 +466,11 @@ class _Reader:
                 self.policy(rest)
                 self.each(self.text, never)
             case _:
-                raise damaged("a retry policy")
+                raise corruption_error("a retry policy")
 
     def activity_name(self, name: Any) -> None:
         if _expect(name, str) not in self.activities:
-            raise damaged(f"activity {name!r:.30}")
+            raise corruption_error(f"activity {name!r:.30}")
 
     def undo(self, undo: Any) -> None:
         match undo:
@@ -479,7 +479,7 @@ class _Reader:
                 self.exprs(args)
                 self.options(options)
             case _:
-                raise damaged("a compensation")
+                raise corruption_error("a compensation")
 
     def source(self, source: Any) -> None:
         match source:
@@ -500,7 +500,7 @@ class _Reader:
                 if slot is not None:
                     self.slot(slot)
             case _:
-                raise damaged("the source of a wait")
+                raise corruption_error("the source of a wait")
 
     def limits(self, limits: Any) -> None:
         match limits:
@@ -519,7 +519,7 @@ class _Reader:
             ]:
                 parts = [limit, least, tolerate]
             case _:
-                raise damaged("the bounds of branches")
+                raise corruption_error("the bounds of branches")
         for part in parts:
             if part is not None:
                 self.expr(part)
@@ -530,7 +530,7 @@ class _Reader:
                 case ["branch", str(), block]:
                     self.block(block)
                 case _:
-                    raise damaged("a branch")
+                    raise corruption_error("a branch")
 
     def ways(self, ways: Any) -> None:
         for arm in _expect(ways, list):
@@ -545,18 +545,18 @@ class _Reader:
                 case ["on", str(), source, block]:
                     self.source(source)
                 case _:
-                    raise damaged("an arm of a race")
+                    raise corruption_error("an arm of a race")
             self.block(block)
 
     def node(self, node: Any, table: dict[str, tuple[str, ...]]) -> str:
         """Check an expression or a statement against ``table``, and return its operation."""
         self.depth += 1
         if self.depth > DEPTH_MAX:
-            raise damaged("the nesting")
+            raise corruption_error("the nesting")
         operation = node[0] if type(node) is list and node else None
         parts = table.get(operation) if type(operation) is str else None
         if parts is None or len(node) != len(parts) + 1:
-            raise damaged(f"operation {operation!r:.30}")
+            raise corruption_error(f"operation {operation!r:.30}")
         for kind, part in zip(parts, node[1:], strict=True):
             if kind.endswith("?"):
                 if part is None:

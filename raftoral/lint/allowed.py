@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from raftoral.lint.modules import Function, Module
 
 
-def allows_at(function: Function, code: str, line: int) -> bool:
+def is_allowed_at(function: Function, code: str, line: int) -> bool:
     """Return whether a comment on the statement at ``line``, or on an enclosing function, allows ``code``."""
     allows = function.module.allows
     if not allows.by_line:
@@ -29,14 +29,16 @@ def allows_at(function: Function, code: str, line: int) -> bool:
     return False
 
 
-def import_allows(module: Module, node: ast.stmt, code: str) -> bool:
+def is_allowed_by_import(module: Module, node: ast.stmt, code: str) -> bool:
     """Return whether a comment on an import allows ``code`` for the imported names."""
     return module.allows.covers(code, node.lineno, node.end_lineno or node.lineno)
 
 
 def first_line(function: Function) -> int:
     """Return the first line of a function, including its decorators."""
-    return min([function.node.lineno, *(one.lineno for one in function.node.decorator_list)])
+    return min(
+        [function.node.lineno, *(decorator.lineno for decorator in function.node.decorator_list)]
+    )
 
 
 def _statement_lines(function: Function) -> dict[int, tuple[int, int]]:
@@ -66,17 +68,18 @@ class AllowedLines:
         module = self._module(path)
         if module is None or not module.allows.by_line:
             return False
-        enclosing = [one for one in module.functions if _contains_line(one, line)]
-        if any(allows_at(one, code, line) for one in enclosing):
+        enclosing = [item for item in module.functions if _contains_line(item, line)]
+        if any(is_allowed_at(item, code, line) for item in enclosing):
             return True
         names = [
             *module.names.values(),
-            *(name for one in enclosing for name in one.names.values()),
+            *(name for item in enclosing for name in item.names.values()),
         ]
         return any(
-            f"{dotted}.".startswith(f"{one.dotted}.") and import_allows(module, one.node, code)
-            for one in names
-            if isinstance(one, Imported)
+            f"{dotted}.".startswith(f"{item.dotted}.")
+            and is_allowed_by_import(module, item.node, code)
+            for item in names
+            if isinstance(item, Imported)
         )
 
     def _module(self, path: Path) -> Module | None:

@@ -72,16 +72,18 @@ class Body(Uses, ast.NodeVisitor):
             self.check_order(node.value, node.value)
         self.generic_visit(node)
 
-    def check_arguments(self, node: ast.Call, found: Target | None) -> None:
+    def check_arguments(self, node: ast.Call, callee: Target | None) -> None:
         """Report a set that is passed to a call whose result depends on its order."""
-        match found, node.func:
+        match callee, node.func:
             case Builtin(name), _ if name in _ORDERED:
                 for argument in node.args:
                     self.check_order(argument, argument)
             case Builtin(name), _ if name in _UNORDERED:
                 for argument in node.args:
                     if isinstance(argument, ast.GeneratorExp):
-                        self._order_irrelevant += [one.iter for one in argument.generators]
+                        self._order_irrelevant += [
+                            generator.iter for generator in argument.generators
+                        ]
             case None, ast.Attribute(owner, "pop") if not node.args:
                 self.check_order(owner, node)
             case _, ast.Attribute(_, "join" | "extend"):
@@ -182,7 +184,10 @@ class Body(Uses, ast.NodeVisitor):
         self.visit(node.body)
 
     def _check_defaults(self, node: ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) -> None:
-        defaults = [*node.args.defaults, *(one for one in node.args.kw_defaults if one is not None)]
+        defaults = [
+            *node.args.defaults,
+            *(value for value in node.args.kw_defaults if value is not None),
+        ]
         for default in defaults:
             is_mutable = isinstance(
                 default, ast.List | ast.Dict | ast.Set | ast.ListComp | ast.DictComp | ast.SetComp

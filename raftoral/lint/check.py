@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftoral.lang.diagnostics import Diagnostic
-from raftoral.lang.node import changed
+from raftoral.lang.node import copy_with
 from raftoral.lang.source import Source, Span
-from raftoral.lint.allowed import allows_at, first_line, import_allows
+from raftoral.lint.allowed import first_line, is_allowed_at, is_allowed_by_import
 from raftoral.lint.body import Body
 from raftoral.lint.failures import check_error_names
 from raftoral.lint.keys import Keys
@@ -47,7 +47,9 @@ class Report:
     @property
     def errors(self) -> tuple[Diagnostic, ...]:
         """The diagnostics that must be fixed or explicitly allowed."""
-        return tuple(one for one in self.diagnostics if one.severity == "error")
+        return tuple(
+            diagnostic for diagnostic in self.diagnostics if diagnostic.severity == "error"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,10 +77,12 @@ def check_paths(paths: Iterable[Path]) -> Checked:
     for path in paths:
         files = [path]
         if path.is_dir():
-            files = sorted(one for one in path.rglob("*.py") if not _is_hidden(one, path))
+            files = sorted(
+                candidate for candidate in path.rglob("*.py") if not _is_hidden(candidate, path)
+            )
         for file in files:
             checker.file(file)
-    return checker.checked()
+    return checker.build_result()
 
 
 def check_workflow(workflow: Workflow[Any, Any], project: Project | None = None) -> Checked:
@@ -89,7 +93,7 @@ def check_workflow(workflow: Workflow[Any, Any], project: Project | None = None)
     """
     checker = Checker(project)
     checker.workflow(workflow)
-    return checker.checked()
+    return checker.build_result()
 
 
 def check_workflows(workflows: Iterable[Workflow[Any, Any]]) -> Checked:
@@ -97,7 +101,7 @@ def check_workflows(workflows: Iterable[Workflow[Any, Any]]) -> Checked:
     checker = Checker()
     for workflow in workflows:
         checker.workflow(workflow)
-    return checker.checked()
+    return checker.build_result()
 
 
 def _is_hidden(path: Path, root: Path) -> bool:
@@ -109,7 +113,7 @@ class Checker:
 
     def __init__(self, project: Project | None = None) -> None:
         self._project = Project() if project is None else project
-        self._found: dict[Path, tuple[Source, dict[tuple[str, int], Diagnostic]]] = {}
+        self._diagnostics: dict[Path, tuple[Source, dict[tuple[str, int], Diagnostic]]] = {}
         self._pending: deque[tuple[Function, bool, tuple[str, ...]]] = deque()
         self._read: dict[Function, Names] = {}
         self._names: list[str] = []
@@ -154,21 +158,21 @@ class Checker:
                 if keyword.arg != "queries" or not isinstance(keyword.value, ast.Dict):
                     continue
                 for value in keyword.value.values:
-                    found = names.top(function.module, value)
-                    if isinstance(found, Function):
-                        self._pending.append((found, False, ()))
+                    target = names.top(function.module, value)
+                    if isinstance(target, Function):
+                        self._pending.append((target, False, ()))
 
     def _check_assigned(self, variable: Variable, names: Names) -> None:
         """Check ``order = workflow("order", version=1)(function)``."""
         declared = assigned_as(variable, names)
-        found = (
+        target = (
             names.top(variable.module, declared[1])
             if declared is not None and declared[0] == "workflow"
             else None
         )
-        if isinstance(found, Function):
+        if isinstance(target, Function):
             self._names.append(variable.name)
-            self._pending.append((found, True, ()))
+            self._pending.append((target, True, ()))
             self._drain()
 
     def workflow(self, workflow: Workflow[Any, Any]) -> None:
@@ -182,10 +186,10 @@ class Checker:
             module = self._project.module_at(Path(file))
         except (SyntaxError, OSError):
             return  # The file has changed since it was imported; the next start will report it.
-        found = _function_of_code(module, code)
-        if found is not None:
+        definition = _function_of_code(module, code)
+        if definition is not None:
             self._names.append(workflow.name)
-            self._pending.append((found, True, ()))
+            self._pending.append((definition, True, ()))
             self._drain()
 
     # -------------------------------------------------------------- the walk
@@ -211,7 +215,7 @@ class Checker:
 
     def add(self, module: Module, diagnostic: Diagnostic) -> None:
         """Record a diagnostic, unless the same code was already reported at that position."""
-        known = self._found.setdefault(module.path, (module.source, {}))[1]
+        known = self._diagnostics.setdefault(module.path, (module.source, {}))[1]
         known.setdefault((diagnostic.code, diagnostic.span.start), diagnostic)
 
     def _report_malformed_comments(self, function: Function) -> None:
@@ -233,15 +237,20 @@ class Checker:
                     ),
                 )
 
-    def checked(self) -> Checked:
+    def build_result(self) -> Checked:
         """Return all diagnostics, grouped by file."""
         self._report_unused_comments()
         reports = [
             Report(
                 source,
-                tuple(sorted(found.values(), key=lambda one: (one.span.start, one.code))),
+                tuple(
+                    sorted(
+                        diagnostics.values(),
+                        key=lambda diagnostic: (diagnostic.span.start, diagnostic.code),
+                    )
+                ),
             )
-            for _, (source, found) in sorted(self._found.items())
+            for _, (source, diagnostics) in sorted(self._diagnostics.items())
         ]
         return Checked(tuple(self._names), tuple(reports), self._mail, tuple(self._read.values()))
 
@@ -249,11 +258,11 @@ class Checker:
         """Report allow comments in checked functions that suppressed nothing."""
         for module in self._checked_modules:
             spans = [
-                (first_line(one) - 1, one.node.end_lineno or one.node.lineno)
-                for one in self._read
-                if one.module is module
+                (first_line(item) - 1, item.node.end_lineno or item.node.lineno)
+                for item in self._read
+                if item.module is module
             ]
-            for allow in {id(one): one for one in module.allows.by_line.values()}.values():
+            for allow in {id(item): item for item in module.allows.by_line.values()}.values():
                 unused = sorted(allow.codes - allow.used)
                 if unused and any(first <= allow.line <= last for first, last in spans):
                     self.add(
@@ -274,7 +283,7 @@ class Checker:
         diagnostic = Diagnostic(
             "RPY25", f"Python syntax error: {error.msg}", Span(start, start + 1)
         )
-        self._found[path] = (source, {("RPY25", start): diagnostic})
+        self._diagnostics[path] = (source, {("RPY25", start): diagnostic})
 
 
 class _FunctionVisitor:
@@ -297,13 +306,13 @@ class _FunctionVisitor:
     ) -> None:
         """Report a diagnostic at a node, unless a comment allows it."""
         module = self._function.module
-        if allows_at(self._function, code, getattr(node, "lineno", 0)):
+        if is_allowed_at(self._function, code, getattr(node, "lineno", 0)):
             return
-        if imported is not None and import_allows(imported.module, imported.node, code):
+        if imported is not None and is_allowed_by_import(imported.module, imported.node, code):
             return
         diagnostic = Diagnostic(code, message, module.span(node), label, (), help, self._notes)
         if code in WARNINGS:
-            diagnostic = changed(diagnostic, severity="warning")
+            diagnostic = copy_with(diagnostic, severity="warning")
         self._checker.add(module, diagnostic)
 
     def follow(self, function: Function, node: ast.AST, *, flow: bool = False) -> None:
@@ -321,6 +330,10 @@ def _is_annotated_flow(function: Function) -> bool:
 
 def _function_of_code(module: Module, code: Any) -> Function | None:
     """Return the function in a module that a code object was compiled from."""
-    named = [one for one in module.functions if one.qualname == code.co_qualname]
-    exact = [one for one in named if code.co_firstlineno in (one.node.lineno, first_line(one))]
+    named = [function for function in module.functions if function.qualname == code.co_qualname]
+    exact = [
+        function
+        for function in named
+        if code.co_firstlineno in (function.node.lineno, first_line(function))
+    ]
     return next(iter(exact or named), None)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from raftoral.lint.kinds import Names
 from raftoral.lint.modules import Class, Function, Module, Variable
 from raftoral.lint.names import Builtin, External
-from raftoral.lint.normal import normal
+from raftoral.lint.normal import normalize
 from raftoral.lint.uses import role_decorator
 from raftoral.lint.variables import assigned_as
 
@@ -264,7 +264,7 @@ class Reach:
         for node in ast.walk(annotation) if annotation is not None else ():
             match node:
                 case ast.Constant(str(text)):
-                    self._annotation(_parsed(text), names, owner)
+                    self._annotation(_parse_annotation(text), names, owner)
                 case ast.Name(name) if owner and (inner := self._nested(owner, name)):
                     self._class(inner)
                 case ast.Name() | ast.Attribute():
@@ -345,7 +345,9 @@ class Reach:
         overridden: set[str] = set()
         for definer in self._lineage(owner):
             members = [
-                (name, part) for part in definer.node.body for name in self._binds(part, definer)
+                (name, part)
+                for part in definer.node.body
+                for name in self._members_defined_by(part, definer)
             ]
             for name, part in members:
                 is_code = not isinstance(getattr(part, "value", None), _LITERALS)
@@ -363,7 +365,7 @@ class Reach:
         else:  # Record the inheritance, so that adding an override later counts as a change.
             self._add_line(owner, name, f"from {definer.node.name}")
 
-    def _binds(self, part: ast.stmt, owner: Class) -> list[str]:
+    def _members_defined_by(self, part: ast.stmt, owner: Class) -> list[str]:
         """Return the methods and class attributes that a statement defines. Fields are data, so excluded."""
         match part:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
@@ -400,7 +402,7 @@ class Reach:
             else:
                 self._add(method)
         elif not self._is_data(part, owner):
-            self._add_line(owner, name, normal(part))
+            self._add_line(owner, name, normalize(part))
             self._in_class(part, owner)
 
     def _is_data(self, part: ast.stmt, owner: Class) -> bool:
@@ -438,7 +440,7 @@ class Reach:
                     fillers = [target]
                 case _:
                     continue
-            if not any(self._fills(each, module) for each in fillers):
+            if not any(self._modifies_reachable(each, module) for each in fillers):
                 continue
             self._seen.add(statement)
             if isinstance(statement, ast.ClassDef):
@@ -446,10 +448,12 @@ class Reach:
             elif isinstance(statement, ast.FunctionDef):
                 self._add(next(each for each in module.functions if each.node is statement))
             else:
-                self.lines[f"{module.name}.{ast.unparse(fillers[0]):.40}", normal(statement)] = None
+                self.lines[f"{module.name}.{ast.unparse(fillers[0]):.40}", normalize(statement)] = (
+                    None
+                )
                 self._code(statement, self._scope(module))
 
-    def _fills(self, node: ast.expr, module: Module) -> bool:
+    def _modifies_reachable(self, node: ast.expr, module: Module) -> bool:
         """Return whether a module-level decorator, call or assignment target modifies a reachable piece."""
         while isinstance(node, ast.Call):
             node = node.func
@@ -496,7 +500,7 @@ def _pattern(text: ast.expr) -> str:
             return ".*"
 
 
-def _parsed(text: str) -> ast.expr | None:
+def _parse_annotation(text: str) -> ast.expr | None:
     try:
         return ast.parse(text, mode="eval").body
     except (SyntaxError, ValueError):

@@ -134,7 +134,7 @@ class Keys:
         broken = self._broken
         self._broken, self._continued = outer
         if isinstance(node, ast.While) and _is_true(node.test):
-            return broken or (seen if _breaks(node) else None)
+            return broken or (seen if _has_break(node) else None)
         return {**seen, **(after or {}), **broken}
 
     def _report_repeated(
@@ -270,7 +270,7 @@ def _is_true(test: ast.expr) -> bool:
     return isinstance(test, ast.Constant) and bool(test.value)
 
 
-def _breaks(loop: ast.For | ast.While) -> bool:
+def _has_break(loop: ast.For | ast.While) -> bool:
     """Return whether a `break` exits this loop."""
     pending: list[ast.AST] = list(loop.body)
     while pending:

@@ -1,6 +1,7 @@
 """Infer the kind of an expression's value from the source: set, effect, checkpoint, class and so on.
 
 Kinds come from literals, annotations and assignments. If these disagree, the kind is unknown and nothing is reported.
+A "flow" is a generator of effects, a "cell" is a checkpoint, and "pending" is an open callback.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ class Names(Targets):
             case ast.Name(name):
                 if name in self.kinds:
                     return self.kinds[name]
-                found = self.target(node)
-                return self._variable_kind(found) if isinstance(found, Variable) else None
+                target = self.target(node)
+                return self._variable_kind(target) if isinstance(target, Variable) else None
             case ast.Set() | ast.SetComp():
                 return "set"
             case ast.Constant(value):
@@ -79,23 +80,23 @@ class Names(Targets):
             case ast.GeneratorExp() | ast.Compare() | ast.Lambda():
                 return type(node).__name__.lower()
             case ast.BinOp(left, operator, right):
-                return self._arithmetic(left, operator, right)
+                return self._binop_kind(left, operator, right)
             case ast.IfExp(_, yes, no):
                 kinds = {self.kind(yes), self.kind(no)}
                 return kinds.pop() if len(kinds) == 1 else None
             case ast.Await(value) | ast.NamedExpr(_, value):
                 return self.kind(value)
             case ast.Call():
-                return self._call(node)
+                return self._call_kind(node)
             case ast.YieldFrom(value) | ast.Yield(value):
                 return self._yield_kind(value)
             case ast.Attribute(value, name):
                 owner = self.kind(value)
-                return self._field(owner, name) if isinstance(owner, Class) else None
+                return self._field_kind(owner, name) if isinstance(owner, Class) else None
             case _:
                 return None
 
-    def _arithmetic(self, left: ast.expr, operator: ast.operator, right: ast.expr) -> Kind | None:
+    def _binop_kind(self, left: ast.expr, operator: ast.operator, right: ast.expr) -> Kind | None:
         kinds = (self.kind(left), self.kind(right))
         combines = isinstance(operator, ast.BitAnd | ast.BitOr | ast.BitXor | ast.Sub)
         if combines and ("set" in kinds or "keys" in kinds):
@@ -106,7 +107,7 @@ class Names(Targets):
             return "float"
         return kinds[0] if kinds[0] == kinds[1] else None
 
-    def _call(self, node: ast.Call) -> Kind | None:
+    def _call_kind(self, node: ast.Call) -> Kind | None:
         effect = self.effect(node)
         if effect is not None:
             return "effect"
@@ -124,7 +125,7 @@ class Names(Targets):
             case External(dotted) if dotted.startswith("raftoral.") and _last(dotted) in _FLOWS:
                 return "flow"
             case Function() as function:
-                return self._result(function)
+                return self._result_kind(function)
             case _:
                 pass
         if isinstance(node.func, ast.Attribute):
@@ -135,10 +136,10 @@ class Names(Targets):
                 return "keys"
         return None
 
-    def _result(self, function: Function) -> Kind | None:
+    def _result_kind(self, function: Function) -> Kind | None:
         if isinstance(function.node, ast.FunctionDef) and function.is_generator:
             return "flow" if self.is_flow(function) else "generator"
-        return self.annotated(function.node.returns, function.module)
+        return self.annotation_kind(function.node.returns, function.module)
 
     def is_flow(self, function: Function) -> bool:
         """Return whether a generator yields effects, judging by its annotation or else by its yields."""
@@ -216,24 +217,24 @@ class Names(Targets):
         returns = target.node.returns
         if isinstance(returns, ast.Subscript) and ast.unparse(returns.value).endswith("Flow"):
             returns = returns.slice
-        return self.annotated(returns, target.module)
+        return self.annotation_kind(returns, target.module)
 
-    def annotated(self, annotation: ast.expr | None, module: Module) -> Kind | None:
+    def annotation_kind(self, annotation: ast.expr | None, module: Module) -> Kind | None:
         """Return the kind that an annotation in ``module`` declares."""
         match annotation:
             case ast.Constant(str(text)):
                 try:
-                    return self.annotated(ast.parse(text, mode="eval").body, module)
+                    return self.annotation_kind(ast.parse(text, mode="eval").body, module)
                 except SyntaxError:
                     return None
             case ast.Subscript(value):
-                return self.annotated(value, module)
+                return self.annotation_kind(value, module)
             case ast.BinOp(left, ast.BitOr(), ast.Constant(None)):
-                return self.annotated(left, module)
+                return self.annotation_kind(left, module)
             case ast.Name(name) | ast.Attribute(_, name):
-                found = self.top(module, annotation)
-                if isinstance(found, Class):
-                    return found
+                target = self.top(module, annotation)
+                if isinstance(target, Class):
+                    return target
                 if name in ("set", "frozenset", "AbstractSet", "Set", "FrozenSet", "MutableSet"):
                     return "set"
                 if name in ("Cell", "Pending"):
@@ -266,11 +267,11 @@ class Names(Targets):
             case _:
                 return None
 
-    def _field(self, owner: Class, name: str) -> Kind | None:
+    def _field_kind(self, owner: Class, name: str) -> Kind | None:
         for part in owner.node.body:
             match part:
                 case ast.AnnAssign(ast.Name(field), annotation) if field == name:
-                    return self.annotated(annotation, owner.module)
+                    return self.annotation_kind(annotation, owner.module)
                 case _:
                     pass
         return None
@@ -283,7 +284,7 @@ class Names(Targets):
         """
         node = self.function.node
         for argument in arguments_of(node):
-            kind = self.annotated(argument.annotation, self.function.module)
+            kind = self.annotation_kind(argument.annotation, self.function.module)
             if kind is not None:
                 self.kinds[argument.arg] = kind
         owner = self.function.owner
@@ -295,7 +296,9 @@ class Names(Targets):
                 case ast.Assign([ast.Name(name)], value) | ast.NamedExpr(ast.Name(name), value):
                     kind = self.kind(value)
                 case ast.AnnAssign(ast.Name(name), annotation, value):
-                    kind = self.annotated(annotation, self.function.module) or self.kind(value)
+                    kind = self.annotation_kind(annotation, self.function.module) or self.kind(
+                        value
+                    )
                 case ast.For(ast.Name(name)) | ast.withitem(_, ast.Name(name)):
                     kind = None
                 case _:

@@ -55,7 +55,7 @@ class Mail:
 
     def _add_effect(self, node: ast.Call, names: Names) -> None:
         effect = names.effect(node)
-        named = {one.arg: one.value for one in node.keywords}
+        named = {argument.arg: argument.value for argument in node.keywords}
         if effect in _NOUNS:
             arguments = dict(zip(("name", "kind"), node.args, strict=False)) | named
             receiver = Receiver(
@@ -69,7 +69,7 @@ class Mail:
             self.complete &= len(node.args) > 2 and _is_analysed(node.args[2], names)
         elif effect in GROUPS or effect == "Saga":
             branches = [*node.args[effect != "Saga" :], *named.values()]
-            self.complete &= all(_is_analysed(one, names) for one in branches)
+            self.complete &= all(_is_analysed(argument, names) for argument in branches)
 
 
 def _nodes(function: Function) -> Iterator[ast.AST]:
@@ -89,7 +89,7 @@ def _is_analysed(value: ast.expr | None, names: Names) -> bool:
         case ast.Lambda(_, body):
             return _is_analysed(body, names)
         case _:
-            found = names.target(value)
-            if isinstance(found, Function):
-                return found.is_generator and names.is_flow(found)
+            target = names.target(value)
+            if isinstance(target, Function):
+                return target.is_generator and names.is_flow(target)
             return names.kind(value) in ("effect", "flow")

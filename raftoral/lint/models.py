@@ -1,6 +1,8 @@
 """Extract the fields of a project's models, and the members of its enums, from the source.
 
-A version records them individually, so that adding a field with a default, reordering fields or changing a
+A model is a class with declared fields, such as a dataclass, a `TypedDict` or a pydantic model.
+
+A workflow version records each field individually, so that adding one with a default, reordering them or changing a
 constraint does not require a new version. Anything that does change the workflow's behaviour is still hashed.
 """
 
@@ -12,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lint.modules import Class
 from raftoral.lint.names import External
-from raftoral.lint.normal import normal
+from raftoral.lint.normal import normalize
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -34,7 +36,7 @@ _CONSTRAINTS: Final = frozenset(
     }
 )  # fmt: skip
 """Field options that only validate or document values."""
-_EMPTY: Final = (
+_EMPTY_VALUE_FACTORIES: Final = (
     "list",
     "dict",
     "set",
@@ -63,11 +65,11 @@ class Model:
     def __init__(self, owner: Class, top: Names) -> None:
         self._top = top
         self._lineage = _lineage(owner, top)
-        bases = [(each.module, base) for each in self._lineage for base in each.node.bases]
-        found = [top.top(module, _unsubscripted(base)) for module, base in bases]
-        self._external_bases = {each.dotted for each in found if isinstance(each, External)}
+        bases = [(item.module, base) for item in self._lineage for base in item.node.bases]
+        targets = [top.top(module, _strip_subscript(base)) for module, base in bases]
+        self._external_bases = {item.dotted for item in targets if isinstance(item, External)}
         self._is_enum = any(name.startswith("enum.") for name in self._external_bases)
-        decorators = {_last_name(each) for one in self._lineage for each in one.node.decorator_list}
+        decorators = {_last_name(item) for cls in self._lineage for item in cls.node.decorator_list}
         self.is_model = (
             self._is_enum
             or bool(decorators & {"dataclass", "define", "frozen", "mutable", "s", "attrs"})
@@ -76,42 +78,44 @@ class Model:
 
     def members(self) -> list[Member]:
         """Return the fields in order, including inherited ones, or the members of an enum."""
-        found: dict[str, Member] = {}
-        for each in reversed(self._lineage):
-            total = not any(_is_not_total(one) for one in each.node.keywords)
-            for name, statement in self._declared(each.node):
-                found[name] = self._member(name, statement, each, len(found), total=total)
-        return [*found.values()]
+        by_name: dict[str, Member] = {}
+        for cls in reversed(self._lineage):
+            total = not any(_is_not_total(keyword) for keyword in cls.node.keywords)
+            for name, statement in self._declared_fields(cls.node):
+                by_name[name] = self._member(name, statement, cls, len(by_name), total=total)
+        return [*by_name.values()]
 
     def lines(self, bare: ast.ClassDef, code: Sequence[ast.AST]) -> Iterator[tuple[str, str]]:
         """Yield (name, line to hash) for each piece of the model.
 
         ``bare`` is the class without its methods, and ``code`` is all code that may call it.
         """
-        name, own = bare.name, dict(self._declared(bare))
-        members = {each.name: each for each in self.members()}
+        name, own = bare.name, dict(self._declared_fields(bare))
+        members = {item.name: item for item in self.members()}
         rest = copy(bare)
-        rest.body = [each for each in bare.body if each not in own.values()]
-        needed = sorted(key for key in own if members[key].sort in (REQUIRED, COMPUTED))
-        yield name, f"{name} {normal(rest)} {needed}"
+        rest.body = [item for item in bare.body if item not in own.values()]
+        required = sorted(key for key in own if members[key].sort in (REQUIRED, COMPUTED))
+        yield name, f"{name} {normalize(rest)} {required}"
         for key, statement in own.items():
-            place = members[key].text if _is_automatic(statement.value) else ""
+            auto_value = members[key].text if _is_enum_auto(statement.value) else ""
             yield (
                 f"{name}.{key}",
-                f"{name}.{key} {normal(*_significant_parts(statement.value))} {place}",
+                f"{name}.{key} {normalize(*_significant_parts(statement.value))} {auto_value}",
             )
         # If fields are passed by position, their order is part of the code.
-        is_tuple = any(each.endswith(".NamedTuple") for each in self._external_bases)
-        count = len(members) if is_tuple else 0 if self._is_enum else _positions(name, code)
+        is_tuple = any(item.endswith(".NamedTuple") for item in self._external_bases)
+        count = len(members) if is_tuple else 0 if self._is_enum else _positional_count(name, code)
         for at, key in enumerate([*members][:count]):
             yield f"{name}.{key}", f"{name} {at} {key}"
 
-    def _declared(self, node: ast.ClassDef) -> Iterator[tuple[str, ast.Assign | ast.AnnAssign]]:
+    def _declared_fields(
+        self, node: ast.ClassDef
+    ) -> Iterator[tuple[str, ast.Assign | ast.AnnAssign]]:
         for statement in node.body:
             match statement:
                 case ast.AnnAssign(ast.Name(name), annotation) if name != "model_config":
                     if not {"ClassVar", "KW_ONLY"} & {
-                        _last_name(each) for each in ast.walk(_parsed(annotation))
+                        _last_name(part) for part in ast.walk(_parse_annotation(annotation))
                     }:
                         yield name, statement
                 case ast.Assign([ast.Name(name)], value) if not name.startswith("_"):
@@ -130,20 +134,24 @@ class Model:
         total: bool,
     ) -> Member:
         if self._is_enum:
-            if _is_automatic(statement.value):
+            if _is_enum_auto(statement.value):
                 return Member(
                     name, name if "enum.StrEnum" in self._external_bases else f"#{at}", MEMBER
                 )
             return Member(name, ast.unparse(statement.value or ast.Constant(None)), MEMBER)
-        annotation = _parsed(statement.annotation) if isinstance(statement, ast.AnnAssign) else None
+        annotation = (
+            _parse_annotation(statement.annotation)
+            if isinstance(statement, ast.AnnAssign)
+            else None
+        )
         text = "Any" if annotation is None else ast.unparse(annotation)
-        if any(each.endswith(".TypedDict") for each in self._external_bases):
+        if any(item.endswith(".TypedDict") for item in self._external_bases):
             optional = text.startswith("NotRequired[") or not (
                 total or text.startswith("Required[")
             )
             return Member(name, text, CONSTANT if optional else REQUIRED)
         calls = (
-            [each for each in ast.walk(annotation) if _is_field_call(each)] if annotation else []
+            [item for item in ast.walk(annotation) if _is_field_call(item)] if annotation else []
         )
         for value in (statement.value, *calls):
             default, factory = _default(value)
@@ -158,21 +166,21 @@ class Model:
     def _is_constant_factory(self, factory: ast.expr, owner: Class) -> bool:
         """Return whether a default factory is constant, by the rules of `raftoral.convert.layouts`."""
         if isinstance(factory, ast.Lambda):
-            return not any(isinstance(each, ast.Name) for each in ast.walk(factory.body))
-        found = self._top.top(owner.module, factory)
-        if isinstance(found, Class):
-            inner = Model(found, self._top)
-            return found is not owner and all(each.sort == CONSTANT for each in inner.members())
-        return _last_name(factory) in _EMPTY
+            return not any(isinstance(item, ast.Name) for item in ast.walk(factory.body))
+        target = self._top.top(owner.module, factory)
+        if isinstance(target, Class):
+            inner = Model(target, self._top)
+            return target is not owner and all(item.sort == CONSTANT for item in inner.members())
+        return _last_name(factory) in _EMPTY_VALUE_FACTORIES
 
 
 def _lineage(owner: Class, top: Names) -> list[Class]:
     """Return a class and its bases in the project."""
-    found = [owner]
-    for each in found:
-        bases = (top.top(each.module, _unsubscripted(base)) for base in each.node.bases)
-        found += [base for base in bases if isinstance(base, Class) and base not in found]
-    return found
+    lineage = [owner]
+    for cls in lineage:
+        bases = (top.top(cls.module, _strip_subscript(base)) for base in cls.node.bases)
+        lineage += [base for base in bases if isinstance(base, Class) and base not in lineage]
+    return lineage
 
 
 def _is_model_base(dotted: str) -> bool:
@@ -181,7 +189,7 @@ def _is_model_base(dotted: str) -> bool:
     return is_library or name in ("TypedDict", "NamedTuple")
 
 
-def _unsubscripted(node: ast.expr) -> ast.expr:
+def _strip_subscript(node: ast.expr) -> ast.expr:
     return node.value if isinstance(node, ast.Subscript) else node
 
 
@@ -196,7 +204,7 @@ def _last_name(node: ast.AST) -> str:
             return ""
 
 
-def _parsed(annotation: ast.expr) -> ast.expr:
+def _parse_annotation(annotation: ast.expr) -> ast.expr:
     """Parse an annotation if it is a string."""
     if isinstance(annotation, ast.Constant) and isinstance(annotation.value, str):
         try:
@@ -214,14 +222,14 @@ def _is_field_call(value: ast.AST | None) -> bool:
     return isinstance(value, ast.Call) and _last_name(value) in _FIELD_CALLS
 
 
-def _is_automatic(value: ast.expr | None) -> bool:
+def _is_enum_auto(value: ast.expr | None) -> bool:
     return isinstance(value, ast.Call) and _last_name(value) == "auto"
 
 
 def _default(value: ast.AST | None) -> tuple[ast.AST | None, ast.expr | None]:
     """Return a field's declared default and default factory."""
     if isinstance(value, ast.Call) and _is_field_call(value):
-        named = {each.arg: each.value for each in value.keywords}
+        named = {keyword.arg: keyword.value for keyword in value.keywords}
         if factory := next((named[name] for name in _FACTORIES if name in named), None):
             return None, factory
         value = named.get("default", next(iter(value.args), None))
@@ -237,13 +245,13 @@ def _significant_parts(value: ast.expr | None) -> list[ast.AST | None]:
         return [*_default(value)]
     ignored = {*_CONSTRAINTS, *_FACTORIES, "default"}
     options = sorted(
-        (each for each in value.keywords if each.arg not in ignored),
-        key=lambda each: each.arg or "",
+        (keyword for keyword in value.keywords if keyword.arg not in ignored),
+        key=lambda keyword: keyword.arg or "",
     )
     return [*_default(value), *options]
 
 
-def _positions(name: str, code: Sequence[ast.AST]) -> int | None:
+def _positional_count(name: str, code: Sequence[ast.AST]) -> int | None:
     """Return how many of a class's fields ``code`` passes or matches by position, or None if unbounded."""
     count = 0
     for node in (node for tree in code for node in ast.walk(tree)):
@@ -254,7 +262,7 @@ def _positions(name: str, code: Sequence[ast.AST]) -> int | None:
                 name,
                 "cls",
             ):
-                if any(isinstance(each, ast.Starred) for each in arguments):
+                if any(isinstance(argument, ast.Starred) for argument in arguments):
                     return None
                 count = max(count, len(arguments))
             case ast.Call(func, [first, *_]) if (

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 FunctionNode: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
 
-_MARKERS: Final = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
+_PROJECT_ROOT_MARKERS: Final = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
 _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
 
 
@@ -104,15 +104,15 @@ class Module:
 
 def own_nodes(function: ast.AST) -> list[ast.AST]:
     """Return the nodes of a function's body, without descending into nested functions and classes."""
-    found: list[ast.AST] = []
+    nodes: list[ast.AST] = []
     pending: list[ast.AST] = list(getattr(function, "body", []))
     while pending:
         node = pending.pop(0)
-        found.append(node)
+        nodes.append(node)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda | ast.ClassDef):
             continue
         pending[:0] = ast.iter_child_nodes(node)
-    return found
+    return nodes
 
 
 # ------------------------------------------------------------------ parsing
@@ -134,11 +134,11 @@ class _Indexer:
 
     def read(self) -> None:
         for statement in self._module.tree.body:
-            self._top(statement)
+            self._index_statement(statement)
         for function in self._module.functions:
             _record_mutations(self._module, function.node)
 
-    def _top(self, node: ast.stmt) -> None:
+    def _index_statement(self, node: ast.stmt) -> None:
         """Index a module-level statement, including those nested in an `if` or a `try`."""
         module = self._module
         match node:
@@ -147,7 +147,7 @@ class _Indexer:
             case ast.ClassDef():
                 module.names[node.name] = self._class(node, "", None)
             case ast.Import() | ast.ImportFrom():
-                module.names.update(_imported(node, module))
+                module.names.update(_imported_names(node, module))
             case ast.Assign(targets, value):
                 for target in targets:
                     self._assign(node, target, value, None)
@@ -155,16 +155,16 @@ class _Indexer:
                 self._assign(node, target, value, annotation)
             case ast.AugAssign(target, _, _) | ast.For(target) | ast.AsyncFor(target):
                 self._assign(node, target, None, None)
-                self._changed(target, node)
+                self._mark_changed(target, node)
                 for inner in [*getattr(node, "body", []), *getattr(node, "orelse", [])]:
-                    self._top(inner)
+                    self._index_statement(inner)
             case ast.If() | ast.Try() | ast.With() | ast.While() | ast.TryStar():
                 for inner in ast.iter_child_nodes(node):
                     if isinstance(inner, ast.stmt):
-                        self._top(inner)
+                        self._index_statement(inner)
                     elif isinstance(inner, ast.ExceptHandler):
                         for statement in inner.body:
-                            self._top(statement)
+                            self._index_statement(statement)
             case _:
                 pass
 
@@ -184,7 +184,7 @@ class _Indexer:
             known.annotation = annotation if annotation is not None else known.annotation
             known.statements.append(node)
 
-    def _changed(self, target: ast.expr, node: ast.AST) -> None:
+    def _mark_changed(self, target: ast.expr, node: ast.AST) -> None:
         for name in _targets(target):
             known = self._module.names.get(name)
             if isinstance(known, Variable):
@@ -204,7 +204,7 @@ class _Indexer:
                 case ast.ClassDef():
                     function.names[part.name] = self._class(part, local_prefix, function)
                 case ast.Import() | ast.ImportFrom():
-                    function.names.update(_imported(part, self._module))
+                    function.names.update(_imported_names(part, self._module))
                 case ast.Name(name, ast.Store()) | ast.MatchAs(name=str(name)):
                     function.names.setdefault(name, None)
                 case ast.MatchStar(name=str(name)) | ast.MatchMapping(rest=str(name)):
@@ -235,7 +235,7 @@ class _Indexer:
 def arguments_of(node: FunctionNode | ast.Lambda) -> list[ast.arg]:
     """Return all parameters of a function, of every kind."""
     args = node.args
-    extra = [one for one in (args.vararg, args.kwarg) if one is not None]
+    extra = [argument for argument in (args.vararg, args.kwarg) if argument is not None]
     return [*args.posonlyargs, *args.args, *args.kwonlyargs, *extra]
 
 
@@ -271,13 +271,13 @@ def _record_mutations(module: Module, function: FunctionNode) -> None:
                 pass
             case _:
                 continue
-        for one in [name] if name is not None else list(shared):
-            known = module.names.get(one)
+        for mutated in [name] if name is not None else list(shared):
+            known = module.names.get(mutated)
             if isinstance(known, Variable):
                 known.changed = known.changed or node
 
 
-def _imported(node: ast.Import | ast.ImportFrom, module: Module) -> dict[str, Named]:
+def _imported_names(node: ast.Import | ast.ImportFrom, module: Module) -> dict[str, Named]:
     """Return the names that an import binds. Names from ``import *`` are resolved on demand."""
     if isinstance(node, ast.Import):
         return {
@@ -308,7 +308,7 @@ class Project:
 
     def __init__(self) -> None:
         self._by_path: dict[Path, Module | None] = {}
-        self._found: dict[tuple[str, Path], tuple[Module, str] | None] = {}
+        self._located: dict[tuple[str, Path], tuple[Module, str] | None] = {}
         self.flows: dict[Function, bool] = {}
         """Caches whether each function yields effects."""
 
@@ -326,9 +326,9 @@ class Project:
         Returns None for the standard library, installed packages and modules that do not exist.
         """
         key = (dotted, importer.path.parent)
-        if key not in self._found:
-            self._found[key] = self._locate(dotted, importer)
-        return self._found[key]
+        if key not in self._located:
+            self._located[key] = self._locate(dotted, importer)
+        return self._located[key]
 
     def _locate(self, dotted: str, importer: Module) -> tuple[Module, str] | None:
         top = dotted.partition(".")[0]
@@ -370,10 +370,13 @@ def _roots(path: Path) -> list[Path]:
     These are the enclosing folders that are not packages, up to the project root. Without a project root, only
     the first such folder is used.
     """
-    found: list[Path] = []
+    roots: list[Path] = []
     for folder in path.parents:
         if not (folder / "__init__.py").is_file():
-            found.append(folder)
-        if any((folder / marker).exists() for marker in _MARKERS) or folder.name in _INSTALLED:
-            return found
-    return found[:1]
+            roots.append(folder)
+        if (
+            any((folder / marker).exists() for marker in _PROJECT_ROOT_MARKERS)
+            or folder.name in _INSTALLED
+        ):
+            return roots
+    return roots[:1]

@@ -63,70 +63,72 @@ class Targets:
         """Resolve a name or dotted name. Returns None for local values and unknown names."""
         match node:
             case ast.Name(name):
-                return self._name(name)
+                return self._resolve_name(name)
             case ast.Attribute(value, name):
-                return self._member(self.target(value), name, value)
+                return self._resolve_member(self.target(value), name, value)
             case _:
                 return None
 
-    def _name(self, name: str) -> Target | None:
+    def _resolve_name(self, name: str) -> Target | None:
         scope: Function | None = self.function
         while scope is not None:
             if name in scope.names:
-                return self._named(scope.names[name], scope.module)
+                return self._follow_import(scope.names[name], scope.module)
             scope = scope.outer
         return self.in_module(self.function.module, name)
 
     def in_module(self, module: Module, name: str) -> Target | None:
         """Resolve ``name`` at the top level of ``module``."""
-        found = self._exported(module, name, 0)
-        if found is None and hasattr(builtins, name) and name not in module.names:
+        target = self._resolve_export(module, name, 0)
+        if target is None and hasattr(builtins, name) and name not in module.names:
             return Builtin(name)
-        return found
+        return target
 
-    def _named(self, named: Named, module: Module, depth: int = 0) -> Target | None:
+    def _follow_import(self, named: Named, module: Module, depth: int = 0) -> Target | None:
         if not isinstance(named, Imported):
             return named
-        found = self.project.find(named.dotted, module)
-        if found is None:
+        located = self.project.find(named.dotted, module)
+        if located is None:
             return External(named.dotted, module, named.node)
-        inside = self._inside(found[0], found[1], depth)
+        inside = self._resolve_in_module(located[0], located[1], depth)
         return External(named.dotted, module, named.node) if inside is None else inside
 
-    def _inside(self, module: Module, rest: str, depth: int) -> Target | None:
+    def _resolve_in_module(self, module: Module, rest: str, depth: int) -> Target | None:
         if not rest:
             return module
         name, _, more = rest.partition(".")
         if depth > 20:
             return None
-        found = self._exported(module, name, depth + 1)
+        target = self._resolve_export(module, name, depth + 1)
         for part in more.split(".") if more else ():
-            found = self._member(found, part, None)
-        return found
+            target = self._resolve_member(target, part, None)
+        return target
 
-    def _exported(self, module: Module, name: str, depth: int) -> Target | None:
+    def _resolve_export(self, module: Module, name: str, depth: int) -> Target | None:
         """Resolve a name that a module defines or imports with ``*``."""
         if name in module.names:
-            return self._named(module.names[name], module, depth)
+            return self._follow_import(module.names[name], module, depth)
         for star in module.stars:
-            found = self.project.find(star.dotted, module)
-            if found is None and _star_binds(star.dotted, name):
+            located = self.project.find(star.dotted, module)
+            if located is None and _star_binds(star.dotted, name):
                 return External(f"{star.dotted}.{name}", module, star.node)
-            if found is not None and not found[1] and depth < 20:
-                inner = self._exported(found[0], name, depth + 1)
+            if located is not None and not located[1] and depth < 20:
+                inner = self._resolve_export(located[0], name, depth + 1)
                 if inner is not None:
                     return inner
         return None
 
-    def _member(self, of: Target | None, name: str, value: ast.expr | None) -> Target | None:
+    def _resolve_member(
+        self, of: Target | None, name: str, value: ast.expr | None
+    ) -> Target | None:
         match of:
             case External(dotted, module, node):
                 return External(f"{dotted}.{name}", module, node)
             case Module():
                 if name in of.names:
-                    return self._named(of.names[name], of)
-                found = self.project.find(f"{of.name}.{name}", of)
-                return found[0] if found is not None and not found[1] else None
+                    return self._follow_import(of.names[name], of)
+                located = self.project.find(f"{of.name}.{name}", of)
+                return located[0] if located is not None and not located[1] else None
             case Class():
                 return self.method(of, name)
             case _:
@@ -138,9 +140,9 @@ class Targets:
         if name in owner.methods:
             return owner.methods[name]
         for base in owner.node.bases:
-            found = self.top(owner.module, base)
-            if isinstance(found, Class) and depth < 20:
-                method = self.method(found, name, depth + 1)
+            target = self.top(owner.module, base)
+            if isinstance(target, Class) and depth < 20:
+                method = self.method(target, name, depth + 1)
                 if method is not None:
                     return method
         return None
@@ -151,7 +153,7 @@ class Targets:
             case ast.Name(name):
                 return self.in_module(module, name)
             case ast.Attribute(value, name):
-                return self._member(self.top(module, value), name, None)
+                return self._resolve_member(self.top(module, value), name, None)
             case ast.Constant(str(text)):
                 # An annotation may be a string.
                 try:

@@ -32,14 +32,14 @@ _VARIABLES: Final = (
 """Nodes whose string fields are variable names."""
 
 
-def normal(*nodes: ast.AST | None) -> str:
+def normalize(*nodes: ast.AST | None) -> str:
     """Return the normalized line of module-level nodes."""
     writer = _Writer()
-    writer.many(nodes)
+    writer.write_all(nodes)
     return " ".join(writer.words)
 
 
-def normal_workflow(node: FunctionNode, decorators: list[ast.expr]) -> str:
+def normalize_workflow(node: FunctionNode, decorators: list[ast.expr]) -> str:
     """Return the normalized line of a workflow function, without its Python name.
 
     ``decorators`` are the decorators to include. Parameter types are included too, because they determine how the
@@ -48,10 +48,10 @@ def normal_workflow(node: FunctionNode, decorators: list[ast.expr]) -> str:
     bare = copy(node)
     bare.name = "-"
     bare.decorator_list = decorators
-    return normal(bare, *(_unquoted(one.annotation) for one in arguments_of(node)))
+    return normalize(bare, *(_unquote(argument.annotation) for argument in arguments_of(node)))
 
 
-def _unquoted(annotation: ast.expr | None) -> ast.expr | None:
+def _unquote(annotation: ast.expr | None) -> ast.expr | None:
     match annotation:
         case ast.Constant(str(text)):
             return ast.parse(text, mode="eval").body
@@ -65,19 +65,19 @@ class _Writer:
     def __init__(self) -> None:
         self.words: list[str] = []
         self._scopes: list[dict[str, str]] = []
-        """For each enclosing scope, the names that it binds and their normalized forms; see `_bound`."""
+        """For each enclosing scope, the names that it binds and their normalized forms; see `_bound_names`."""
         self._locals = 0
 
-    def many(self, values: Iterable[Any]) -> None:
+    def write_all(self, values: Iterable[Any]) -> None:
         """Write several values, skipping no-op statements."""
         self.words.append("[")
         for value in values:
             if not _is_noop(value):
-                self._one(value)
+                self._write(value)
         self.words.append("]")
 
-    def _one(self, value: Any) -> None:
-        value = _canonical(value)
+    def _write(self, value: Any) -> None:
+        value = _canonicalize(value)
         match value:
             case None:
                 self.words.append("-")
@@ -90,7 +90,7 @@ class _Writer:
             case ast.ListComp() | ast.SetComp() | ast.GeneratorExp() | ast.DictComp():
                 self._comprehension(value)
             case ast.ClassDef():
-                self._scopes.append({name: name for name in _bound(value.body)})
+                self._scopes.append({name: name for name in _bound_names(value.body)})
                 self._node(value)
                 self._scopes.pop()
             case ast.AST():
@@ -105,11 +105,11 @@ class _Writer:
                 continue
             self.words.append(name)
             if isinstance(value, list):
-                self.many(value)
+                self.write_all(value)
             elif isinstance(value, str) and isinstance(node, _VARIABLES):
                 self.words.append(self._variable(value))
             else:
-                self._one(value)
+                self._write(value)
         self.words.append(")")
 
     def _variable(self, name: str) -> str:
@@ -124,7 +124,7 @@ class _Writer:
 
     def _function(self, node: FunctionNode | ast.Lambda) -> None:
         args = node.args
-        bound = {one.arg: "" for one in arguments_of(node)}
+        bound = {argument.arg: "" for argument in arguments_of(node)}
         self.words.append(f"({type(node).__name__}")
         if isinstance(node, ast.Lambda):
             body: list[Any] = [node.body]
@@ -132,11 +132,11 @@ class _Writer:
             body = node.body
             bound = {name: name for name in bound}  # Callers may pass these by keyword.
             self.words.append(node.name)
-            self.many(node.decorator_list)
+            self.write_all(node.decorator_list)
         # Defaults are evaluated in the enclosing scope.
-        self.many(args.defaults)
-        self.many(args.kw_defaults)
-        self._scopes.append({**_bound(body), **bound})
+        self.write_all(args.defaults)
+        self.write_all(args.kw_defaults)
+        self._scopes.append({**_bound_names(body), **bound})
         for group in (
             args.posonlyargs,
             args.args,
@@ -144,59 +144,59 @@ class _Writer:
             args.kwonlyargs,
             [args.kwarg],
         ):
-            self.many(group)
-        self.many(body)
+            self.write_all(group)
+        self.write_all(body)
         self._scopes.pop()
         self.words.append(")")
 
     def _comprehension(self, node: _Comprehension) -> None:
         first, *more = node.generators
         self.words.append(f"({type(node).__name__}")
-        self._one(first.iter)  # Evaluated in the enclosing scope.
-        self._scopes.append(_bound([one.target for one in node.generators]))
-        self.many([first.target, first.is_async, *first.ifs])
-        self.many(more)
-        self.many([node.key, node.value] if isinstance(node, ast.DictComp) else [node.elt])
+        self._write(first.iter)  # Evaluated in the enclosing scope.
+        self._scopes.append(_bound_names([generator.target for generator in node.generators]))
+        self.write_all([first.target, first.is_async, *first.ifs])
+        self.write_all(more)
+        self.write_all([node.key, node.value] if isinstance(node, ast.DictComp) else [node.elt])
         self._scopes.pop()
         self.words.append(")")
 
 
-def _bound(nodes: Iterable[ast.AST]) -> dict[str, str]:
+def _bound_names(nodes: Iterable[ast.AST]) -> dict[str, str]:
     """Return the names that a scope binds, and their normalized forms.
 
     A variable maps to "" until it is first written out, and then to a number. Functions, classes and imports keep
     their names, which can appear in results and errors.
     """
-    found: dict[str, str] = {}
+    bindings: dict[str, str] = {}
     outer: set[str] = set()
     pending = [*nodes]
     for node in pending:
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
-                found[name] = name
+                bindings[name] = name
                 continue
             case ast.Lambda():
                 continue
             case ast.Import(names) | ast.ImportFrom(_, names):
-                imported = [one.asname or one.name.partition(".")[0] for one in names]
-                found.update(zip(imported, imported, strict=True))
+                imported = [alias.asname or alias.name.partition(".")[0] for alias in names]
+                bindings.update(zip(imported, imported, strict=True))
             case ast.Global(names):
-                found.update(zip(names, names, strict=True))
+                bindings.update(zip(names, names, strict=True))
             case ast.Nonlocal(names):
                 outer.update(names)
             case ast.comprehension(_, source, tests):
                 pending += [source, *tests]  # Its target is local to the comprehension.
                 continue
             case ast.Name(name, ast.Store() | ast.Del()) | ast.ExceptHandler(name=str(name)):
-                found.setdefault(name, "")
+                bindings.setdefault(name, "")
             case ast.MatchAs(name=str(name)) | ast.MatchStar(str(name)):
-                found.setdefault(name, "")
+                bindings.setdefault(name, "")
             case ast.MatchMapping(rest=str(name)):
-                found.setdefault(name, "")
+                bindings.setdefault(name, "")
             case _:
                 pass
         pending += ast.iter_child_nodes(node)
-    return {name: text for name, text in found.items() if name not in outer}
+    return {name: text for name, text in bindings.items() if name not in outer}
 
 
 def _is_noop(statement: ast.AST) -> bool:
@@ -208,41 +208,41 @@ def _is_noop(statement: ast.AST) -> bool:
             return False
 
 
-def _canonical(node: Any) -> Any:
+def _canonicalize(node: Any) -> Any:
     """Return the canonical form of a node that can be written in several equivalent ways."""
     match node:
         case ast.JoinedStr(parts):
-            return _joined(parts)
+            return _merge_literals(parts)
         case ast.AnnAssign(target, _, ast.expr() as value):
             return ast.Assign([target], value)
         case ast.Delete(targets):
-            return ast.Delete([*_flat(targets)])
+            return ast.Delete([*_flatten(targets)])
         case ast.ClassDef(body=body):
             plain = copy(node)
-            plain.body = [_field(one) for one in body]
+            plain.body = [_field(statement) for statement in body]
             return plain
         case _:
             return node
 
 
-def _joined(parts: list[ast.expr]) -> ast.expr:
+def _merge_literals(parts: list[ast.expr]) -> ast.expr:
     """Merge adjacent literal parts of an f-string, which Python versions split differently."""
-    found: list[ast.expr] = [ast.Constant("")]
+    merged: list[ast.expr] = [ast.Constant("")]
     for part in parts:
-        match found[-1], part:
+        match merged[-1], part:
             case ast.Constant(str(text)), ast.Constant(str(more)):
-                found[-1] = ast.Constant(text + more)
+                merged[-1] = ast.Constant(text + more)
             case _, ast.Constant(""):
                 pass
             case _:
-                found.append(part)
-    return found[0] if len(found) == 1 else ast.JoinedStr(found)
+                merged.append(part)
+    return merged[0] if len(merged) == 1 else ast.JoinedStr(merged)
 
 
-def _flat(targets: Iterable[ast.expr]) -> Iterator[ast.expr]:
+def _flatten(targets: Iterable[ast.expr]) -> Iterator[ast.expr]:
     """Yield the targets of a `del`, which a formatter may have put in parentheses."""
-    for one in targets:
-        yield from _flat(one.elts) if isinstance(one, ast.Tuple) else [one]
+    for target in targets:
+        yield from _flatten(target.elts) if isinstance(target, ast.Tuple) else [target]
 
 
 def _field(statement: ast.stmt) -> Any:

@@ -19,7 +19,7 @@ from raftoral.lint.allowed import first_line
 from raftoral.lint.indirect import Piece, Reach, is_activity_or_workflow
 from raftoral.lint.models import Member, Model
 from raftoral.lint.modules import Class, Function, Variable
-from raftoral.lint.normal import normal, normal_workflow
+from raftoral.lint.normal import normalize, normalize_workflow
 from raftoral.lint.uses import role_decorator
 
 if TYPE_CHECKING:
@@ -52,33 +52,33 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models]:
     class's special method names, to detect an added method. The third holds the fields of every model that the
     workflow can encounter.
     """
-    found = _direct_pieces(read)
-    reach = Reach(read, found)
-    found |= {piece: _line(piece) for piece in reach.pieces if piece not in found}
+    lines = _direct_pieces(read)
+    reach = Reach(read, lines)
+    lines |= {piece: _normalized_line(piece) for piece in reach.pieces if piece not in lines}
     extra_lines = tuple((name, _digest(line)) for name, line in reach.lines)
     specials = {
         (owner.node.name, _digest(" ".join(names))): None
         for owner, names in reach.specials.items()
-        if owner not in found
+        if owner not in lines
     }
-    classes = [*reach.specials, *(piece for piece in found if isinstance(piece, Class))]
-    models = {each: model for each in classes if (model := Model(each, read[0])).is_model}
-    code = [node for piece in found for node in _code(piece)]
+    classes = [*reach.specials, *(piece for piece in lines if isinstance(piece, Class))]
+    models = {cls: model for cls in classes if (model := Model(cls, read[0])).is_model}
+    code = [node for piece in lines for node in _code(piece)]
     fields = tuple(
         (f"{owner.module.name}.{name}", _digest(line))
         for owner, model in models.items()
-        if found.pop(owner, None)
-        for name, line in model.lines(_bare(owner), code)
+        if lines.pop(owner, None)
+        for name, line in model.lines(_without_methods(owner), code)
     )
     listed = tuple((owner.node.name, tuple(model.members())) for owner, model in models.items())
-    return _digests(found) + extra_lines + fields, tuple(specials), listed
+    return _digests(lines) + extra_lines + fields, tuple(specials), listed
 
 
 def _direct_pieces(read: Sequence[Names]) -> dict[Piece, str]:
     """Return the normalized line of each piece that the workflow references by name, transitively."""
     workflow = read[0].function
-    found: dict[Piece, str] = {names.function: _line(names.function) for names in read}
-    found[workflow] = normal_workflow(workflow.node, _decorators(read[0]))
+    lines: dict[Piece, str] = {names.function: _normalized_line(names.function) for names in read}
+    lines[workflow] = normalize_workflow(workflow.node, _decorators(read[0]))
     pending: list[tuple[_Resolve, Sequence[ast.AST], _Kinds]] = []
     for names in read:
         node = names.function.node
@@ -87,25 +87,25 @@ def _direct_pieces(read: Sequence[Names]) -> dict[Piece, str]:
         top = partial(names.top, names.function.module)
         pending.append((top, _decorators(names), (Variable, Function)))
     for resolve, code, kinds in pending:
-        for piece in _used(code, resolve, kinds, read[0]):
-            if piece not in found and not is_activity_or_workflow(piece, read[0]):
-                found[piece] = _line(piece)
+        for piece in _referenced_pieces(code, resolve, kinds, read[0]):
+            if piece not in lines and not is_activity_or_workflow(piece, read[0]):
+                lines[piece] = _normalized_line(piece)
                 top = partial(read[0].top, piece.module)
                 pending.append((top, _code(piece), (Variable, Function)))
-    return found
+    return lines
 
 
-def _digests(found: dict[Piece, str]) -> _Digests:
+def _digests(lines: dict[Piece, str]) -> _Digests:
     return tuple(
         (f"{piece.module.name}.{_name(piece)}", _digest(line))
-        for piece, line in found.items()
-        if not (isinstance(piece, Function) and piece.outer in found)
+        for piece, line in lines.items()
+        if not (isinstance(piece, Function) and piece.outer in lines)
     )
 
 
-def typed(name: str, source: str) -> tuple[str, bytes]:
+def piece_from_source(name: str, source: str) -> tuple[str, bytes]:
     """Return (name, digest) of a workflow without a file. Raises `SyntaxError` if ``source`` is a fragment."""
-    return name, _digest(normal(*ast.parse(source).body))
+    return name, _digest(normalize(*ast.parse(source).body))
 
 
 def _digest(line: str) -> bytes:
@@ -116,16 +116,20 @@ def source_of(function: Function) -> str:
     """Return the dedented source of a function, with its decorators."""
     last = function.node.end_lineno or function.node.lineno
     lines = range(first_line(function), last + 1)
-    return dedent("".join(f"{function.module.source.line(one)}\n" for one in lines))
+    return dedent("".join(f"{function.module.source.line(number)}\n" for number in lines))
 
 
 def _decorators(names: Names) -> list[ast.expr]:
     """Return a function's decorators, except the one that declares it a workflow."""
     role = role_decorator(names.function, names)
-    return [one for one in names.function.node.decorator_list if role is None or one is not role[1]]
+    return [
+        decorator
+        for decorator in names.function.node.decorator_list
+        if role is None or decorator is not role[1]
+    ]
 
 
-def _used(
+def _referenced_pieces(
     code: Sequence[ast.AST], resolve: _Resolve, kinds: _Kinds, names: Names
 ) -> Iterator[Piece]:
     """Yield the pieces of ``kinds`` that ``code`` references, and the classes that it calls, accesses or extends."""
@@ -137,16 +141,16 @@ def _used(
             for method in _activity_methods(node, resolve, names):
                 skipped.update(ast.walk(method))
         match node:
-            case ast.Name() | ast.Attribute() if isinstance(found := resolve(node), kinds):
-                yield found
+            case ast.Name() | ast.Attribute() if isinstance(target := resolve(node), kinds):
+                yield target
                 continue
-            case ast.Attribute(value=one) | ast.Call(func=one):
-                owners = [one]
+            case ast.Attribute(value=owner) | ast.Call(func=owner):
+                owners = [owner]
             case ast.ClassDef(bases=bases):
                 owners = bases
             case _:
                 continue
-        yield from (one for one in map(resolve, owners) if isinstance(one, Class))
+        yield from (owner for owner in map(resolve, owners) if isinstance(owner, Class))
 
 
 def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterator[ast.expr]:
@@ -155,9 +159,12 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
     The class is a piece if the workflow passes the instance itself, as in ``Compute("total", Order.total, order)``.
     """
     for at, argument in enumerate(call.args, 1):
-        if isinstance(argument, ast.Attribute) and isinstance(found := resolve(argument), Function):
+        if isinstance(argument, ast.Attribute) and isinstance(
+            target := resolve(argument), Function
+        ):
             parameters = [
-                each.arg for each in (*found.node.args.posonlyargs, *found.node.args.args)
+                parameter.arg
+                for parameter in (*target.node.args.posonlyargs, *target.node.args.args)
             ]
             passes_instance = isinstance(resolve(argument.value), Class) and len(
                 call.args
@@ -165,7 +172,7 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
             if (
                 parameters[:1] in (["self"], ["cls"])
                 and not passes_instance
-                and role_decorator(found, names)
+                and role_decorator(target, names)
             ):
                 yield argument
 
@@ -188,12 +195,12 @@ def _code(piece: Piece) -> list[ast.AST]:
         case Variable():
             return [*piece.statements]
         case Class():
-            return [_bare(piece)]
+            return [_without_methods(piece)]
 
 
-def _bare(owner: Class) -> ast.ClassDef:
+def _without_methods(owner: Class) -> ast.ClassDef:
     bare = copy(owner.node)
-    bare.body = [one for one in bare.body if not _is_method(one)]
+    bare.body = [statement for statement in bare.body if not _is_method(statement)]
     return bare
 
 
@@ -202,5 +209,5 @@ def _is_method(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.FunctionDef) and not statement.name.startswith("__")
 
 
-def _line(piece: Piece) -> str:
-    return f"{_name(piece)} {normal(*_code(piece))}"
+def _normalized_line(piece: Piece) -> str:
+    return f"{_name(piece)} {normalize(*_code(piece))}"

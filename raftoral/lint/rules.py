@@ -208,7 +208,7 @@ _PARENT_MODULES: Final = frozenset(
 )
 
 
-def refuses_in(module: str) -> bool:
+def has_refused_names(module: str) -> bool:
     """Return whether a module, or any name in it, is refused."""
     rule = rule_of(module)
     return module in _PARENT_MODULES or (rule is not None and rule is not UNKNOWN)

@@ -64,16 +64,23 @@ class Steps:
             case ast.Attribute(_, "timeout" | "deadline" | "heartbeat"):
                 durations = node.args[:1]
             case ast.Attribute(_, "retry"):
-                durations = [one.value for one in node.keywords if one.arg in ("first", "longest")]
+                durations = [
+                    argument.value
+                    for argument in node.keywords
+                    if argument.arg in ("first", "longest")
+                ]
             case _:
                 durations = node.args[:1] if self._names.effect(node) == "Sleep" else []
-        for one in durations:
-            if self._names.kind(one) in ("int", "float") and self._names.effect(node) is not None:
-                text = _short(self._text(one))
+        for argument in durations:
+            if (
+                self._names.kind(argument) in ("int", "float")
+                and self._names.effect(node) is not None
+            ):
+                text = _truncate(self._text(argument))
                 self._visitor.report(
                     "RPY07",
                     f"`{text}` is a number, not a duration",
-                    one,
+                    argument,
                     "seconds, minutes or hours?",
                     help=(f'write the unit, such as `"{text}s"`, or pass a `timedelta`',),
                 )
@@ -83,7 +90,7 @@ class Steps:
         effect = self._names.effect(value)
         if effect is None and self._names.kind(value) != "flow":
             return
-        text = _short(self._text(value))
+        text = _truncate(self._text(value))
         if effect is None:
             message = f"the steps of `{text}` never run: nothing yields them"
         else:
@@ -116,7 +123,7 @@ class Steps:
                 return  # Only there to make a function without effects a generator.
             case _:
                 pass
-        text = _short(self._text(value))
+        text = _truncate(self._text(value))
         effect = self._names.effect(value)
         if effect is not None:
             if effect == "Saga" and isinstance(node, ast.Yield):
@@ -138,18 +145,18 @@ class Steps:
     def _check_yielded_kind(
         self, node: ast.Yield | ast.YieldFrom, value: ast.expr, text: str, kind: object
     ) -> None:
-        if isinstance(value, ast.List | ast.Tuple) and _effects_in(self._names, value):
-            inner = ", ".join(self._text(one) for one in value.elts)
+        if isinstance(value, ast.List | ast.Tuple) and _has_only_effects(self._names, value):
+            inner = ", ".join(self._text(element) for element in value.elts)
             self._report_non_effect(
                 value,
                 "a list of effects is not an effect",
-                f'run them concurrently: `yield from Parallel("key", {_short(inner)})`',
+                f'run them concurrently: `yield from Parallel("key", {_truncate(inner)})`',
             )
             return
-        what = _NO_EFFECT.get(kind) if isinstance(kind, str) else None
+        description = _NO_EFFECT.get(kind) if isinstance(kind, str) else None
         if not isinstance(kind, str) and kind is not None:
-            what = "an object"
-        if what is None:
+            description = "an object"
+        if description is None:
             return
         if kind == "flow":
             help_ = f"write `yield from {text}`"
@@ -158,7 +165,7 @@ class Steps:
                 'yield effects only; record a value with `yield from Checkpoint("key", value)`, '
                 'or call a function with `yield from Compute("key", function, ...)`'
             )
-        self._report_non_effect(value, f"`{text}` is {what}, not an effect", help_)
+        self._report_non_effect(value, f"`{text}` is {description}, not an effect", help_)
 
     def _report_non_effect(self, node: ast.AST, message: str, help_: str) -> None:
         self._visitor.report(
@@ -166,7 +173,7 @@ class Steps:
         )
 
 
-def _effects_in(names: Names, value: ast.expr) -> bool:
+def _has_only_effects(names: Names, value: ast.expr) -> bool:
     parts = getattr(value, "elts", [])
     return bool(parts) and all(
         names.effect(part) is not None or names.kind(part) == "flow" for part in parts
@@ -177,5 +184,5 @@ def _mentions(node: ast.AST, name: str) -> bool:
     return any(isinstance(part, ast.Name) and part.id == name for part in ast.walk(node))
 
 
-def _short(text: str, columns: int = 60) -> str:
+def _truncate(text: str, columns: int = 60) -> str:
     return text if len(text) <= columns else f"{text[: columns - 3]}..."

@@ -19,10 +19,10 @@ from pygls.uris import to_fs_path
 
 from raftoral.lang.diagnostics import Diagnostics, Edit, Fix
 from raftoral.lang.editor.completion import Document
-from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, classify_tokens
+from raftoral.lang.editor.semantic_tokens import KINDS, MODIFIERS, classify_tokens
 from raftoral.lang.editor.signature_help import signatures
 from raftoral.lang.fixing import apply_fixes
-from raftoral.lang.format import format_source, modernized
+from raftoral.lang.format import format_source, modernize
 from raftoral.lang.read import read
 from raftoral.lang.source import Source
 from raftoral.lang.symbols import outline
@@ -110,7 +110,7 @@ class _OpenDocument:
             between = text[at : token.start]
             lines = between.count("\n")
             column = (0 if lines else column) + self.units(between[between.rfind("\n") + 1 :])
-            bits = sum(1 << MARKS.index(mark) for mark in token.marks)
+            bits = sum(1 << MODIFIERS.index(mark) for mark in token.marks)
             word = self.units(text[token.start : token.end])
             found += [
                 lines,
@@ -292,7 +292,7 @@ def _register_decorations(server: Server) -> None:
         ]
 
     @server.feature(
-        lsp.TEXT_DOCUMENT_SEMANTIC_TOKENS_FULL, lsp.SemanticTokensLegend([*KINDS], [*MARKS])
+        lsp.TEXT_DOCUMENT_SEMANTIC_TOKENS_FULL, lsp.SemanticTokensLegend([*KINDS], [*MODIFIERS])
     )
     def tokens(params: lsp.SemanticTokensParams) -> lsp.SemanticTokens:
         return lsp.SemanticTokens(server.open[params.text_document.uri].tokens())
@@ -306,7 +306,7 @@ def _register_edits(server: Server) -> None:
         if not symbol:
             return None
         assert text.current.index is not None
-        changes = text.current.index.renamed(symbol, params.new_name)
+        changes = text.current.index.rename_edits(symbol, params.new_name)
         fix = Fix("rename", tuple(Edit(*each) for each in changes.items()))
         _check_rename(text, fix, params.new_name)
         return lsp.WorkspaceEdit({params.text_document.uri: text.edits(fix)})
@@ -347,17 +347,19 @@ def _check_rename(text: _OpenDocument, fix: Fix, name: str) -> None:
     """Reject a rename that would increase the number of errors in the document."""
     new, _ = apply_fixes(text.current.source.text, [fix])
     path = Path(text.current.source.path)
-    found = read(Source(str(path), new).clean(), import_loader(path)).diagnostics.all()
+    diagnostics = read(Source(str(path), new).clean(), import_loader(path)).diagnostics.all()
     before = sum(d.severity == "error" for d in text.current.read.diagnostics.all())
-    errors = [d for d in found if d.severity == "error"]
+    errors = [d for d in diagnostics if d.severity == "error"]
     if len(errors) > before:
         raise JsonRpcInvalidParams(f"cannot rename to `{name}`: {errors[0].message}")
 
 
 def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
     """Return the line edits that format the document, or none if it does not parse."""
-    new = format_source(modernized(text.current.source), Diagnostics())
-    if new is None or any(one.code == "RWF0001" for one in text.current.read.diagnostics.all()):
+    new = format_source(modernize(text.current.source), Diagnostics())
+    if new is None or any(
+        diagnostic.code == "RWF0001" for diagnostic in text.current.read.diagnostics.all()
+    ):
         return []
     before, after = _LINE.findall(text.raw), _LINE.findall(new)
 

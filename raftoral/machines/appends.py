@@ -30,12 +30,12 @@ def end_if_too_long(run: Run, events: Sequence[history.Event], size: int) -> Run
         and run.size + size <= 2 * run.capacity * history.HISTORY_BYTES_MAX
     ) or all(getattr(event, "path", "").startswith("undo/") for event in events):
         return None
-    return RunEnded("terminated", history.too_long())
+    return RunEnded("terminated", history.too_long_failure())
 
 
 def append_events(context: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
     """Append ``events`` to ``run``, store it in place of ``old`` and emit `Settled`; return the stored run."""
-    updated = runs.append(context.txn, run, history.in_history(events), context.now)
+    updated = runs.append(context.txn, run, history.filter_history_events(events), context.now)
     if not updated.warned and not is_short(updated.length, updated.size):
         updated = updated._replace(warned=True)
         text = f"its history has {updated.length:,} events in {updated.size:,} bytes, over a quarter of the limit"

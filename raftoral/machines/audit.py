@@ -28,7 +28,7 @@ def keep_owners(context: CommandContext, _command: object) -> Result:
     return ["ok"]
 
 
-def owners(reader: Reader, run: Run) -> list[Any]:
+def owner_history(reader: Reader, run: Run) -> list[Any]:
     """Return ``[position, node, at]`` for each owner of a run, the current owner last."""
     data = reader.get(keyspace.run_prefix(run.id) + b"o")
     return [[0, run.owner, run.started_at]] if data is None else unpack_record(data)
@@ -39,7 +39,11 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     if txn.get(KEEPS_OWNERS) is None:
         return
     is_new_history = new.keys != old.keys
-    entries = [] if is_new_history else [each for each in owners(txn, old) if each[0] <= new.length]
+    entries = (
+        []
+        if is_new_history
+        else [each for each in owner_history(txn, old) if each[0] <= new.length]
+    )
     if not entries or entries[-1][1] != new.owner:
         entries.append([new.length, new.owner, keyspace.number_of(txn.get(keyspace.CLOCK))])
     key = keyspace.run_prefix(new.id) + b"o"
@@ -49,7 +53,7 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
         txn.delete(key)
 
 
-def actions(reader: Reader, run_id: str) -> list[Any]:
+def user_actions(reader: Reader, run_id: str) -> list[Any]:
     """Return ``[at, who, what]`` for each change that a named user made to a run, oldest first."""
     data = reader.get(keyspace.run_prefix(run_id) + b"b")
     return [] if data is None else unpack_record(data)
@@ -57,5 +61,5 @@ def actions(reader: Reader, run_id: str) -> list[Any]:
 
 def record_action(context: CommandContext, run_id: str, who: str, what: str) -> None:
     """Record that ``who`` has just changed a run."""
-    entries = [*actions(context.txn, run_id), [context.now, who[:200], what]]
+    entries = [*user_actions(context.txn, run_id), [context.now, who[:200], what]]
     context.txn.put(keyspace.run_prefix(run_id) + b"b", pack_record(entries[-ENTRIES_MAX:]))

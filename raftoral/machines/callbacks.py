@@ -12,7 +12,7 @@ from dataclasses import astuple, dataclass, replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import bare, pack, pack_record, unpack_record
+from raftoral.codec import normalize_packed, pack, pack_record, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Millis, Position, RunId
 from raftoral.machines import keyspace, runs
@@ -138,7 +138,9 @@ def _put(txn: Transaction, run_id: RunId, path: str, record: Open) -> None:
 
 
 def _digest(ok: bool, value: Value) -> bytes:
-    return sha256(bare(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))).digest()
+    return sha256(
+        normalize_packed(pack([ok, value], floats=True, bytes_max=EVENT_BYTES_MAX))
+    ).digest()
 
 
 def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:

@@ -142,7 +142,7 @@ def request(
     elif reuse.take_restart(context, run, event.path):
         policy = commands.RESTART
     elif run.retried:
-        policy = commands.RESUME_ANEW if reuse.new_keys(context.txn, run) else commands.RESUME
+        policy = commands.RESUME_ANEW if reuse.has_new_keys(context.txn, run) else commands.RESUME
     begin = Begin(parent.child(), parent.encode(), event.name, event.version, packed_input)
     begin = replace(begin, policy=policy, restored=run.restored)
     message_number = outbox.post(context, begin)

@@ -22,7 +22,14 @@ from typing import (
     get_type_hints,
 )
 
-from raftoral.codec import ITEMS_MAX, UNREADABLE, bounded, pack_record, record_reader, unpack_record
+from raftoral.codec import (
+    DECODE_ERRORS,
+    ITEMS_MAX,
+    constrained_type,
+    pack_record,
+    record_reader,
+    unpack_record,
+)
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.ids import NodeId
 from raftoral.values import INT_MAX
@@ -128,7 +135,7 @@ class Decoder:
         if (cached := self._readers.get(head)) is not None:
             try:
                 return cached[0](*cached[1](data)[1:])
-            except UNREADABLE:
+            except DECODE_ERRORS:
                 pass  # The slow path below reports what is wrong.
         try:
             tag, *values = unpack_record(data)
@@ -162,9 +169,9 @@ def _required_count(kind: type[Command]) -> int:
 def _reader_type(kind: Any) -> Any:
     """Return the type that makes a `record_reader` accept the same values as `_is_valid`."""
     if isinstance(kind, tuple):
-        return bounded(GenericAlias(list, _reader_type(kind[0])), max_length=ITEMS_MAX)
+        return constrained_type(GenericAlias(list, _reader_type(kind[0])), max_length=ITEMS_MAX)
     if kind is NodeId or kind is int:
-        return bounded(int, ge=0, le=INT_MAX if kind is int else 2**32 - 1)
+        return constrained_type(int, ge=0, le=INT_MAX if kind is int else 2**32 - 1)
     return kind
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import field, fields
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import trimmed, unpack_record
+from raftoral.codec import trim_defaults, unpack_record
 from raftoral.formats import NEEDS, OLDEST
 from raftoral.ids import (
     NO_NODE,
@@ -1014,9 +1014,11 @@ def needed_format(data: bytes) -> int:
         case Delivered() | By():
             formats.append(needed_format(command.command))
         case Settle() | Adopt():
-            for event in map(history.take, command.events):
+            for event in map(history.decode_untrusted, command.events):
                 formats.append(
-                    _format_for(history.feature_name(event), event._fields[: len(trimmed(event))])
+                    _format_for(
+                        history.feature_name(event), event._fields[: len(trim_defaults(event))]
+                    )
                 )
         case _:
             pass  # Nothing is nested in it.

@@ -45,7 +45,7 @@ def get_run(context: CommandContext, run_id: RunId) -> Run:
     """Return a run's record; raise `Refused` if it does not exist."""
     run = runs.find(context.txn, run_id)
     if run is None:
-        raise Refused(*purged_runs.absence(context.txn, run_id))
+        raise Refused(*purged_runs.missing_run_error(context.txn, run_id))
     return run
 
 
@@ -65,16 +65,16 @@ def unpack_value(data: bytes) -> Value:
         raise UsageError(str(error)) from None
 
 
-def unpack_canonical(data: bytes, what: str) -> Value:
+def unpack_canonical(data: bytes, description: str) -> Value:
     """Unpack a value that is to be stored in a history. It must be canonical and at most 256 KiB."""
     if len(data) > VALUE_BYTES_MAX:
         raise LimitExceeded(
-            f"{what} takes {len(data):,} bytes; a stored value may take {VALUE_BYTES_MAX:,}"
+            f"{description} takes {len(data):,} bytes; a stored value may take {VALUE_BYTES_MAX:,}"
         )
     try:
         return unpack(data)
     except CorruptionError:
-        raise UsageError(f"{what} is not in the canonical form of values") from None
+        raise UsageError(f"{description} is not in the canonical form of values") from None
 
 
 def check_sealed(run: Run, value: Value) -> None:

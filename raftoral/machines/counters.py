@@ -55,7 +55,7 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
 def _add_cause(txn: Transaction, run: Run) -> None:
     step, detail = "", run.reason[:200]
     if not run.live:
-        detail, event = failure(txn, run)
+        detail, event = find_failure(txn, run)
         step = "" if event is None else step_name(event)
     cause = pack_record([run.status, run.name, run.version, step, detail])
     since = run.ended_at or keyspace.number_of(txn.get(keyspace.CLOCK))
@@ -77,7 +77,7 @@ def _remove_cause(txn: Transaction, run: Run) -> None:
         txn.delete(key)
 
 
-def failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
+def find_failure(reader: Reader, run: Run) -> tuple[str, StepEnd | None]:
     """Return a failed run's error name, and the event of the step that caused the error, if any."""
     stored = reader.scan(keyspace.history_prefix(run.id, run.generation), reverse=True)
     events: Iterator[Any] = (decode(data[keyspace.STAMP_BYTES :]) for _, data in stored)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
-from raftoral.codec import bare, pack_record, unpack_record
+from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines.context import Refused
 from raftoral.machines.runs import START_DIGEST_LENGTH
@@ -41,7 +41,7 @@ _RESULTS: Final = {
 
 
 class Request(Protocol):
-    """A command that is deduplicated by `once`."""
+    """A command that is deduplicated by `apply_once`."""
 
     tag: ClassVar[str]
 
@@ -63,7 +63,7 @@ def check_request(request: str) -> str:
     return request
 
 
-def once(
+def apply_once(
     context: CommandContext,
     key: bytes,
     command: Request,
@@ -88,9 +88,11 @@ def once(
     for seen_digest, seen_result, *seen_content in results:
         if seen_digest == digest:
             earlier: Result = seen_result
-            if seen_content == [content] or (not seen_content and _may_result(command, earlier)):
+            if seen_content == [content] or (
+                not seen_content and _is_possible_result(command, earlier)
+            ):
                 return earlier
-            raise Refused("run_conflict", reused_id(request))
+            raise Refused("run_conflict", reused_id_message(request))
     try:
         result = change()
     except Refused as refused:  # Raised before anything is changed.
@@ -100,12 +102,12 @@ def once(
     return result
 
 
-def _may_result(command: Request, result: Result) -> bool:
+def _is_possible_result(command: Request, result: Result) -> bool:
     """Return whether a stored result can be that of this kind of command."""
     return result[0] != "ok" or command.tag not in _RESULTS or result[1] in _RESULTS[command.tag]
 
 
-def reused_id(request: str) -> str:
+def reused_id_message(request: str) -> str:
     """Return the message that refuses a request whose id belongs to a different one."""
     return (
         f"the request id {request} was already used for another operation or other arguments; "
@@ -117,7 +119,7 @@ def reused_id(request: str) -> str:
 def start_digest(options: Sequence[Value], given: bytes) -> str:
     """Return `StartRun.sent`: a digest of the caller's options, followed by one of the packed input as it was sent."""
     size = START_DIGEST_LENGTH // 4
-    parts = pack_record(options), bare(given)
+    parts = pack_record(options), normalize_packed(given)
     return "".join([blake2b(each, digest_size=size).hexdigest() for each in parts])
 
 

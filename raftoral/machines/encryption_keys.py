@@ -28,7 +28,7 @@ FILE, CUSTOM, NONE = "file", "custom", "none"
 _REPORTS: Final = b"k/"
 _ACTIVE: Final = b"U"
 _SEEDED: Final = b"I"
-KEPT: Final = (_ACTIVE, _SEEDED)
+KEPT_ON_RESTORE: Final = (_ACTIVE, _SEEDED)
 """The keys of the state that survive a restore."""
 
 
@@ -41,28 +41,29 @@ class Report(NamedTuple):
 
 def reports(reader: Reader, nodes: Collection[NodeId]) -> dict[NodeId, Report]:
     """Return the reports of ``nodes``, omitting nodes that have not reported."""
-    stored = {node: reader.get(_key(node)) for node in nodes}
+    stored = {node: reader.get(_report_key(node)) for node in nodes}
     return {node: Report(*unpack_record(data)) for node, data in stored.items() if data}
 
 
-def active(reader: Reader) -> list[bytes]:
+def active_ids(reader: Reader) -> list[bytes]:
     """Return the ids of all keys that were ever active."""
     data = reader.get(_ACTIVE)
     return [] if data is None else unpack_record(data)
 
 
-def shared(reported: Collection[Report]) -> set[bytes]:
+def common_ids(reported: Collection[Report]) -> set[bytes]:
     """Return the ids that are in all reported key files."""
     files = [set(each.ids) for each in reported if each.source == FILE]
     return set.intersection(*files) if files else set()
 
 
-def due(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
+def ids_to_activate(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
     """Return the keys to activate now. There can be several if key files were merged in different orders."""
     reported = reports(reader, nodes).values()
     if len(reported) < len(nodes):
         return []
-    common, used = shared(reported), active(reader)
+    common, used = common_ids(reported), active_ids(reader)
+    # From each file, take the last key that all files have.
     newest = (key for each in reported for key in [k for k in each.ids if k in common][-1:])
     return [key for key in dict.fromkeys(newest) if key not in used]
 
@@ -76,18 +77,18 @@ def report(txn: Transaction, command: ReportKeys, nodes: Collection[NodeId]) -> 
     for key in [key for key, _ in txn.scan(_REPORTS)]:
         if NodeId(int.from_bytes(key.removeprefix(_REPORTS), "big")) not in nodes:
             txn.delete(key)
-    if txn.get(_SEEDED) is None and txn.get(_key(command.node)) is None:
+    if txn.get(_SEEDED) is None and txn.get(_report_key(command.node)) is None:
         _activate(txn, command.ids)
-    txn.put(_key(command.node), pack_record([command.source, command.ids]))
-    if active(txn) and len(reports(txn, nodes)) == len(nodes):
+    txn.put(_report_key(command.node), pack_record([command.source, command.ids]))
+    if active_ids(txn) and len(reports(txn, nodes)) == len(nodes):
         txn.put(_SEEDED, b"1")
-    _activate(txn, due(txn, nodes))
+    _activate(txn, ids_to_activate(txn, nodes))
 
 
 def _activate(txn: Transaction, ids: list[bytes]) -> None:
     if ids:
-        txn.put(_ACTIVE, pack_record([*dict.fromkeys([*active(txn), *ids])]))
+        txn.put(_ACTIVE, pack_record([*dict.fromkeys([*active_ids(txn), *ids])]))
 
 
-def _key(node: NodeId) -> bytes:
+def _report_key(node: NodeId) -> bytes:
     return _REPORTS + node.to_bytes(4, "big")

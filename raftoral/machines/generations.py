@@ -10,7 +10,7 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, assert_never
 
-from raftoral.codec import bare, pack
+from raftoral.codec import normalize_packed, pack
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import NO_NODE, Epoch, Millis, Position
 from raftoral.machines import (
@@ -34,7 +34,7 @@ from raftoral.machines.context import Refused, check_slot, get_run
 from raftoral.machines.events import Regenerated
 from raftoral.machines.retry import reuse, truncation
 from raftoral.machines.runs import COMPLETED, NEVER, RUNNING, TERMINATED, Run
-from raftoral.machines.starting import check_capacity, enqueue, has_same_input, id_reserved
+from raftoral.machines.starting import check_capacity, enqueue, has_same_input, id_reserved_error
 from raftoral.replay import history
 from raftoral.replay.history import (
     CancelRequested,
@@ -64,7 +64,7 @@ def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, ru
     """
     started = history.decode(runs.event(context.txn, run, Position(0)))
     assert isinstance(started, RunStarted), "every history starts with RunStarted"
-    rules = max(started.rules, starting.checked_rules(rules))
+    rules = max(started.rules, starting.check_rules(rules))
     children.close_all(context, run)
     clear_derived_state(context, run)
     keyspace.clear(context.txn, keyspace.dropped_step_key(run.id, ""))
@@ -209,8 +209,8 @@ def _retry_ended(
     """
     check_capacity(context.txn)
     old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
-    times = runs.times(context.txn, run.id)
-    cut = truncation.for_retry(old_events, thorough=thorough)
+    times = runs.event_times(context.txn, run.id)
+    cut = truncation.find_cut(old_events, thorough=thorough)
     mail.refuse_updates(context.txn, run.id, of_any_format=keeps_refusals)
     for event in map(old_events.__getitem__, cut.dropped):
         if isinstance(event, history.MailReceived):
@@ -271,7 +271,7 @@ def _losses_until_end(context: CommandContext, run: Run) -> tuple[Millis, ...]:
 
     Both discard the attempts in flight, so the next owner must treat the outcomes of the open steps as unknown.
     """
-    earlier = [at for at in owners.losses(context.txn, run) if at < run.ended_at]
+    earlier = [at for at in owners.owner_loss_times(context.txn, run) if at < run.ended_at]
     return (*earlier, run.ended_at)[-owners.LOSSES_KEPT :]
 
 
@@ -338,11 +338,11 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     events = _decode_prefix(command)
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
-    input_hash = sha256(bare(pack(started.input, floats=True))).digest()
+    input_hash = sha256(normalize_packed(pack(started.input, floats=True))).digest()
     tombstone = purged_runs.find(context.txn, command.run_id)
     if tombstone is not None:
         work = purged_runs.work_digest(command.name, input_hash)
-        raise id_reserved(command.run_id, tombstone, same=tombstone.work == work)
+        raise id_reserved_error(command.run_id, tombstone, same=tombstone.work == work)
     retention.check_cleared(context.txn, command.run_id)
     run = Run(
         command.run_id,
@@ -396,7 +396,7 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
     if len(command.times) not in (0, command.position):
         raise UsageError(f"expected {command.position:,} timestamps, not {len(command.times):,}")
     try:
-        events = [history.take(data) for data in command.events]
+        events = [history.decode_untrusted(data) for data in command.events]
     except CorruptionError as error:
         raise UsageError(str(error)) from None
     ends = (RunStarted, history.GenerationEnd)

@@ -193,12 +193,12 @@ EVERYTHING: Final = bytes(8)
 
 
 @lru_cache(4_096)
-def facet(*what: str | bytes) -> bytes:
+def facet(*parts: str | bytes) -> bytes:
     """Return an eight-byte hash of a property that lists can filter by, such as a status or a checkpoint value.
 
     Hashes can collide, so readers must also check each run.
     """
-    return blake2b(pack_record(what), digest_size=8).digest()
+    return blake2b(pack_record(parts), digest_size=8).digest()
 
 
 def list_key(facet_hash: bytes, started_at: int, run_id: str) -> bytes:
@@ -246,16 +246,16 @@ def due_key(at: int, schedule: str) -> bytes:
     return DUE + u64(at) + schedule.encode()
 
 
-def count_key(what: str) -> bytes:
+def count_key(name: str) -> bytes:
     """Return the key of a counter."""
-    return b"n/" + what.encode()
+    return b"n/" + name.encode()
 
 
-def add(txn: Transaction, what: str, delta: int) -> int:
+def add(txn: Transaction, name: str, delta: int) -> int:
     """Add to a counter and return its new value."""
-    key = count_key(what)
+    key = count_key(name)
     count = number_of(txn.get(key)) + delta
-    assert count >= 0, f"the counter `{what}` is negative"
+    assert count >= 0, f"the counter `{name}` is negative"
     txn.put(key, u64(count))
     return count
 

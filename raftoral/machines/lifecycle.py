@@ -76,7 +76,7 @@ def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Resu
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
     if queued_runs.is_waiting(run):
-        _release(context, _unpark(context, run))  # Otherwise it could not end before its turn.
+        _lift_pause(context, _unpark(context, run))  # Otherwise it could not end before its turn.
         run = get_run(context, run.id)
     append_arrival(context, run, without_fault(context, run)._replace(cancel_asked=True), event)
     return ["ok", "cancelling"]
@@ -146,7 +146,7 @@ def _skip(context: CommandContext, run: Run, command: commands.SkipStep) -> Resu
         raise UsageError(
             f"run {run.id} has no finished step `{step_path}`, so there is nothing to skip"
         )
-    if step_path in truncation.compensated(events):
+    if step_path in truncation.compensation_results(events):
         raise UsageError(
             f"run {run.id} is no longer attempting `{path}`, so there is nothing to skip"
         )
@@ -205,7 +205,9 @@ def _resume(context: CommandContext, run: Run, _command: commands.Resume) -> Res
         return ["ok", status_of(run.owner, queued_runs.reason_of(run))]
     return [
         "ok",
-        _release(context, _unpark(context, run, confirm=restored_runs.is_confirmed_by_resume(run))),
+        _lift_pause(
+            context, _unpark(context, run, confirm=restored_runs.is_confirmed_by_resume(run))
+        ),
     ]
 
 
@@ -219,7 +221,7 @@ def _unpark(context: CommandContext, run: Run, *, confirm: bool = False) -> Run:
     return unparked
 
 
-def _release(context: CommandContext, run: Run) -> str:
+def _lift_pause(context: CommandContext, run: Run) -> str:
     """Lift both a user's pause and the wait in a queue; return the run's new status."""
     if run.paused is None:
         return run.status
@@ -241,7 +243,7 @@ def grant(context: CommandContext, command: commands.Grant) -> Result:
         # A late duplicate of the request may have reached the queue after the run left it.
         queued_runs.release(context, run, command.session)
         return ["ok", "returned"]
-    return ["ok", _release(context, run) if queued_runs.is_waiting(run) else run.status]
+    return ["ok", _lift_pause(context, run) if queued_runs.is_waiting(run) else run.status]
 
 
 def _apply_once(
@@ -251,12 +253,12 @@ def _apply_once(
     run = get_run(context, command.run_id)
     key = keyspace.requests_key(run.id)
     arguments = [getattr(command, name, "") for name in ("step", "reason")]
-    return deduplication.once(
+    return deduplication.apply_once(
         context, key, command, arguments, lambda: change(context, run, command)
     )
 
 
-def child_ended(context: CommandContext, command: commands.ChildEnded) -> Result:
+def on_child_ended(context: CommandContext, command: commands.ChildEnded) -> Result:
     """Append a child's end to its parent's history. It is ignored if the parent no longer awaits it.
 
     The result is ok in both cases, since the child's group need not send the message again.

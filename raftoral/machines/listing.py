@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import bare
+from raftoral.codec import normalize_packed
 from raftoral.ids import Millis, RunId
 from raftoral.machines import counters, keyspace, outbox, runs, search
 
@@ -60,7 +60,10 @@ class Filter:
             and (
                 not self.cells
                 or self.cells.items()
-                <= {(path, bare(data)) for path, data in search.cells(reader, run).items()}
+                <= {
+                    (path, normalize_packed(data))
+                    for path, data in search.cells(reader, run).items()
+                }
             )
         )
 
@@ -133,8 +136,8 @@ class Counts:
 def counts(reader: Reader) -> Counts:
     """Return a group's totals. Each is read from a single key."""
 
-    def read_count(what: str) -> int:
-        return keyspace.number_of(reader.get(keyspace.count_key(what)))
+    def read_count(name: str) -> int:
+        return keyspace.number_of(reader.get(keyspace.count_key(name)))
 
     by_status = {each: read_count(each) for each in (*runs.LIVE, *runs.ENDED)}
     return Counts(by_status, outbox.count(reader), read_count("schedules"))

@@ -6,9 +6,9 @@ There is one mailbox per name, in arrival order. Invariants:
   also for another payload.
 - Only the oldest message of a mailbox can be received, and only once.
 - An update's response is kept, and a refused update stays refused after a retry.
-- An acknowledged message that the run never received stays in its mailbox, where `unread` finds it.
+- An acknowledged message that the run never received stays in its mailbox, where `describe_unread` finds it.
 
-Only commands of format 4 write the fields of `_Seen` after ``response``.
+Only commands of format 4 write the fields of `_MessageRecord` after ``response``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from itertools import islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftoral.codec import bare, pack, pack_record, trimmed, unpack, unpack_record
+from raftoral.codec import normalize_packed, pack, pack_record, trim_defaults, unpack, unpack_record
 from raftoral.errors import UsageError
 from raftoral.machines import keyspace, runs
 from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
@@ -48,7 +48,7 @@ AFTER_TIMER: Final = "after_timer"
 """Ends the result of a signal that arrived directly after a timer fired, and so may be too late (`is_late`)."""
 
 
-class _Seen(NamedTuple):
+class _MessageRecord(NamedTuple):
     """The stored record of a message id. ``number`` is the message's position in the mailbox ``name``."""
 
     name: str
@@ -78,16 +78,16 @@ class _Kind:
         """Return the key that records a message id as seen."""
         return keyspace.run_prefix(run_id) + self.seen + b"/" + mail_id.encode()
 
-    def find(self, reader: Reader, run_id: RunId, mail_id: str) -> _Seen | None:
+    def find(self, reader: Reader, run_id: RunId, mail_id: str) -> _MessageRecord | None:
         """Return the record of a message id, or None if it is new."""
         data = reader.get(self.seen_key(run_id, mail_id))
-        return None if data is None else _Seen(*unpack_record(data))
+        return None if data is None else _MessageRecord(*unpack_record(data))
 
-    def put(self, txn: Transaction, run_id: RunId, mail_id: str, seen: _Seen) -> None:
+    def put(self, txn: Transaction, run_id: RunId, mail_id: str, seen: _MessageRecord) -> None:
         """Store the record of a message id."""
-        txn.put(self.seen_key(run_id, mail_id), pack_record(trimmed(seen)))
+        txn.put(self.seen_key(run_id, mail_id), pack_record(trim_defaults(seen)))
 
-    def pending(self, reader: Reader, run_id: RunId) -> Iterator[tuple[str, _Seen]]:
+    def pending(self, reader: Reader, run_id: RunId) -> Iterator[tuple[str, _MessageRecord]]:
         """Yield the id and record of each message in the run's mailboxes of this kind."""
         for _, data in reader.scan(keyspace.run_prefix(run_id) + self.box + b"/"):
             mail_id = unpack_record(data)[0]
@@ -116,9 +116,9 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
     if seen is not None:
         _check_name(run, SIGNAL, command.signal_id, seen, command.name)
         if is_late(context.txn, run, command.signal_id):
-            raise Refused("run_ended", too_late(run.id, command.name))
+            raise Refused("run_ended", late_message(run.id, command.name))
         return ["ok", "seen", AFTER_TIMER] if seen.after_timer and run.live else ["ok", "seen"]
-    seen = _Seen(command.name, 0)
+    seen = _MessageRecord(command.name, 0)
     if command.ordered:
         seen = seen._replace(log_index=context.index)
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
@@ -132,13 +132,13 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     run = get_run(context, command.run_id)
     seen = UPDATE.find(context.txn, run.id, command.update_id)
     if seen is None:
-        seen = _Seen(command.name, 0)
+        seen = _MessageRecord(command.name, 0)
         if command.sent:
-            seen = seen._replace(log_index=context.index, digests=_digests(command))
+            seen = seen._replace(log_index=context.index, digests=_payload_digests(command))
         _deliver(context, run, UPDATE, seen, command.update_id, command.payload)
         return ["ok", "delivered"]
     _check_name(run, UPDATE, command.update_id, seen, command.name)
-    if seen.digests and set(seen.digests).isdisjoint(_digests(command)):
+    if seen.digests and set(seen.digests).isdisjoint(_payload_digests(command)):
         raise Refused(
             "run_conflict",
             f"run {run.id} already has an update {seen.name} with the id {command.update_id} and another "
@@ -154,7 +154,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     return ["ok", "seen"]
 
 
-def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _Seen, name: str) -> None:
+def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _MessageRecord, name: str) -> None:
     if seen.name != name:
         raise Refused(
             "run_conflict",
@@ -163,7 +163,7 @@ def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _Seen, name: str) -> 
         )
 
 
-def _digests(command: commands.Update) -> list[bytes]:
+def _payload_digests(command: commands.Update) -> list[bytes]:
     """Return two digests of an update's payload. A duplicate has at least one of them.
 
     Validation may fill in a random default, and two clients may spell one value differently.
@@ -174,11 +174,16 @@ def _digests(command: commands.Update) -> list[bytes]:
 
 def payload_digest(data: bytes) -> bytes:
     """Return a digest of a packed value that ignores type tags and the random part of a ciphertext."""
-    return blake2b(bare(data), digest_size=16).digest()
+    return blake2b(normalize_packed(data), digest_size=16).digest()
 
 
 def _deliver(
-    context: CommandContext, run: Run, kind: _Kind, seen: _Seen, mail_id: str, payload: bytes
+    context: CommandContext,
+    run: Run,
+    kind: _Kind,
+    seen: _MessageRecord,
+    mail_id: str,
+    payload: bytes,
 ) -> None:
     name = seen.name
     if not run.live:
@@ -243,18 +248,18 @@ def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
 
 def _remove_oldest(
     txn: Transaction, run_id: RunId, kind: _Kind, mail_id: str, value: Value
-) -> _Seen:
+) -> _MessageRecord:
     seen = kind.find(txn, run_id, mail_id)
     oldest = None if seen is None else runs.oldest_mail(txn, run_id, seen.name, kind.box)
     # Compare bytes, because `True == 1` in Python.
-    if seen is None or oldest is None or _packed(*oldest) != _packed(mail_id, value):
+    if seen is None or oldest is None or _pack_message(*oldest) != _pack_message(mail_id, value):
         raise Refused("stale", f"{kind.noun} {mail_id} is not the oldest of its mailbox")
     txn.delete(kind.mail_key(run_id, seen.name, seen.number))
     return seen
 
 
-def _packed(mail_id: str, payload: Value) -> bytes:
-    return bare(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
+def _pack_message(mail_id: str, payload: Value) -> bytes:
+    return normalize_packed(pack([mail_id, payload], floats=True, bytes_max=EVENT_BYTES_MAX))
 
 
 def mailbox_name(kind: _Kind, name: str) -> str:
@@ -268,7 +273,7 @@ def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
     return next(reader.scan(runs.mailbox_prefix(run_id, name, box.encode())), None) is None
 
 
-def arrival(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
+def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
     """Return the log index of a mailbox's oldest message, or None if it is empty. Before format 4 it is 0."""
     box, _, name = mailbox.partition("/")
     kind = SIGNAL if box.encode() == SIGNAL.box else UPDATE
@@ -308,7 +313,7 @@ def restore(
             "be taken again; fork anew, before it was taken"
         )
     if not (seen.log_index or of_any_format):
-        kind.put(txn, run_id, mail_id, _Seen(seen.name, seen.number))
+        kind.put(txn, run_id, mail_id, _MessageRecord(seen.name, seen.number))
     elif seen.ok is False:
         return
     payload = pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX)
@@ -326,7 +331,7 @@ def has_leftovers(reader: Reader, run_id: RunId) -> bool:
     return False
 
 
-def unread(reader: Reader, run: Run, limit: int | None = None) -> list[str]:
+def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[str]:
     """Describe the messages in a run's mailboxes, oldest first. With a ``limit``, return only some of them.
 
     An update that an ended run never responded to is left out: it was refused.
@@ -355,7 +360,7 @@ def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     )
 
 
-def too_late(run_id: RunId, name: str) -> str:
+def late_message(run_id: RunId, name: str) -> str:
     """Return the message for the sender of a signal that `is_late`."""
     return f"run {run_id} has ended; the signal {name} arrived after its code had returned, and was not received"
 

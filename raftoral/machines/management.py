@@ -150,7 +150,7 @@ def refill_size(reader: Reader, group: GroupId) -> int:
     return min(wanted, max(commands.REPLICAS, len(reported_voters(reader, group))))
 
 
-def incoming(reader: Reader, group: GroupId) -> NodeId:
+def incoming_node(reader: Reader, group: GroupId) -> NodeId:
     """Return the node that is being added to a group and does not vote yet; `NO_NODE` if there is none."""
     return next(iter(_members_of(reader, b"i/", group)), NO_NODE)
 
@@ -169,9 +169,9 @@ def node(reader: Reader, node_id: NodeId) -> Node | None:
     return next((each for each in nodes(reader) if each.id == node_id), None)
 
 
-def leaving(reader: Reader) -> list[NodeId]:
+def leaving_nodes(reader: Reader) -> list[NodeId]:
     """Return the nodes whose removal has started but not finished."""
-    return _ids(reader, b"q/")
+    return _node_ids(reader, b"q/")
 
 
 def leave_grace(reader: Reader, node_id: NodeId) -> Millis | None:
@@ -180,17 +180,17 @@ def leave_grace(reader: Reader, node_id: NodeId) -> Millis | None:
     return Millis(unpack_record(data)[0]) if data else None
 
 
-def _ids(reader: Reader, prefix: bytes) -> list[NodeId]:
+def _node_ids(reader: Reader, prefix: bytes) -> list[NodeId]:
     return [NodeId(int.from_bytes(key[2:], "big")) for key, _ in reader.scan(prefix)]
 
 
-def staying(reader: Reader) -> list[NodeId]:
+def staying_nodes(reader: Reader) -> list[NodeId]:
     """Return the nodes that are not leaving, ordered by id."""
-    leaving_ids = leaving(reader)
-    return [each for each in _ids(reader, b"n/") if each not in leaving_ids]
+    leaving_ids = leaving_nodes(reader)
+    return [each for each in _node_ids(reader, b"n/") if each not in leaving_ids]
 
 
-def gone(reader: Reader) -> dict[NodeId, Node]:
+def departed_nodes(reader: Reader) -> dict[NodeId, Node]:
     """Return the last records of the nodes that have left."""
     return {each.id: each for each in map(_node_of, reader.scan(b"x/"))}
 
@@ -202,7 +202,7 @@ def is_gone(reader: Reader, node_id: NodeId) -> bool:
 
 def may_vote(reader: Reader) -> list[NodeId]:
     """Return the nodes that may vote, ordered by id: all except leaving nodes and in-memory learners."""
-    leaving_ids = leaving(reader)
+    leaving_ids = leaving_nodes(reader)
     return [each.id for each in nodes(reader) if each.id not in leaving_ids and not each.learns]
 
 
@@ -234,7 +234,7 @@ def _members_of(reader: Reader, prefix: bytes, group: GroupId) -> list[NodeId]:
     return [] if data is None else [NodeId(each) for each in unpack_record(data)]
 
 
-def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
+def last_placement(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
     """Return the log index and the members of a group's last report; None before its first."""
     data = reader.get(b"a/" + group.to_bytes(4, "big"))
     if data is None:
@@ -245,7 +245,7 @@ def placed(reader: Reader, group: GroupId) -> tuple[Index, list[NodeId]] | None:
 
 def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     """Return an execution group's current and imminent voters, according to group 0."""
-    reported = placed(reader, group)
+    reported = last_placement(reader, group)
     if reported is None:
         return _members_of(reader, b"g/", group)
     learner_ids = [each.id for each in nodes(reader) if each.learns]
@@ -258,12 +258,12 @@ def stable_groups(reader: Reader) -> list[GroupId]:
     return [
         group
         for group, members in groups(reader).items()
-        if (reported := placed(reader, group)) is not None
+        if (reported := last_placement(reader, group)) is not None
         and reported[1] == sorted([*members, *by_group.get(group, ())])
     ]
 
 
-def moved_out(reader: Reader, group: GroupId) -> list[NodeId]:
+def moved_out_nodes(reader: Reader, group: GroupId) -> list[NodeId]:
     """Return the nodes that were moved out of a group and may still have its data."""
     return _members_of(reader, b"o/", group)
 
@@ -274,9 +274,9 @@ def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
     A node that was moved out may still have to delete its data, and must not do that after rejoining. But until
     the group reports members without it, the node deletes nothing and can simply stay.
     """
-    if node_id not in moved_out(reader, group):
+    if node_id not in moved_out_nodes(reader, group):
         return True
-    reported = placed(reader, group)
+    reported = last_placement(reader, group)
     return reported is not None and node_id in reported[1]
 
 
@@ -285,13 +285,13 @@ def is_placed(reader: Reader, node_id: NodeId) -> bool:
     by_group = learners(reader)
     return any(
         node_id in (*members, *by_group.get(group, ()))
-        or (reported := placed(reader, group)) is None
+        or (reported := last_placement(reader, group)) is None
         or node_id in reported[1]
         for group, members in groups(reader).items()
     )
 
 
-def after_removal(
+def voters_after_removal(
     reader: Reader, node_id: NodeId, living: Collection[NodeId]
 ) -> dict[GroupId, list[NodeId]]:
     """Return the target voters of every group, including group 0, once a node is removed.
@@ -307,7 +307,7 @@ def after_removal(
     return {MANAGEMENT: rest[:MANAGEMENT_VOTERS_MAX], **after}
 
 
-def filled(reader: Reader, living: Collection[NodeId]) -> dict[GroupId, list[NodeId]]:
+def voters_after_refill(reader: Reader, living: Collection[NodeId]) -> dict[GroupId, list[NodeId]]:
     """Return the target voters of each group once its vacancies are filled from ``living``."""
     return _fill_vacancies(
         reader, groups(reader), [each for each in may_vote(reader) if each in living]
@@ -324,19 +324,19 @@ def _fill_vacancies(
 
     Groups are filled up to ``size``, by default up to `refill_size`.
     """
-    load = Counter(each for members in targets.values() for each in members)
+    load = Counter(node_id for members in targets.values() for node_id in members)
     filled = {}
     for group, members in targets.items():
         filled[group] = members = list(members)
         while len(members) < (size or refill_size(reader, group)):
             free = [
-                each
-                for each in candidates
-                if each not in members and may_enter(reader, group, each)
+                node_id
+                for node_id in candidates
+                if node_id not in members and may_enter(reader, group, node_id)
             ]
             if not free:
                 break
-            chosen = min(free, key=lambda each: (load[each], each))
+            chosen = min(free, key=lambda node_id: (load[node_id], node_id))
             load[chosen] += 1
             members.append(chosen)
     return filled
@@ -376,7 +376,7 @@ class Management:
                     _put_replicas(txn, count)
                     return ["ok"], (TopologyChanged(),)
                 case commands.Promoted(group, node_id):
-                    if incoming(txn, group) == node_id:
+                    if incoming_node(txn, group) == node_id:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
                     return ["ok"], ()
                 case commands.UseFormat() as use:
@@ -423,7 +423,7 @@ class Management:
                     txn.put(CODEC, mark)
                     return ["ok"], ()
                 case commands.ReportKeys() as report:
-                    encryption_keys.report(txn, report, _ids(txn, b"n/"))
+                    encryption_keys.report(txn, report, _node_ids(txn, b"n/"))
                     return ["ok"], ()
                 case commands.Revoke() as revoked:
                     tokens.revoke(txn, revoked)
@@ -515,8 +515,8 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
     if len(command.name) > NAME_LENGTH_MAX or len(command.address) > NAME_LENGTH_MAX:
         raise UsageError(f"a node's name and address have at most {NAME_LENGTH_MAX} characters")
     present = list(nodes(txn))
-    new_id = NodeId(max((*(each.id for each in present), *gone(txn)), default=0) + 1)
-    remaining = staying(txn)
+    new_id = NodeId(max((*(each.id for each in present), *departed_nodes(txn)), default=0) + 1)
+    remaining = staying_nodes(txn)
     former = node(txn, command.replaces) if command.replaces in remaining else None
     name = command.name or (former.name if former is not None else f"node-{new_id}")
     # In format 1 a leaving node keeps its name, and all nodes must reach the same decision.
@@ -578,7 +578,7 @@ def _assign_learner_groups(txn: Transaction, node_id: NodeId) -> None:
     It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
     by_group = {group: learners(txn).get(group, []) for group in groups(txn)}
-    share = -(-replicas(txn) * len(by_group) // len(staying(txn)))
+    share = -(-replicas(txn) * len(by_group) // len(staying_nodes(txn)))
     for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
         txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
 
@@ -598,15 +598,17 @@ def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
 def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
     for group, members in targets.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
-        _put_moved_out(txn, group, [each for each in moved_out(txn, group) if each not in members])
-        if incoming(txn, group) not in (NO_NODE, *members):
+        _put_moved_out(
+            txn, group, [each for each in moved_out_nodes(txn, group) if each not in members]
+        )
+        if incoming_node(txn, group) not in (NO_NODE, *members):
             txn.delete(b"i/" + group.to_bytes(4, "big"))
 
 
 def _put_moved_out(txn: Transaction, group: GroupId, out: list[NodeId]) -> None:
     if out:
         txn.put(b"o/" + group.to_bytes(4, "big"), pack_record(out))
-    elif moved_out(txn, group):
+    elif moved_out_nodes(txn, group):
         txn.delete(b"o/" + group.to_bytes(4, "big"))
 
 
@@ -645,7 +647,7 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
         and move.into not in members
         and may_enter(txn, move.group, move.into)
     )
-    is_changing = move.group not in stable_groups(txn) and move.into not in moved_out(
+    is_changing = move.group not in stable_groups(txn) and move.into not in moved_out_nodes(
         txn, move.group
     )
     may_leave = move.out in members if move.out else may_grow(txn, members)
@@ -655,7 +657,7 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
     after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]
     _put_groups(txn, {move.group: after})
     if move.out:
-        _put_moved_out(txn, move.group, [*moved_out(txn, move.group), move.out])
+        _put_moved_out(txn, move.group, [*moved_out_nodes(txn, move.group), move.out])
     else:
         txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
     return ["ok"], (TopologyChanged(),)
@@ -672,14 +674,14 @@ def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
 
 
 def _record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
-    reported = placed(txn, command.group)
+    reported = last_placement(txn, command.group)
     if reported is None or reported[0] != command.index or command.node in reported[1]:
         return [
             "refused",
             "stale",
             f"group {command.group} has since reported different members",
         ], ()
-    out = [each for each in moved_out(txn, command.group) if each != command.node]
+    out = [each for each in moved_out_nodes(txn, command.group) if each != command.node]
     _put_moved_out(txn, command.group, out)
     return ["ok"], ()
 
@@ -691,16 +693,16 @@ def _remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result
         return ["ok", "gone"], ()
     if node(txn, command.node) is None:
         raise UsageError(f"no node {command.node} is in the cluster; `raftoral nodes` lists them")
-    if command.node in leaving(txn):
+    if command.node in leaving_nodes(txn):
         _set_grace(txn, command)
         return ["ok", "leaving"], ()
     if may_vote(txn) == [command.node]:
-        last = "that stays" if staying(txn) == [command.node] else "that votes"
+        last = "that stays" if staying_nodes(txn) == [command.node] else "that votes"
         raise UsageError(
             f"node {command.node} is the last one {last}, and a cluster needs one; to "
             "discard the cluster, stop the node and delete its data folder"
         )
-    after = after_removal(txn, command.node, command.living)
+    after = voters_after_removal(txn, command.node, command.living)
     del after[MANAGEMENT]
     _put_groups(txn, after)
     _mark_as_leaving(txn, command.node)
@@ -714,7 +716,7 @@ def _set_grace(txn: Transaction, command: commands.RemoveNode) -> None:
 
 
 def _fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequence[Event]]:
-    before, after = groups(txn), filled(txn, living)
+    before, after = groups(txn), voters_after_refill(txn, living)
     _put_groups(txn, after)
     return ["ok"], (TopologyChanged(),) if after != before else ()
 
@@ -723,7 +725,7 @@ def _record_placement(txn: Transaction, command: commands.Placed) -> tuple[Resul
     """Store a group's reported members, unless a newer report is stored."""
     if command.group not in groups(txn):
         raise UsageError(f"no execution group {command.group} is in the cluster")
-    reported = placed(txn, command.group)
+    reported = last_placement(txn, command.group)
     if reported is not None and command.index <= reported[0]:
         return ["refused", "stale", "a newer report of the members is stored"], ()
     record = pack_record([command.index, sorted(set(command.members))])
@@ -736,13 +738,13 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
         return ["ok"], ()
     key = node_id.to_bytes(4, "big")
     record = txn.get(b"n/" + key)
-    if record is None or node_id not in leaving(txn) or is_placed(txn, node_id):
+    if record is None or node_id not in leaving_nodes(txn) or is_placed(txn, node_id):
         return ["refused", "stale", f"node {node_id} is still in a group, or is not leaving"], ()
     txn.put(b"x/" + key, record)
     txn.delete(b"n/" + key)
     txn.delete(b"q/" + key)
     for group in groups(txn):
-        out = moved_out(txn, group)
+        out = moved_out_nodes(txn, group)
         _put_moved_out(txn, group, [each for each in out if each != node_id])
     return ["ok"], (TopologyChanged(), NodeForgotten(node_id))
 
@@ -781,7 +783,7 @@ def _deploy(
             definition.kind == "python"
             and before is not None
             and before.version < definition.version
-            and len(staying(txn)) > 1
+            and len(staying_nodes(txn)) > 1
         )
         standing = catalog.Standing(catalog.DRAFT if is_draft else catalog.ACTIVE, now)
     added, refusal = catalog.add(txn, definition, standing)

@@ -176,14 +176,14 @@ def messages(reader: Reader, start: int = 0) -> Iterator[tuple[int, Message]]:
         yield keyspace.number_of(key[2:]), _decode(data)
 
 
-def low(reader: Reader) -> int:
+def oldest_number(reader: Reader) -> int:
     """Return the number of the oldest pending message, or the next unused number if the outbox is empty."""
     for key, _ in reader.scan(keyspace.MESSAGES):
         return keyspace.number_of(key[2:])
-    return last(reader) + 1
+    return last_number(reader) + 1
 
 
-def last(reader: Reader) -> int:
+def last_number(reader: Reader) -> int:
     """Return the number of the last message ever posted; 0 if there was none."""
     return keyspace.number_of(reader.get(keyspace.LAST_MESSAGE))
 

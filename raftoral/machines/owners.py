@@ -14,7 +14,7 @@ from raftoral.ids import NO_NODE, SLOTS, Epoch, Millis, NodeId
 from raftoral.machines import keyspace, retention, runs, search
 from raftoral.machines.events import OwnerChanged, Regenerated
 from raftoral.machines.lifecycle import status_of, without_fault
-from raftoral.machines.placement import home_of
+from raftoral.machines.placement import preferred_owner
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
@@ -33,18 +33,18 @@ LOSSES_KEPT: Final = 16
 """How many owner losses are kept per run, and how many starts per member."""
 
 
-def losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
+def owner_loss_times(reader: Reader, run: Run) -> tuple[Millis, ...]:
     """Return the times at which a run lost its owner, oldest first, on the group's clock.
 
     A restart of the owner counts as a loss, however quick it was, because its attempts in flight are gone.
     """
-    restarts = [at - 1 for index, at, *_ in _starts(reader, run.owner) if index > run.epoch]
+    restarts = [at - 1 for index, at, *_ in _recent_starts(reader, run.owner) if index > run.epoch]
     return (*run.losses, *map(Millis, restarts))[-LOSSES_KEPT:]
 
 
 def planned_losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
-    """Return the `losses` whose owner stopped or left on purpose. They never count towards parking."""
-    starts = _starts(reader, run.owner)
+    """Return the `owner_loss_times` whose owner stopped or left on purpose. They never count towards parking."""
+    starts = _recent_starts(reader, run.owner)
     restarts = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
     return (*run.planned, *map(Millis, restarts))[-LOSSES_KEPT:]
 
@@ -54,7 +54,7 @@ def is_stopping(reader: Reader, node: NodeId) -> bool:
     return reader.get(keyspace.stopping_key(node)) is not None
 
 
-def _starts(reader: Reader, node: NodeId) -> list[list[Any]]:
+def _recent_starts(reader: Reader, node: NodeId) -> list[list[Any]]:
     """Return a member's recent starts as ``[index, time]``, with True appended after a planned stop."""
     data = reader.get(keyspace.starts_key(node))
     return [] if data is None else unpack_record(data)
@@ -80,7 +80,7 @@ def publish(context: CommandContext, command: commands.Publish) -> Result:
         start = [context.index, context.now]
         if stopping or (command.stopped and command.stopped == former):
             start.append(True)
-        starts = [*_starts(context.txn, command.node), start][-LOSSES_KEPT:]
+        starts = [*_recent_starts(context.txn, command.node), start][-LOSSES_KEPT:]
         context.txn.put(keyspace.starts_key(command.node), pack_record(starts))
     if stopping:
         context.txn.delete(keyspace.stopping_key(command.node))
@@ -113,7 +113,7 @@ def take_over(context: CommandContext, command: commands.TakeOver) -> Result:
     successors = [node for node in command.members if members.get(node, ("", False))[1]]
     moved = list(islice(runs.owned_ids(context.txn, command.lost), command.limit))
     for run_id in moved:
-        _assign(context, run_id, home_of(run_id, successors), lost=True)
+        _assign(context, run_id, preferred_owner(run_id, successors), lost=True)
     return ["ok", len(moved)]
 
 
@@ -134,7 +134,7 @@ def hand_over(context: CommandContext, command: commands.HandOver) -> Result:
             _store_missing_code(context.txn, [*missing, entry][-MISSING_CODE_MAX:])
     refused = tuple(dict.fromkeys((*run.refused, *filter(None, (run.owner,)))))
     eligible = [node for node in runs.members_up(context.txn) if node not in refused]
-    new_owner = home_of(run.id, eligible)
+    new_owner = preferred_owner(run.id, eligible)
     _assign(
         context,
         run.id,
@@ -159,14 +159,14 @@ def migrate(context: CommandContext, command: commands.Migrate) -> Result:
         epoch=Epoch(context.index),
         refused=(),
         # Attempts are counted from the losses, so keep those from before this epoch.
-        losses=losses(context.txn, run),
+        losses=owner_loss_times(context.txn, run),
         planned=planned_losses(context.txn, run),
         newest=False,
     )
     if command.retention:
         search.check_names(command.search)
         new = search.reindex(context, new, command.search)
-        new = retention.changed(context, new, command.retention, command.id_retention)
+        new = retention.with_retention(context, new, command.retention, command.id_retention)
     runs.put(context.txn, new, run)
     context.events.append(Regenerated(new))
     return ["ok", command.version]
@@ -180,7 +180,11 @@ def choose_owner(reader: Reader, command: commands.StartRun) -> NodeId:
     up = runs.members_up(reader)
     missing = _missing_code(reader)
     eligible = [node for node in up if [node, command.name, command.version] not in missing]
-    return command.owner if command.owner in eligible else home_of(command.run_id, eligible or up)
+    return (
+        command.owner
+        if command.owner in eligible
+        else preferred_owner(command.run_id, eligible or up)
+    )
 
 
 def _missing_code(reader: Reader) -> list[list[Any]]:
@@ -198,7 +202,7 @@ def _store_missing_code(txn: Transaction, missing: list[list[Any]]) -> None:
 
 def with_new_owner(context: CommandContext, run: Run) -> Run:
     """Return a retried or forked run with an owner, a new epoch and the matching status."""
-    owner = home_of(run.id, runs.members_up(context.txn))
+    owner = preferred_owner(run.id, runs.members_up(context.txn))
     return run._replace(
         owner=owner,
         epoch=Epoch(context.index),
@@ -224,7 +228,7 @@ def _assign(
     """
     run = runs.find(context.txn, run_id)
     assert run is not None, "an index refers to a missing run"
-    loss_times, planned = losses(context.txn, run), planned_losses(context.txn, run)
+    loss_times, planned = owner_loss_times(context.txn, run), planned_losses(context.txn, run)
     if lost:
         now = Millis(max(context.now, loss_times[-1] + 1)) if loss_times else context.now
         loss_times = (*loss_times, now)[-LOSSES_KEPT:]

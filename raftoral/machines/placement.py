@@ -23,14 +23,14 @@ def slot_of(run_id: str) -> int:
     return int.from_bytes(blake2b(run_id.encode(), digest_size=4).digest(), "big") % SLOTS
 
 
-def home_of(run_id: RunId, nodes: Iterable[NodeId]) -> NodeId:
+def preferred_owner(run_id: RunId, nodes: Iterable[NodeId]) -> NodeId:
     """Return the node among ``nodes`` that should own the run; `NO_NODE` if there are none.
 
     When a node leaves, only its own runs are reassigned.
     """
-    best, home = b"", NO_NODE
+    best_weight, owner = b"", NO_NODE
     for node in sorted(nodes):
         weight = blake2b(f"{node}/{run_id}".encode(), digest_size=8).digest()
-        if weight > best:
-            best, home = weight, node
-    return home
+        if weight > best_weight:
+            best_weight, owner = weight, node
+    return owner

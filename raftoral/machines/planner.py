@@ -45,13 +45,13 @@ def next_move(
     all of them.
     """
     up = responsive if up is None else up
-    if leaving := management.leaving(reader):
+    if leaving := management.leaving_nodes(reader):
         return Plan(None, f"nothing moves while node {leaving[0]} leaves")
     targets = management.groups(reader)
     stable = [
-        each
-        for each in management.stable_groups(reader)
-        if management.incoming(reader, each) not in up
+        group_id
+        for group_id in management.stable_groups(reader)
+        if management.incoming_node(reader, group_id) not in up
     ]
     changing = sorted(targets.keys() - {*stable})
     for group in changing:
@@ -111,7 +111,7 @@ def _revert_move(
 ) -> Plan | None:
     """Return a plan that reverts a move whose target node has stopped responding; None if there is none."""
     for unresponsive in sorted({*members} - {*responsive}):
-        for before in management.moved_out(reader, group):
+        for before in management.moved_out_nodes(reader, group):
             if before in responsive and management.may_enter(reader, group, before):
                 why = f"node {unresponsive} was being added to group {group} and does not respond"
                 return Plan(MoveMember(group, unresponsive, before), why)
@@ -137,15 +137,15 @@ class _MoveFinder:
             if management.may_shrink(self._reader, members):
                 # Remove an unresponsive member first: removing another could leave no spare voter.
                 *_, out = max(
-                    (each not in up, self._zone_gain(group, each, NO_NODE), self._load[each], each)
-                    for each in members
+                    (node not in up, self._zone_gain(group, node, NO_NODE), self._load[node], node)
+                    for node in members
                 )
                 return Plan(MoveMember(group, out, NO_NODE), why)
             if management.may_grow(self._reader, members):
                 candidates = [
-                    (-self._zone_count([*members, each]), self._load[each], each)
-                    for each in self._ranked
-                    if each in up and self._can_add(group, each)
+                    (-self._zone_count([*members, node]), self._load[node], node)
+                    for node in self._ranked
+                    if node in up and self._can_add(group, node)
                 ]
                 if candidates:
                     return Plan(MoveMember(group, NO_NODE, min(candidates)[-1]), why)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 
-class Removed(NamedTuple):
+class Tombstone(NamedTuple):
     """The tombstone of a purged run.
 
     ``work`` is the `work_digest` of its workflow and input, and ``request`` is the digest of the request that
@@ -54,18 +54,18 @@ def add_tombstone(txn: Transaction, run: Run) -> None:
         return
     work, request = work_digest(run.name, run.input_hash), digest(runs.split_start(run.request)[0])
     free_at = Millis(run.ended_age + run.id_retention)
-    tombstone = Removed(work, request, run.status, run.generation, free_at)
+    tombstone = Tombstone(work, request, run.status, run.generation, free_at)
     txn.put(keyspace.REMOVED_IDS + _id_digest(run.id), pack_record(tombstone))
     txn.put(keyspace.FREE_IDS + keyspace.u64(free_at) + _id_digest(run.id), b"")
 
 
-def find(reader: Reader, run_id: RunId) -> Removed | None:
+def find(reader: Reader, run_id: RunId) -> Tombstone | None:
     """Return the tombstone of a purged run, or None."""
     data = reader.get(keyspace.REMOVED_IDS + _id_digest(run_id))
-    return None if data is None else Removed(*unpack_record(data))
+    return None if data is None else Tombstone(*unpack_record(data))
 
 
-def release(txn: Transaction, run_id: RunId, tombstone: Removed) -> None:
+def release(txn: Transaction, run_id: RunId, tombstone: Tombstone) -> None:
     """Delete a tombstone, which releases its id."""
     _delete(txn, keyspace.u64(tombstone.free_at) + _id_digest(run_id))
 
@@ -84,7 +84,7 @@ def _delete(txn: Transaction, key: bytes) -> None:
     txn.delete(keyspace.REMOVED_IDS + key[8:])
 
 
-def absence(reader: Reader, run_id: RunId) -> tuple[str, str]:
+def missing_run_error(reader: Reader, run_id: RunId) -> tuple[str, str]:
     """Return the error code and message for a run that has no record."""
     tombstone = find(reader, run_id)
     if tombstone is None:
@@ -92,10 +92,10 @@ def absence(reader: Reader, run_id: RunId) -> tuple[str, str]:
             "unknown_run",
             f"run {run_id!r} not found; finished runs are deleted after their retention time",
         )
-    return absence_of(run_id, tombstone)
+    return purged_run_error(run_id, tombstone)
 
 
-def absence_of(run_id: RunId, tombstone: Removed) -> tuple[str, str]:
+def purged_run_error(run_id: RunId, tombstone: Tombstone) -> tuple[str, str]:
     """Return the error code and message for a purged run."""
     about = f"run {run_id} has ended ({tombstone.status})"
     return (

@@ -27,7 +27,7 @@ from raftoral.ids import Millis, NodeId, RunId
 from raftoral.machines import keyspace, outbox
 from raftoral.machines.commands import Resume
 from raftoral.machines.context import check_slot
-from raftoral.machines.deduplication import once
+from raftoral.machines.deduplication import apply_once
 from raftoral.machines.events import Permitted, QueuesUsed
 from raftoral.replay.effects import check_key
 from raftoral.replay.effects.queues import NO_LIMIT, Limits
@@ -103,7 +103,7 @@ def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
         _grant(context, [name])
         return ["ok", "set"]
 
-    return once(context, _prefix(b"g", name), command, limits, change)
+    return apply_once(context, _prefix(b"g", name), command, limits, change)
 
 
 def apply_turn(context: CommandContext, command: commands.AskPermits) -> Result:
@@ -246,6 +246,7 @@ def _grant(context: CommandContext, names: Iterable[str]) -> None:
             )
             _store(context, queue)
             _update_lane(context, queue, lane, 1)
+            # ``order`` is priority (1 byte), time (8) and the call: session name, "/" and number (8).
             call = order[9:]
             context.txn.delete(_WAITING + call)
             context.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
@@ -342,10 +343,10 @@ def sessions(reader: Reader) -> Iterator[Session]:
 
 def may_grant(reader: Reader, now: Millis) -> bool:
     """Return whether any queue can grant a permit at ``now``."""
-    return any(grantable(reader, now))
+    return any(grantable_queues(reader, now))
 
 
-def grantable(reader: Reader, now: Millis) -> Iterator[Queue]:
+def grantable_queues(reader: Reader, now: Millis) -> Iterator[Queue]:
     """Yield the queues that can grant a permit at ``now``."""
     return (queue for queue in queues(reader) if _next_call(reader, queue, now))
 
@@ -372,8 +373,16 @@ _NO_KEY: Final = bytes(_LANE_BYTES)
 """The lane of calls without a key. The per-key limit does not apply to it."""
 
 
-def _prefix(what: bytes, queue: str) -> bytes:
-    return b"q/" + what + b"/" + queue.encode() + b"/"
+def _prefix(section: bytes, queue: str) -> bytes:
+    """Return the key prefix of one section of a queue.
+
+    - ``w``: the waiting calls, by lane (the calls that share a key), then by priority and age.
+    - ``l``: for each lane, the number of permits that it holds and its entry in the ready index.
+    - ``r``: the ready index, with the first waiting call of each lane that is below its limit.
+    - ``b``: the ring buffer of recent grant times, for the rate limit.
+    - ``g``: the stored results of requests that set the limits.
+    """
+    return b"q/" + section + b"/" + queue.encode() + b"/"
 
 
 def _session_key(name: str) -> bytes:

@@ -32,16 +32,16 @@ if TYPE_CHECKING:
     from raftoral.kv import Transaction
     from raftoral.machines.context import CommandContext
 
-GAP: Final = 2**20
+COUNTER_GAP: Final = 2**20
 """How far counters skip ahead, to pass any number that the old cluster may have used after this state."""
 
 _NODES: Final = b"n/"
 _DEPARTED: Final = b"x/"
-_KEPT: Final = (
+_KEPT_PREFIXES: Final = (
     *catalog.PREFIXES,
     tokens.REVOKED,
     management.CODEC,
-    *encryption_keys.KEPT,
+    *encryption_keys.KEPT_ON_RESTORE,
     _DEPARTED,
 )
 """Tokens are not kept: some may have been revoked after the state was saved."""
@@ -58,7 +58,7 @@ def reset_topology(txn: Transaction, index: Index, cluster: str, name: str) -> N
     machine = management.Management()
     now = machine.clock(txn)
     form = FormCluster(cluster, formed[1], NEWEST, management.replicas(txn))
-    for key, value in [pair for pair in txn.scan(b"") if not pair[0].startswith(_KEPT)]:
+    for key, value in [pair for pair in txn.scan(b"") if not pair[0].startswith(_KEPT_PREFIXES)]:
         if key.startswith(_NODES):
             txn.put(_DEPARTED + key[len(_NODES) :], value)
         txn.delete(key)
@@ -76,7 +76,7 @@ def reconcile(context: CommandContext) -> None:
     Queued runs request their permits again, and message numbers skip ahead to values that no group has seen.
     """
     txn = context.txn
-    txn.put(keyspace.LAST_MESSAGE, keyspace.u64(outbox.last(txn) + GAP))
+    txn.put(keyspace.LAST_MESSAGE, keyspace.u64(outbox.last_number(txn) + COUNTER_GAP))
     queues.end_run_sessions(context)
     for run_id in list(runs.live_ids(txn)):
         children.request_again(context, run_id)

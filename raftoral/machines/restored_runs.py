@@ -71,7 +71,7 @@ def may_have_fired(reader: Reader, at: Millis, *, buffered: bool) -> bool:
     return bool(at <= until and (buffered or at > since))
 
 
-def reason(activity: str, path: str) -> str:
+def park_reason(activity: str, path: str) -> str:
     """Return the park reason of a marked run that has reached an ``at_most_once`` step."""
     return f"{REASON}{activity} ({path})"
 

@@ -65,7 +65,7 @@ def retain(context: CommandContext, command: commands.Retain) -> Result:
     return ["ok", len(keys)]
 
 
-def changed(context: CommandContext, run: Run, history: Millis, id_: Millis) -> Run:
+def with_retention(context: CommandContext, run: Run, history: Millis, id_: Millis) -> Run:
     """Return a live run with other retention periods. Its id stays reserved for at least as long as before."""
     if history < run.retention and runs.oldest_generation(context.txn, run) < run.generation:
         # A run outlives its earlier generations, whose expiry is already fixed.
@@ -87,7 +87,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     if unfinished is not None:
         budget -= _delete_prefix(context.txn, unfinished, budget)
     due = takewhile(
-        lambda each: each[0] <= now, islice(runs.removable(context.txn), max(budget, 0))
+        lambda each: each[0] <= now, islice(runs.expiring_histories(context.txn), max(budget, 0))
     )
     for at, generation, run_id in list(due):
         if budget <= 0:

@@ -10,14 +10,14 @@ from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.codec import pack_record, trimmed, unpack, unpack_record, unpack_tuple
+from raftoral.codec import pack_record, trim_defaults, unpack, unpack_record, unpack_tuple
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Epoch, Index, Millis, NodeId, Position, RunId, Version
 from raftoral.machines import audit, counters, keyspace
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
 from raftoral.machines.keyspace import MEMBERS, SLOT_MAP, STAMP_BYTES
 from raftoral.replay import rules
-from raftoral.replay.history import RunStarted, chained, decode
+from raftoral.replay.history import RunStarted, decode, extend_chain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -135,7 +135,7 @@ class Run(NamedTuple):
     origin: tuple[int, ...] = ()
     source: str = ""
     chain: bytes = b""
-    """The running digest of the history; see `raftoral.replay.history.chained`."""
+    """The running digest of the history; see `raftoral.replay.history.extend_chain`."""
     request: str = ""
     full: bool = False
     """Whether the history has reached its limit, and `HistoryFull` has been appended."""
@@ -152,7 +152,7 @@ class Run(NamedTuple):
     resumed_at: Millis = NEVER
     """When an operator last unparked it."""
     losses: tuple[Millis, ...] = ()
-    """The times at which it lost an owner. `raftoral.machines.owners.losses` returns the complete list."""
+    """The times at which it lost an owner. `raftoral.machines.owners.owner_loss_times` returns the complete list."""
     beside: int = 0
     """How many events of this generation were stored outside the history."""
     keys: int = 0
@@ -197,7 +197,7 @@ class Run(NamedTuple):
         """Return the stored record: all fields but the id, without trailing defaults."""
         if self[_USUAL:] == _USUAL_REST and self.chain:
             return pack_record(self[1 : _USUAL if self.request else _USUAL - 1])
-        return pack_record(trimmed(self)[1:])
+        return pack_record(trim_defaults(self)[1:])
 
 
 _STORED: Final = Run._fields[1:]
@@ -281,7 +281,7 @@ def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> R
         at = Millis(max(at, run.losses[-1] + 1))  # After the loss, even within one millisecond.
     stamp = at.to_bytes(STAMP_BYTES, "big")
     size = run.size
-    chain = chained(run.chain if run.length else b"", events)
+    chain = extend_chain(run.chain if run.length else b"", events)
     length: int = run.length
     for data in events:
         txn.put(keyspace.event_key(run.id, run.generation, length), stamp + data)
@@ -351,7 +351,7 @@ def live_history(reader: Reader, run_id: RunId) -> list[bytes]:
     return history(reader, run_id)
 
 
-def beside(reader: Reader, run: Run) -> list[bytes]:
+def events_outside_history(reader: Reader, run: Run) -> list[bytes]:
     """Return the events stored outside a run's history: the latest failure and heartbeat of its open steps."""
     if not run.beside:
         return []
@@ -359,7 +359,7 @@ def beside(reader: Reader, run: Run) -> list[bytes]:
     return [event for _, data in stored for event in unpack_record(data)]
 
 
-def times(
+def event_times(
     reader: Reader, run_id: RunId, start: int = 0, *, generation: int | None = None
 ) -> list[Millis]:
     """Return when each event of a run was settled, from position ``start`` on."""
@@ -478,7 +478,7 @@ def parked_ids(reader: Reader) -> Iterator[RunId]:
         yield RunId(key[2:].decode())
 
 
-def removable(reader: Reader) -> Iterator[tuple[Millis, int, RunId]]:
+def expiring_histories(reader: Reader) -> Iterator[tuple[Millis, int, RunId]]:
     """Yield ``(due, generation, run id)`` for each history that will expire. ``due`` is a group age."""
     for key, _ in reader.scan(keyspace.REMOVABLE):
         due, generation = keyspace.number_of(key[2:10]), keyspace.number_of(key[10:18])

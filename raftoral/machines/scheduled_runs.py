@@ -45,7 +45,7 @@ def remove(context: CommandContext, schedule: str, run_id: str) -> bool:
     return True
 
 
-def first(reader: Reader, schedule: str) -> str:
+def oldest_id(reader: Reader, schedule: str) -> str:
     """Return the id of the oldest tracked run; empty if there is none."""
     prefix = keyspace.scheduled_key(schedule, "")
     return next((key[len(prefix) :].decode() for key, _ in reader.scan(prefix)), "")

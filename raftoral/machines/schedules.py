@@ -13,13 +13,13 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.codec import Sealed, bare, pack_record, unpack_record
+from raftoral.codec import Sealed, normalize_packed, pack_record, unpack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
 from raftoral.machines import commands, keyspace, outbox, restored_runs, runs, scheduled_runs
 from raftoral.machines.children import Parent, parent_of
 from raftoral.machines.context import Refused, check_slot, unpack_canonical
-from raftoral.machines.deduplication import once
+from raftoral.machines.deduplication import apply_once
 from raftoral.machines.events import ScheduleChanged
 from raftoral.machines.lifecycle import check_reason
 from raftoral.machines.outbox import Begin
@@ -187,7 +187,7 @@ def pause(context: CommandContext, command: commands.PauseSchedule) -> Result:
             _store(context, replace(new, paused=reason, waiting=NEVER, missed=[]), existing)
         return ["ok", "paused"]
 
-    return once(
+    return apply_once(
         context, keyspace.schedule_requests_key(existing.id), command, [command.reason], change
     )
 
@@ -202,7 +202,7 @@ def resume(context: CommandContext, command: commands.ResumeSchedule) -> Result:
             _store(context, replace(existing, paused=None, next_at=next_at), existing)
         return ["ok", "resumed"]
 
-    return once(context, keyspace.schedule_requests_key(existing.id), command, [], change)
+    return apply_once(context, keyspace.schedule_requests_key(existing.id), command, [], change)
 
 
 def drop(context: CommandContext, command: commands.DropSchedule) -> Result:
@@ -291,7 +291,7 @@ def fire(context: CommandContext, command: commands.Fired) -> Result:
     return ["ok", new.current]
 
 
-def run_live(context: CommandContext, command: commands.ScheduledLive) -> Result:
+def on_run_live(context: CommandContext, command: commands.ScheduledLive) -> Result:
     """Count a retried run as live again."""
     existing = find(context.txn, command.schedule)
     if existing is None or existing.plan.overlap == ALLOW:
@@ -300,7 +300,7 @@ def run_live(context: CommandContext, command: commands.ScheduledLive) -> Result
     return ["ok", "told"]
 
 
-def run_ended(context: CommandContext, command: commands.ScheduledEnded) -> Result:
+def on_run_ended(context: CommandContext, command: commands.ScheduledEnded) -> Result:
     """Record the end of one of a schedule's runs. If it was the last live one, start the next waiting run."""
     existing = find(context.txn, command.schedule)
     if existing is None:
@@ -328,10 +328,10 @@ def _start_next(context: CommandContext, schedule: Schedule) -> Schedule:
 
 
 def _is_busy(context: CommandContext, schedule: Schedule) -> bool:
-    return bool(schedule.current or scheduled_runs.first(context.txn, schedule.id))
+    return bool(schedule.current or scheduled_runs.oldest_id(context.txn, schedule.id))
 
 
-def not_started(context: CommandContext, command: commands.NotBegun) -> Result:
+def on_not_started(context: CommandContext, command: commands.NotBegun) -> Result:
     """Decrement a schedule's ``fired`` count for a message that started no run, and record a refusal."""
     message = outbox.find(context.txn, command.number)
     parent = parent_of(message.parent) if isinstance(message, Begin) else None
@@ -425,7 +425,10 @@ def _check_id(schedule: str) -> None:
 
 def _differs_only_in_encryption(old: Spec, new: Spec) -> bool:
     """Return whether two specs differ only in the encryption of the same input."""
-    same = bare(old.input) == bare(new.input) and replace(old, input=new.input) == new
+    same = (
+        normalize_packed(old.input) == normalize_packed(new.input)
+        and replace(old, input=new.input) == new
+    )
     return same and old.input != new.input
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, cast
 
-from raftoral.codec import bare, pack, untagged
+from raftoral.codec import normalize_packed, pack, strip_tags
 from raftoral.errors import LimitExceeded, UsageError
 from raftoral.machines import keyspace, runs
 from raftoral.machines.events import Warned
@@ -38,7 +38,7 @@ def check_names(names: list[str]) -> None:
 
 def put(context: CommandContext, run: Run, path: str, value: Value) -> None:
     """Index the new value of a searchable checkpoint."""
-    data = untagged(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))
+    data = strip_tags(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))
     _drop(context.txn, run, path)
     if len(data) > VALUE_BYTES_MAX:
         text = (
@@ -81,7 +81,7 @@ def _drop(txn: Transaction, run: Run, path: str) -> None:
 
 def facet(path: str, data: bytes) -> bytes:
     """Return the facet of the runs whose checkpoint ``path`` has these canonical bytes."""
-    return keyspace.facet("cell", path, bare(data))
+    return keyspace.facet("cell", path, normalize_packed(data))
 
 
 def _list_key(run: Run, path: str, data: bytes) -> bytes:

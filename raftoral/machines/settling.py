@@ -1,4 +1,4 @@
-"""Apply a settlement: validate an owner's events and append them to the run's history.
+"""Apply a settlement, the command by which a run's owner appends a batch of events to its history.
 
 A settlement is accepted only from the current epoch and at the current end of the history. Each event is
 validated against the state that the preceding events produced.
@@ -79,51 +79,51 @@ def _decode_events(command: commands.Settle) -> list[history.Event]:
             f"a settlement has events, each of at most {history.EVENT_BYTES_MAX:,} bytes"
         )
     try:
-        decoded = [*map(history.take, events)]
+        decoded = [*map(history.decode_untrusted, events)]
     except CorruptionError as error:
         raise UsageError(str(error)) from None
-    if len(decoded) > 1 and not _LAST.isdisjoint(map(type, decoded[:-1])):
+    if len(decoded) > 1 and not _GENERATION_END_TYPES.isdisjoint(map(type, decoded[:-1])):
         raise UsageError("nothing comes after the end of a run, or of a generation")
     return decoded
 
 
-_LAST: Final = frozenset(get_args(history.GenerationEnd))
+_GENERATION_END_TYPES: Final = frozenset(get_args(history.GenerationEnd))
 
 
 # ------------------------------------------------------------------ handlers of single events
-def _timer_fired(context: CommandContext, run: Run, event: history.TimerFired) -> Run:
+def _on_timer_fired(context: CommandContext, run: Run, event: history.TimerFired) -> Run:
     event_state.check_timer_due(context, run, event.path)
     event_state.delete_timer(context.txn, run, event.path)
     return run
 
 
-def _signal_received(context: CommandContext, run: Run, event: history.SignalReceived) -> Run:
+def _on_signal_received(context: CommandContext, run: Run, event: history.SignalReceived) -> Run:
     mail.receive_signal(context, run, event)
     event_state.delete_timer(context.txn, run, event.path)
     return run
 
 
-def _update_answered(context: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
+def _on_update_answered(context: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
     mail.respond_to_update(context, run, event)
     return run._replace(behind=event.update_id) if event.ok else run
 
 
-def _child_abandoned(context: CommandContext, run: Run, event: history.ChildAbandoned) -> Run:
+def _on_child_abandoned(context: CommandContext, run: Run, event: history.ChildAbandoned) -> Run:
     children.close(context, run, event.path)
     return run
 
 
-def _callback_opened(context: CommandContext, run: Run, event: history.CallbackOpened) -> Run:
+def _on_callback_opened(context: CommandContext, run: Run, event: history.CallbackOpened) -> Run:
     callbacks.open_callback(context, run, event)
     return run
 
 
-def _callback_ended(context: CommandContext, run: Run, event: history.CallbackEnded) -> Run:
+def _on_callback_ended(context: CommandContext, run: Run, event: history.CallbackEnded) -> Run:
     callbacks.time_out(context, run, event)
     return run
 
 
-def _run_ended(_context: CommandContext, run: Run, event: RunEnded) -> Run:
+def _on_run_ended(_context: CommandContext, run: Run, event: RunEnded) -> Run:
     if event.status == "terminated":
         raise UsageError("only a group terminates a run")
     return run
@@ -139,14 +139,14 @@ _HANDLERS: Final[dict[type[history.Event], Callable[[CommandContext, Run, Any], 
     history.ActivityEnded: event_state.clear_attempts,
     history.CellSet: event_state.index_checkpoint,
     history.TimerStarted: event_state.start_timer,
-    history.TimerFired: _timer_fired,
-    history.SignalReceived: _signal_received,
-    history.UpdateAnswered: _update_answered,
+    history.TimerFired: _on_timer_fired,
+    history.SignalReceived: _on_signal_received,
+    history.UpdateAnswered: _on_update_answered,
     history.ChildRequested: children.request,
-    history.ChildAbandoned: _child_abandoned,
-    history.CallbackOpened: _callback_opened,
-    history.CallbackEnded: _callback_ended,
-    history.RunEnded: _run_ended,
+    history.ChildAbandoned: _on_child_abandoned,
+    history.CallbackOpened: _on_callback_opened,
+    history.CallbackEnded: _on_callback_ended,
+    history.RunEnded: _on_run_ended,
     history.RunStarted: _reject_arrival,
     history.ChildEnded: _reject_arrival,
     history.CancelRequested: _reject_arrival,

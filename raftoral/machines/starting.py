@@ -9,7 +9,7 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import bare, may_be_sealed
+from raftoral.codec import may_be_sealed, normalize_packed
 from raftoral.errors import UsageError
 from raftoral.ids import Epoch, Position
 from raftoral.machines import (
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
     from raftoral.machines.children import Parent
     from raftoral.machines.context import CommandContext
-    from raftoral.machines.purged_runs import Removed
+    from raftoral.machines.purged_runs import Tombstone
 
 LIVE_RUNS_MAX: Final = 200_000
 
@@ -74,7 +74,7 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
         context.now,
         "" if parent is None else parent.id,
         run.generation,
-        checked_rules(command.rules),
+        check_rules(command.rules),
     )
     event = history.encode(started, floats=True)
     events = [event]
@@ -89,7 +89,7 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
     return ["ok", "started", run.version]
 
 
-def checked_rules(number: int) -> int:
+def check_rules(number: int) -> int:
     """Return ``number``, or raise `UsageError` if it names no known `Rules`."""
     if not is_known(number):
         raise UsageError(f"there are no rules with the number {number}")
@@ -134,9 +134,9 @@ def check_capacity(reader: Reader) -> None:
         raise Refused("unavailable", f"the group has {live:,} live runs, its bound; try later")
 
 
-def id_reserved(run_id: RunId, tombstone: Removed, *, same: bool) -> Refused:
+def id_reserved_error(run_id: RunId, tombstone: Tombstone, *, same: bool) -> Refused:
     """Return the refusal for a start with a purged run's id. ``same``: it has that run's workflow and input."""
-    code, message = purged_runs.absence_of(run_id, tombstone)
+    code, message = purged_runs.purged_run_error(run_id, tombstone)
     retry_hint = "" if tombstone.status == COMPLETED else ", or the policy `retry_failed`"
     advice = f"{message}. Its id stays reserved for a while; use another id{retry_hint}"
     return Refused(code if same else "run_conflict", advice)
@@ -148,13 +148,13 @@ def _next_generation(context: CommandContext, command: commands.StartRun) -> int
     tombstone = purged_runs.find(context.txn, command.run_id)
     if tombstone is None:
         return 0
-    work = purged_runs.work_digest(command.name, sha256(bare(command.input)).digest())
+    work = purged_runs.work_digest(command.name, sha256(normalize_packed(command.input)).digest())
     is_duplicate = command.request != "" and tombstone.request == purged_runs.digest(
         command.request
     )
     if is_duplicate or command.policy != RETRY_FAILED or tombstone.status == COMPLETED:
         same = is_duplicate or (command.policy != REJECT and tombstone.work == work)
-        raise id_reserved(command.run_id, tombstone, same=same)
+        raise id_reserved_error(command.run_id, tombstone, same=same)
     purged_runs.release(context.txn, command.run_id, tombstone)
     return tombstone.generation + 1
 
@@ -169,7 +169,7 @@ def _new_run(
         command.name,
         command.version,
         command.meaning_hash,
-        sha256(bare(command.input)).digest(),
+        sha256(normalize_packed(command.input)).digest(),
         command.catalog_index,
         status_of(owner, None),
         owner,
@@ -204,7 +204,8 @@ def _should_replace(existing: Run, command: commands.StartRun) -> bool:
             sent, command.sent, same_input=same_input
         ):
             raise Refused(
-                "run_conflict", f"run {existing.id} exists: {deduplication.reused_id(request)}"
+                "run_conflict",
+                f"run {existing.id} exists: {deduplication.reused_id_message(request)}",
             )
         return False
     if command.policy == REJECT:
@@ -237,7 +238,7 @@ def has_same_input(existing: Run, command: commands.StartRun) -> bool:
     """Return whether a run has the workflow and the input that ``command`` would start."""
     return (
         existing.name == command.name
-        and existing.input_hash == sha256(bare(command.input)).digest()
+        and existing.input_hash == sha256(normalize_packed(command.input)).digest()
     )
 
 

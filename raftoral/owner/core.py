@@ -40,10 +40,10 @@ from raftoral.replay.history import (
     HeartbeatNoted,
     Remembered,
     TimerFired,
-    chained,
     decode,
     encode,
     encode_result,
+    extend_chain,
     is_inside,
     is_kind,
 )
@@ -466,8 +466,8 @@ class RunOwner:
     def begin(self, replay: Replay, events: Sequence[bytes]) -> None:
         """Start following the run by feeding its stored history to ``replay``."""
         self.replay = replay
-        self.chain = chained(b"", events)
-        beside = runs.beside(self._env.reader, self.run)
+        self.chain = extend_chain(b"", events)
+        beside = runs.events_outside_history(self._env.reader, self.run)
         if self.decrypted is not None:
             self.chain, beside = self.run.chain, [*map(self.decrypted.event, beside)]
         replay.feed_all(self._env.paced([*events, *beside]))
@@ -477,7 +477,7 @@ class RunOwner:
         """Process one input. Propagates the errors of `Replay.feed_all`."""
         match item:
             case Committed():
-                self._committed(item)
+                self._on_committed(item)
             case AttemptEnded():
                 path = item.path
                 wait = self._attempts.pop(path, None)
@@ -489,7 +489,7 @@ class RunOwner:
                     self._add_answer(path + HEARTBEAT_SUFFIX, encode(HeartbeatNoted(path, details)))
             case PartDone(path, part, value):
                 if path in self._attempts:
-                    self._part_done(self._attempts[path], part, value)
+                    self._on_part_done(self._attempts[path], part, value)
             case AttemptHeld(path, begun):
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
@@ -499,14 +499,14 @@ class RunOwner:
                     elif wait.effect.options.once:
                         self._claimed[path] = None
             case StepRefused():
-                self._step_refused(item)
+                self._on_step_refused(item)
             case AttemptInterrupted(path):
                 self._permits.pop(path, None)
                 wait = self._attempts.pop(path)
                 if wait.cancelling or wait.effect.options.once:
                     self._marked[path] = None  # It ends without a result.
                 else:
-                    event = self._placed(wait, decisions.interrupted(wait, self.now()))
+                    event = self._omit_if_full(wait, decisions.interrupted_event(wait, self.now()))
                     self._add_answer(path, encode(event))
             case PermitChanged(path, held):
                 if path in self._permits:
@@ -526,7 +526,7 @@ class RunOwner:
                     if isinstance(wait, SignalWait | UpdateWait) and wait.effect.name == name
                 )
             case SettlementRefused():
-                self._refused(item)
+                self._on_settlement_refused(item)
             case Parked(run):
                 self.run, self._proposed_park = run, None
             case OwnerChanged(run):
@@ -535,7 +535,7 @@ class RunOwner:
             case _:
                 assert_never(item)
 
-    def _step_refused(self, refusal: StepRefused) -> None:
+    def _on_step_refused(self, refusal: StepRefused) -> None:
         path = refusal.path
         wait = self._attempts.pop(path, None)
         if wait is None:
@@ -545,7 +545,9 @@ class RunOwner:
         self._marked[path] = None
         if wait.effect.options.once and not refusal.ran:
             # Release the recorded claim, or the next owner would assume that the attempt ran.
-            self._add_answer(path, encode(decisions.not_started(wait, refusal.reason, self.now())))
+            self._add_answer(
+                path, encode(decisions.not_started_event(wait, refusal.reason, self.now()))
+            )
 
     def _attempt_event(self, wait: ComputeWait, ended: AttemptEnded) -> bytes:
         """Encode the event for a finished attempt, substituting a failure if the outcome cannot be stored."""
@@ -559,13 +561,14 @@ class RunOwner:
         try:
             floats = ended.typed or isinstance(outcome, BaseException)
             return encode(
-                self._placed(wait, decisions.attempted(wait, outcome, self)), floats=floats
+                self._omit_if_full(wait, decisions.attempt_event(wait, outcome, self)),
+                floats=floats,
             )
         except (InvalidInput, LimitExceeded) as error:
-            failure = decisions.unstorable(wait, outcome, error)
-            return encode(self._placed(wait, decisions.attempted(wait, failure, self)))
+            failure = decisions.unstorable_failure(wait, outcome, error)
+            return encode(self._omit_if_full(wait, decisions.attempt_event(wait, failure, self)))
 
-    def _placed(self, wait: ComputeWait, event: ActivityEnded | AttemptFailed) -> Event:
+    def _omit_if_full(self, wait: ComputeWait, event: ActivityEnded | AttemptFailed) -> Event:
         """Return the event of an attempt, marked as omitted if the history has no room for more failures."""
         replay = self.replay
         if (
@@ -597,7 +600,7 @@ class RunOwner:
     def _mark(self, paths: Iterable[str]) -> None:
         self._marked.update(dict.fromkeys(paths))
 
-    def _committed(self, committed: Committed) -> None:
+    def _on_committed(self, committed: Committed) -> None:
         run = committed.run
         previous = self.run
         if (run.epoch, run.length, run.beside) <= (
@@ -636,7 +639,7 @@ class RunOwner:
         if PART_SEPARATOR in path:
             self._parts[path] = None
 
-    def _part_done(self, wait: ComputeWait, part: str, value: Value) -> None:
+    def _on_part_done(self, wait: ComputeWait, part: str, value: Value) -> None:
         """Queue the result of a part for settlement, unless the history would grow too long."""
         key = f"{wait.path}{PART_SEPARATOR}{part}"
         # An earlier attempt may have run the same part, and its result may have been settled just now.
@@ -678,7 +681,7 @@ class RunOwner:
         first = [self._taking] if self._taking else []
         self._unsent = dict.fromkeys((*first, *self._answers))
 
-    def _refused(self, refusal: SettlementRefused) -> None:
+    def _on_settlement_refused(self, refusal: SettlementRefused) -> None:
         """Handle a rejected settlement, so that `ready` rebuilds it from the replay's current state."""
         settle = refusal.settle
         if refusal.round != self._in_flight.round or self.replay is None:
@@ -759,7 +762,7 @@ class RunOwner:
             return NOTHING
         if bug or self.run.status != runs.RUNNING:
             # Settle the work in flight, start nothing new, and release unused permits.
-            settle = self._settlement(replay)
+            settle = self._build_settlement(replay)
             drop = [path for path in self._permits if path not in self._attempts]
             for path in drop:
                 del self._permits[path]
@@ -788,7 +791,7 @@ class RunOwner:
     def _advance(self, replay: Replay) -> Ready:
         """Return the actions for a run whose code can continue on this node."""
         if not (self._marked or replay.changed or self._takers or self._parts):
-            settle = self._settlement(replay)
+            settle = self._build_settlement(replay)
             return NOTHING if settle is None else Ready(settle, self._in_flight.round)
         actions = tuple.__new__(_Actions, ([], [], [], [], [], []))
         try:
@@ -799,12 +802,12 @@ class RunOwner:
                 elif type(wait) is not UpdateWait:
                     self._apply_decision(wait, self._decide(wait), actions)
                 elif self._arrival(wait) is not None:
-                    self._takers[wait.path] = None  # Its handler runs only once, in `_take`.
+                    self._takers[wait.path] = None  # Run its handler only once, further down.
             if self._takers and not self._taking and not self._in_flight.has_answer:
-                self._take(replay, actions)
+                self._receive_oldest(replay, actions)
         except RaftoralError as error:
             return self._hand_over(f"the next event of the run cannot be stored: {error}")
-        settle = self._settlement(replay)
+        settle = self._build_settlement(replay)
         parts = self._release_parts() if self._parts else ()
         if settle is None and not parts and not any(actions):
             return NOTHING
@@ -853,7 +856,7 @@ class RunOwner:
         message = message or self.stall
         return message or ("" if self._losses == () else self._crash_loop_reason(self.replay))
 
-    def neglected(self) -> str:
+    def describe_overdue_work(self) -> str:
         """Describe what this owner should do right away, or return an empty string if there is nothing.
 
         In a healthy run, a result other than the empty string is momentary.
@@ -893,7 +896,7 @@ class RunOwner:
                 and not wait.cancelling
                 and self.reused_answer(wait.path, wait.call) is None
             ):
-                return restored_runs.reason(wait.effect.call.activity, wait.path)
+                return restored_runs.park_reason(wait.effect.call.activity, wait.path)
         return ""
 
     def _crash_loop_reason(self, replay: Replay) -> str:
@@ -941,7 +944,7 @@ class RunOwner:
         if self._events_max == 1 and len(marked) > 1:
             # Use the same order as a new owner would, so that a crash does not change a test's result.
             marked = {path: None for path in waits if path in marked} | marked
-        found = []
+        unanswered = []
         for path in marked:
             wait = waits.get(path)
             if wait is None:
@@ -950,8 +953,8 @@ class RunOwner:
                 if self._release(path):
                     drop.append(path)
             elif path not in self._answers:
-                found.append(wait)
-        return found
+                unanswered.append(wait)
+        return unanswered
 
     def _decide(self, wait: Wait) -> decisions.Decision:
         if isinstance(wait, ComputeWait):
@@ -977,7 +980,9 @@ class RunOwner:
             return  # The step has only waited in its queue.
         requested_at = runs.settled_at(self._env.reader, self.run, position)
         since = max(requested_at, self._earliest_start(wait) - TAKEOVER_LAG_MS)
-        losses = decisions.unless_paused(self._lost_owners(), requested_at, self._pauses(position))
+        losses = decisions.unless_paused(
+            self._lost_owners(), requested_at, self._pause_intervals(position)
+        )
         lost = tuple(at for at in losses if at >= since)
         if len(self._lost_owners()) < owners.LOSSES_KEPT:
             # Losses that were counted before the last failure must not count twice.
@@ -989,7 +994,7 @@ class RunOwner:
             # A restart is dated a millisecond early, so it may have followed the request after all.
             wait.unsure = True
 
-    def _pauses(self, since: Position) -> list[tuple[float, float]]:
+    def _pause_intervals(self, since: Position) -> list[tuple[float, float]]:
         """Return the start and end times of the pauses that overlap a step requested at position ``since``."""
         assert self.replay is not None
         run, reader, marks = self.run, self._env.reader, self.replay.pauses
@@ -1005,7 +1010,7 @@ class RunOwner:
 
     def _lost_owners(self) -> tuple[Millis, ...]:
         if self._losses is None:
-            self._losses = owners.losses(self._env.reader, self.run)
+            self._losses = owners.owner_loss_times(self._env.reader, self.run)
             self._losses_loaded_at = self.run.length
         return self._losses
 
@@ -1062,9 +1067,9 @@ class RunOwner:
         attempt, permit = self._attempts.pop(path, None), self._permits.pop(path, None)
         return attempt is not None or permit is not None
 
-    def _take(self, replay: Replay, actions: _Actions) -> None:
+    def _receive_oldest(self, replay: Replay, actions: _Actions) -> None:
         """Answer one wait with the oldest message that any of them can take, ahead of all other answers."""
-        for wait in self._by_arrival(replay):
+        for wait in self._waits_by_arrival(replay):
             path = wait.path
             self._takers.pop(path, None)
             decision = self._decide(wait)
@@ -1084,7 +1089,7 @@ class RunOwner:
                 return
             self._apply_decision(wait, decision, actions)
 
-    def _by_arrival(self, replay: Replay) -> list[SignalWait | UpdateWait]:
+    def _waits_by_arrival(self, replay: Replay) -> list[SignalWait | UpdateWait]:
         """Return the waits that may take a message, ordered by the arrival of those messages."""
         self._takers = {path: None for path in self._takers if path in replay.waits}
         waits = [
@@ -1104,7 +1109,7 @@ class RunOwner:
 
     def _arrival(self, wait: SignalWait | UpdateWait) -> int | None:
         """Return the log index of the oldest message for a wait, or None if there is none."""
-        return mail.arrival(self._env.reader, self.run.id, _mailbox_of(wait))
+        return mail.oldest_log_index(self._env.reader, self.run.id, _mailbox_of(wait))
 
     def _add_answer_event(self, wait: Wait, event: Event) -> None:
         if isinstance(event, AttemptClaimed):
@@ -1120,7 +1125,7 @@ class RunOwner:
         self._unsent[path] = None
 
     # -------------------------------------------------------------- settlements
-    def _settlement(self, replay: Replay) -> Settle | None:
+    def _build_settlement(self, replay: Replay) -> Settle | None:
         """Build a settlement from the events that are ready and not in flight. Return None if there are none.
 
         A settlement is limited to 384 KiB. The remaining events follow once it is committed.
@@ -1257,7 +1262,7 @@ class RunOwner:
         keys = run.keys
         if run.retried:
             call = self._stored_call(path, wait.call, wait)
-            keys = reuse.keys_of(self._env.reader, run, path, call)
+            keys = reuse.key_generation(self._env.reader, run, path, call)
         return ActivityContext(
             run.id,
             keys,
@@ -1267,7 +1272,7 @@ class RunOwner:
             last,
             options.token,
             pulse,
-            memory=self._memory(wait),
+            memory=self._load_memory(wait),
             rules=wait.rules,
         )
 
@@ -1284,7 +1289,7 @@ class RunOwner:
             return stored
         return call
 
-    def _memory(self, wait: ComputeWait) -> Memory:
+    def _load_memory(self, wait: ComputeWait) -> Memory:
         """Return the settled parts of a step, including those from before the run was retried."""
         tries = wait.attempt - wait.lost - wait.forgiven
         if not (wait.parts or self.run.retried):

@@ -16,7 +16,13 @@ from raftoral.owner.snapshot import Snapshot
 from raftoral.replay.context import PART_REFUSED, PARTS_USED, PROGRESS
 from raftoral.replay.effects import Now, Random, Uuid
 from raftoral.replay.effects.sagas import DONE, UNDO
-from raftoral.replay.failures import concluded, failure_of, outcome_unknown, recorded, still_unknown
+from raftoral.replay.failures import (
+    failure_of,
+    finalize_failure,
+    keep_outcome_unknown,
+    outcome_unknown,
+    to_stored_failure,
+)
 from raftoral.replay.history import (
     ActivityEnded,
     AttemptClaimed,
@@ -186,15 +192,15 @@ def decide(wait: Wait, state: RunState) -> Decision:
     """Return the owner's next action for ``wait``."""
     match wait:
         case ComputeWait():
-            return _compute(wait, state)
+            return _decide_compute(wait, state)
         case TimerWait(path, effect, due):
             if due is None:
-                return _timer(path, timer_due(effect, state.now()))
+                return _decide_timer(path, timer_due(effect, state.now()))
             return _settle_when_due(due, state, TimerFired(path))
         case SignalWait():
-            return _signal(wait, state)
+            return _decide_signal(wait, state)
         case UpdateWait():
-            return _update(wait, state)
+            return _decide_update(wait, state)
         case ValueWait(path, note):
             reused = state.reused_answer(path, value_kind(note).encode())
             return Settle(reused or _recorded_value(path, note, state))
@@ -204,7 +210,7 @@ def decide(wait: Wait, state: RunState) -> Decision:
             beat = 0 if callback.beat is None else millis_of(callback.beat)
             return Settle(CallbackOpened(path, state.token(path), due, beat))
         case CallbackWait():
-            return _callback(wait, state)
+            return _decide_callback(wait, state)
         case ChildWait():
             return Later()
         case _:
@@ -212,22 +218,22 @@ def decide(wait: Wait, state: RunState) -> Decision:
 
 
 # ------------------------------------------------------------------ activities
-def _compute(wait: ComputeWait, state: RunState) -> Decision:
+def _decide_compute(wait: ComputeWait, state: RunState) -> Decision:
     reused = state.reused_answer(wait.path, wait.call)
     if reused is not None:
         return Settle(reused)
     options = wait.effect.options
     under_way = state.is_in_flight(wait.path)
     if wait.cancelling:
-        return Stop(cut=options.undo is None) if under_way else Settle(cancelled(wait))
+        return Stop(cut=options.undo is None) if under_way else Settle(cancelled_event(wait))
     if options.deadline is not None:
         now = state.now()
         if wait.due is None:
-            return _timer(wait.path, due_after(options.deadline, now))
+            return _decide_timer(wait.path, due_after(options.deadline, now))
         if now >= wait.due:
             unsure = under_way or wait.unsure
             return Settle(
-                _failed(wait, "DeadlineExceeded", "no result within the deadline", unsure)
+                _failed_event(wait, "DeadlineExceeded", "no result within the deadline", unsure)
             )
     if under_way:
         return Later(wait.due)
@@ -246,7 +252,7 @@ def _compute(wait: ComputeWait, state: RunState) -> Decision:
         return Settle(AttemptClaimed(wait.path, wait.attempt))
     if options.once and not state.claimed_here(wait.path):
         reason = "its owner was lost while it ran, and it may be attempted once only"
-        return Settle(attempted(wait, WorkflowFailed("Interrupted", reason), state))
+        return Settle(attempt_event(wait, WorkflowFailed("Interrupted", reason), state))
     return BEGIN if wait.due is None else Begin(wait.due)
 
 
@@ -288,7 +294,7 @@ def crash_loop_reason(
     )
 
 
-def attempted(
+def attempt_event(
     wait: ComputeWait, outcome: Value | BaseException, state: RunState
 ) -> ActivityEnded | AttemptFailed:
     """Return the event for an attempt that ended with a stored value or an exception.
@@ -298,8 +304,8 @@ def attempted(
     """
     if not isinstance(outcome, BaseException):
         return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt, wait.cleanup)
-    failure = recorded(outcome, explained=wait.rules.explains_failures)
-    failure, used, is_refused = _without_part_marks(concluded(failure, unsure=wait.unsure))
+    failure = to_stored_failure(outcome, explained=wait.rules.explains_failures)
+    failure, used, is_refused = _without_part_marks(finalize_failure(failure, unsure=wait.unsure))
     classes = outcome.classes if isinstance(outcome, WorkflowFailed) else ()
     options = wait.effect.options
     policy = options.policy
@@ -367,28 +373,28 @@ def _mark_outcome(failure: Failure, *, done: bool) -> Failure:
     return failure
 
 
-def unstorable(
+def unstorable_failure(
     wait: ComputeWait, outcome: Value | BaseException, error: RaftoralError
 ) -> WorkflowFailed:
     """Return the failure to record instead of an outcome that cannot be stored in an event."""
     if not isinstance(outcome, BaseException):
         activity = wait.effect.call.activity
         return WorkflowFailed("BadResult", f"the result of {activity} cannot be stored: {error}")
-    failure = recorded(outcome)
+    failure = to_stored_failure(outcome)
     details: dict[str, Any] = {"outcome": "unknown"} if outcome_unknown(failure) else {}
     message = f"{failure[1]!s} (its fields are left out: {error})"
     return WorkflowFailed(str(failure[0]), message, details)
 
 
-def not_started(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
+def not_started_event(wait: ComputeWait, reason: str, now: Millis) -> AttemptFailed:
     """Return the event that releases the claim of an attempt that never ran. Retry policies do not count it."""
     failure = failure_of(WorkflowFailed("NotStarted", reason))
     if wait.unsure:
-        failure = still_unknown(failure, always=True)
+        failure = keep_outcome_unknown(failure, always=True)
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
 
 
-def interrupted(wait: ComputeWait, now: Millis) -> AttemptFailed:
+def interrupted_event(wait: ComputeWait, now: Millis) -> AttemptFailed:
     """Return the event for an attempt that its node had to stop. Retry policies do not count it."""
     failure: Failure = ["Interrupted", "its node could not renew its permit", {}]
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
@@ -404,22 +410,24 @@ def timeout_failure(name: str, limit: timedelta) -> Failure:
     return [name, f"no {what} within {format_span(limit)}", {}]
 
 
-def cancelled(wait: ComputeWait) -> ActivityEnded:
+def cancelled_event(wait: ComputeWait) -> ActivityEnded:
     """Return the final event for a step whose branch was cancelled before it had a result."""
-    return _ended(wait, STOPPED, wait.unsure)
+    return _ended_event(wait, STOPPED, wait.unsure)
 
 
-def _failed(wait: ComputeWait, name: str, message: str, unsure: bool = False) -> ActivityEnded:
-    return _ended(wait, [name, message, {}], unsure)
+def _failed_event(
+    wait: ComputeWait, name: str, message: str, unsure: bool = False
+) -> ActivityEnded:
+    return _ended_event(wait, [name, message, {}], unsure)
 
 
-def _ended(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:
-    stored = still_unknown(failure, always=True) if unsure else failure
+def _ended_event(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:
+    stored = keep_outcome_unknown(failure, always=True) if unsure else failure
     return ActivityEnded(wait.path, wait.call, False, stored, wait.attempt, wait.cleanup)
 
 
 # ------------------------------------------------------------------ timers, signals, updates
-def _timer(path: str, due: Millis | None) -> Decision:
+def _decide_timer(path: str, due: Millis | None) -> Decision:
     return Later() if due is None else Settle(TimerStarted(path, due))
 
 
@@ -427,20 +435,20 @@ def _settle_when_due(due: Millis, state: RunState, event: Event) -> Decision:
     return Settle(event) if state.now() >= due else Later(due)
 
 
-def _signal(wait: SignalWait, state: RunState) -> Decision:
+def _decide_signal(wait: SignalWait, state: RunState) -> Decision:
     mail = state.signal(wait.effect.name)
     if mail is not None:
         try:
-            wait.rules.values.taken(mail[1], wait.effect.kind)
+            wait.rules.values.read_unchecked(mail[1], wait.effect.kind)
         except UsageError as error:
             return SetAside(mail[0], str(error))
         return Settle(SignalReceived(wait.path, *mail), takes=True)
     if wait.due is None:
-        return _timer(wait.path, timer_due(wait.effect, state.now()))
+        return _decide_timer(wait.path, timer_due(wait.effect, state.now()))
     return _settle_when_due(wait.due, state, TimerFired(wait.path))
 
 
-def _update(wait: UpdateWait, state: RunState) -> Decision:
+def _decide_update(wait: UpdateWait, state: RunState) -> Decision:
     mail = state.request(wait.effect.name)
     if mail is None:
         return Later()
@@ -473,8 +481,8 @@ def _run_handler(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
     handler: Callable[[Any], Any] | None = wait.effect.handler
     values = wait.rules.values
     try:
-        argument = values.taken(value, wait.effect.kind)
-        response = None if handler is None else values.data(Context().run(handler, argument))
+        argument = values.read_unchecked(value, wait.effect.kind)
+        response = None if handler is None else values.encode(Context().run(handler, argument))
     except (Exception, SystemExit) as error:
         return False, failure_of(error)
     return True, response
@@ -506,7 +514,7 @@ _CALLBACK_TIMEOUTS: Final = {
 }
 
 
-def _callback(wait: CallbackWait, state: RunState) -> Decision:
+def _decide_callback(wait: CallbackWait, state: RunState) -> Decision:
     if state.is_marked_abandoned(wait.path):
         return Later() if wait.abandoned else MarkCallback(abandoned=False)
     heartbeat_due = Millis(state.last_beat(wait.path) + wait.beat) if wait.beat else None

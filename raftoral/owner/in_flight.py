@@ -3,13 +3,15 @@
 It keeps their order, and the digest that the history will have once they are appended. A settlement always
 extends the committed history plus the events in flight. So if any other event is committed, all events in flight
 are discarded together.
+
+An event is either *yielded* by the workflow code, or an *answer*: what the owner records for a step that waits.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftoral.replay.history import chained, is_beside
+from raftoral.replay.history import extend_chain, is_beside
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,7 +53,7 @@ class InFlight:
             if not is_beside(data):
                 appended.append(data)
         self.length += len(appended)
-        self._tip = chained(tip, appended)
+        self._tip = extend_chain(tip, appended)
 
     def contains(self, data: bytes) -> bool:
         """Return whether this event is in flight."""

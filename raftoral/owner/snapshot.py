@@ -37,7 +37,7 @@ from raftoral.replay.effects import Cell
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-_ATOMS: Final = frozenset({type(None), bool, int, float, complex, str, bytes, range})
+_IMMUTABLE_TYPES: Final = frozenset({type(None), bool, int, float, complex, str, bytes, range})
 
 _OPAQUE_PACKAGES: Final = frozenset(
     {
@@ -58,14 +58,14 @@ class Change(NamedTuple):
     reverted: bool
 
 
-class _Part(NamedTuple):
+class _Watch(NamedTuple):
     """One mutable aspect of an object. ``read`` returns its state as a list, and ``write`` restores that."""
 
     variable: str
     read: Callable[[], list[Any]]
     write: Callable[[list[Any]], object] | None
     before: list[Any]
-    is_lookup: Callable[[Any, Any], bool] | None
+    is_added_by_read: Callable[[Any, Any], bool] | None
     """For a mapping: whether an added key and value result from merely reading it."""
 
 
@@ -74,9 +74,9 @@ class Snapshot:
 
     def __init__(self, handler: Callable[..., Any], workflow: object) -> None:
         """``workflow`` is the run's generator."""
-        self._parts: list[_Part] = []
-        self._counts: list[tuple[str, Any, str]] = []
-        self._seen = {id(each): each for each in _older_than(workflow)}
+        self._watches: list[_Watch] = []
+        self._counters: list[tuple[str, Any, str]] = []
+        self._seen = {id(each): each for each in _preexisting_objects(workflow)}
         self._seen.pop(id(handler), None)
         self._queue: deque[tuple[str, Any]] = deque([("self", handler)])
         while self._queue:
@@ -88,48 +88,52 @@ class Snapshot:
     def revert(self) -> Change | None:
         """Restore the recorded state. Return the first change, or None if the handler only read."""
         changed, reverted = [], True
-        for part in self._parts:
-            now = part.read()
-            if _is_same(part.before, now):
+        for watch in self._watches:
+            now = watch.read()
+            if _is_same(watch.before, now):
                 continue
-            if not _is_only_read(part, now):
-                changed.append(part.variable)
-            if part.write is None:
+            if not _is_only_read(watch, now):
+                changed.append(watch.variable)
+            if watch.write is None:
                 reverted = False
             else:
-                part.write(part.before)
-        for variable, counter, text in self._counts:
+                watch.write(watch.before)
+        for variable, counter, text in self._counters:
             if repr(counter) != text:
                 changed.append(variable)
-                reverted &= self._replace(counter, text)
+                reverted &= self._replace_counter(counter, text)
         return Change(changed[0], reverted) if changed else None
 
-    def _replace(self, counter: object, text: str) -> bool:
+    def _replace_counter(self, counter: object, text: str) -> bool:
         """Replace an `itertools.count`, which cannot be rewound, by the one that ``text`` describes."""
         try:
             fresh = count(*literal_eval(f"[{text.partition('(')[2][:-1]}]"))
         except (ValueError, SyntaxError):
             return False
-        holders = [part for part in self._parts if any(each is counter for each in part.before)]
-        for part in holders:
-            part.before[:] = [fresh if each is counter else each for each in part.before]
-            if part.write is None:
+        holders = [
+            watch for watch in self._watches if any(each is counter for each in watch.before)
+        ]
+        for watch in holders:
+            watch.before[:] = [fresh if each is counter else each for each in watch.before]
+            if watch.write is None:
                 return False
-            part.write(part.before)
+            watch.write(watch.before)
         return bool(holders)
 
     def _follow(self, variable: str, items: Iterable[Any]) -> None:
-        self._queue.extend([(variable, each) for each in items if type(each) not in _ATOMS])
+        self._queue.extend(
+            [(variable, each) for each in items if type(each) not in _IMMUTABLE_TYPES]
+        )
 
     def _watch(
         self,
         variable: str,
         read: Callable[[], list[Any]],
         write: Callable[[list[Any]], object] | None,
-        is_lookup: Callable[[Any, Any], bool] | None = None,
+        is_added_by_read: Callable[[Any, Any], bool] | None = None,
     ) -> list[Any]:
         before = read()
-        self._parts.append(_Part(variable, read, write, before, is_lookup))
+        self._watches.append(_Watch(variable, read, write, before, is_added_by_read))
         return before
 
     def _visit(self, variable: str, item: Any) -> None:
@@ -177,7 +181,7 @@ class Snapshot:
 
     def _visit_fields(self, variable: str, item: object) -> None:
         kind: type = type(item)
-        for name in _slots(kind):
+        for name in _slot_names(kind):
             self._visit_attribute(variable, item, name)
         if kind.__dictoffset__:
             with suppress(AttributeError):
@@ -190,7 +194,10 @@ class Snapshot:
                 )
 
     def _visit_mapping(
-        self, variable: str, item: dict[Any, Any], is_lookup: Callable[[Any, Any], bool] | None
+        self,
+        variable: str,
+        item: dict[Any, Any],
+        is_added_by_read: Callable[[Any, Any], bool] | None,
     ) -> None:
         def write(state: list[Any]) -> None:
             item.clear()
@@ -200,7 +207,7 @@ class Snapshot:
         def read() -> list[Any]:
             return [each for pair in item.items() for each in pair]
 
-        self._follow(variable, self._watch(variable, read, write, is_lookup))
+        self._follow(variable, self._watch(variable, read, write, is_added_by_read))
 
     def _visit_content(self, variable: str, item: Any) -> None:
         if isinstance(item, dict):
@@ -221,7 +228,7 @@ class Snapshot:
                     variable, lambda: [item.getvalue(), item.tell()], partial(_rewrite, item)
                 )
         elif isinstance(item, count):
-            self._counts.append((variable, item, repr(item)))
+            self._counters.append((variable, item, repr(item)))
         elif isinstance(item, GeneratorType):
             self._follow(variable, self._watch(variable, partial(_generator_state, item), None))
         elif any(base.__module__ == "_random" for base in type(item).__mro__):
@@ -242,7 +249,7 @@ class Snapshot:
                 )
 
 
-def _older_than(workflow: object) -> Iterator[object]:
+def _preexisting_objects(workflow: object) -> Iterator[object]:
     """Yield the globals, closure cells and cell contents of the workflow's function and of those that it wraps."""
     functions = [each for each in gc.get_referents(workflow) if isinstance(each, FunctionType)]
     code = getattr(workflow, "gi_code", None)
@@ -262,7 +269,7 @@ def _is_opaque(module: object) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _slots(kind: type) -> list[str]:
+def _slot_names(kind: type) -> list[str]:
     """Return the names of the slots that a class and its bases declare."""
     return [
         name
@@ -287,15 +294,15 @@ def _is_same_item(before: Any, now: Any) -> bool:
         return False
     if type(before) is tuple:
         return _is_same([*before], [*now])
-    return type(before) in _ATOMS and bool(before == now)
+    return type(before) in _IMMUTABLE_TYPES and bool(before == now)
 
 
-def _is_only_read(part: _Part, now: list[Any]) -> bool:
+def _is_only_read(watch: _Watch, now: list[Any]) -> bool:
     """Return whether a mapping only gained what reading adds: a `defaultdict` default or a cached property."""
-    size = len(part.before)
-    if part.is_lookup is None or not _is_same(part.before, now[:size]):
+    size = len(watch.before)
+    if watch.is_added_by_read is None or not _is_same(watch.before, now[:size]):
         return False
-    return all(map(part.is_lookup, now[size::2], now[size + 1 :: 2]))
+    return all(map(watch.is_added_by_read, now[size::2], now[size + 1 :: 2]))
 
 
 def _generator_state(generator: Any) -> list[Any]:

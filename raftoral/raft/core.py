@@ -244,7 +244,7 @@ class Core:
 
     def campaign(self) -> None:
         """Start an election, with a pre-vote if configured."""
-        elections.hup(
+        elections.maybe_campaign(
             self,
             elections.Campaign.PRE_ELECTION
             if self.config.pre_vote

@@ -34,7 +34,7 @@ class Campaign(Enum):
     TRANSFER = "transfer"
 
 
-def hup(core: Core, campaign: Campaign) -> None:
+def maybe_campaign(core: Core, campaign: Campaign) -> None:
     """Start a campaign, unless this member is already the leader or is not eligible."""
     if core.is_leader or not core.may_lead or not core.is_promotable:
         return

@@ -46,7 +46,7 @@ def step_follower(core: Core, message: Message) -> None:
             on_snapshot(core, message)
         case MessageType.TIMEOUT_NOW:
             # Skip the pre-vote: the leader requested this election, so it disrupts nothing.
-            elections.hup(core, elections.Campaign.TRANSFER)
+            elections.maybe_campaign(core, elections.Campaign.TRANSFER)
         case MessageType.READ_INDEX_RESPONSE:
             core.read_states.append(ReadState(message.index, message.context))
         case _:

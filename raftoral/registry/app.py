@@ -73,10 +73,10 @@ class Registry:
         self.mailboxes: dict[tuple[str, int], Mailboxes] = {}
         self.activities: dict[str, Activity[Any, Any]] = {}
         self.queues: dict[str, Queue] = {}
-        for one in workflows:
-            self.add_workflow(one)
-        for each in activities:
-            self.add_activity(each)
+        for declared_workflow in workflows:
+            self.add_workflow(declared_workflow)
+        for declared_activity in activities:
+            self.add_activity(declared_activity)
         for queue in queues:
             self.add_queue(queue)
         self._types_checked: set[object] = set()

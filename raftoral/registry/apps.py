@@ -50,16 +50,16 @@ def _only_registry(module: ModuleType, spec: str, prefix: str) -> Registry:
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Activity, Workflow
 
-    found = {id(value): (name, value) for name, value in vars(module).items()}.values()
-    registries = [(name, value) for name, value in found if isinstance(value, Registry)]
+    members = {id(value): (name, value) for name, value in vars(module).items()}.values()
+    registries = [(name, value) for name, value in members if isinstance(value, Registry)]
     if len(registries) > 1:
         choice = " or ".join(f"{spec}:{name}" for name, _ in registries)
         raise UsageError(f"{prefix}{spec} has more than one registry; write {choice}")
     if registries:
         return registries[0][1]
     return Registry(
-        workflows=[value for _, value in found if isinstance(value, Workflow)],
-        activities=[value for _, value in found if isinstance(value, Activity)],
+        workflows=[value for _, value in members if isinstance(value, Workflow)],
+        activities=[value for _, value in members if isinstance(value, Activity)],
     )
 
 
@@ -72,13 +72,13 @@ def load_workflows(spec: str) -> list[Workflow[Any, Any]]:
     from raftoral.replay.effects import Workflow
 
     with unchecked():
-        target, name, found = _resolve_spec(spec, "")
-    if isinstance(found, Registry):
-        return list(found.workflows.values())
-    if isinstance(found, Workflow):
-        return [found]
+        target, name, value = _resolve_spec(spec, "")
+    if isinstance(value, Registry):
+        return list(value.workflows.values())
+    if isinstance(value, Workflow):
+        return [value]
     raise UsageError(
-        f"{name!r} in {target} is a {type(found).__name__}; it must be a workflow or a "
+        f"{name!r} in {target} is a {type(value).__name__}; it must be a workflow or a "
         "raftoral.Registry"
     )
 

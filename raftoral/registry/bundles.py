@@ -23,16 +23,18 @@ class Bundle(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the contents of the bundle file."""
-        return pack_record([MARK, [each.encode() for each in self.definitions], self.signature])
+        return pack_record(
+            [MARK, [definition.encode() for definition in self.definitions], self.signature]
+        )
 
 
 def read_bundle(data: bytes) -> Bundle:
     """Parse a bundle file. Raises `UsageError` if it is not a valid bundle."""
     try:
         mark, definitions, signature = unpack_record(data)
-        found = [Definition.decode(cast("bytes", each)) for each in definitions]
+        decoded = [Definition.decode(cast("bytes", encoded)) for encoded in definitions]
     except (CorruptionError, ValueError, TypeError):
         raise UsageError("not a bundle; create one with `raftoral versions export`") from None
     if mark != MARK or not isinstance(signature, bytes):
         raise UsageError("this bundle is damaged, or from a newer release")
-    return Bundle(found, signature)
+    return Bundle(decoded, signature)

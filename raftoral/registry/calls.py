@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftoral.replay.effects import Invocation
 
 
-def obstacle(registry: Registry, call: Invocation) -> str:
+def why_not_callable(registry: Registry, call: Invocation) -> str:
     """Return why an activity cannot be called here, or "" if it can. The phrase follows the activity's name."""
     function, _ = registry.implementation(call)
     if function is None:
@@ -24,10 +24,10 @@ def obstacle(registry: Registry, call: Invocation) -> str:
         return "is not registered. Add it to the node's Registry"
     if type(function) is FunctionType and not call.kwargs:
         return _cached_binding_error(function, len(call.args), ())
-    return unbound(function, len(call.args), dict(call.kwargs))
+    return why_arguments_mismatch(function, len(call.args), dict(call.kwargs))
 
 
-def unbound(function: Callable[..., Any], count: int, names: Iterable[str]) -> str:
+def why_arguments_mismatch(function: Callable[..., Any], count: int, names: Iterable[str]) -> str:
     """Return why a function rejects ``count`` positional arguments plus the keywords ``names``, or ""."""
     check = (
         _cached_binding_error

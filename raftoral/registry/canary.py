@@ -1,4 +1,4 @@
-"""Judge a canary version, which receives a share of the new runs, against its failure limit.
+"""Compare the failure rate of a canary (a version that receives only a percentage of new runs) with its limit.
 
 This module is pure; `raftoral.runtime.definitions.canaries` counts the runs.
 """

@@ -21,7 +21,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias, get_args
 from zlib import crc32
 
-from raftoral.codec import pack_record, trimmed, unpack_record
+from raftoral.codec import pack_record, trim_defaults, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.registry.canary import Limit, Outcomes, Rollback
 from raftoral.registry.definition import (
@@ -29,7 +29,7 @@ from raftoral.registry.definition import (
     SOURCE_BYTES_MAX,
     Definition,
     Interface,
-    changes,
+    describe_changes,
     with_models,
 )
 from raftoral.replay.effects import check_key
@@ -333,7 +333,7 @@ def _put_state(txn: Transaction, name: str, version: int, new: Standing) -> None
     if new == Standing():
         txn.delete(key)  # Release 0.2 does not write this key.
     else:
-        txn.put(key, pack_record(trimmed(new)))
+        txn.put(key, pack_record(trim_defaults(new)))
 
 
 def set_state(txn: Transaction, name: str, version: int, new: Standing) -> str:
@@ -428,7 +428,7 @@ def difference(deployed: Definition, new: Definition, newest: int) -> str:
         return ""
     detail = f"hash {deployed.meaning_hash[:12]}, this is {new.meaning_hash[:12]}"
     if deployed.kind == new.kind == "python":
-        changed = changes(deployed, new)
+        changed = describe_changes(deployed, new)
         if not changed:
             return ""
         detail = f"{changed} changed"

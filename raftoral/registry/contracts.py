@@ -19,7 +19,14 @@ from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING, Any, Final
 
-from raftoral.convert import has_fields, hints_of, is_text, result_type, signature_of, type_text
+from raftoral.convert import (
+    has_fields,
+    hints_of,
+    is_stored_as_string,
+    result_type,
+    signature_of,
+    type_text,
+)
 from raftoral.lang import ast, boundary
 from raftoral.lang.diagnostics import Diagnostic, Diagnostics
 from raftoral.lang.parse import parse
@@ -275,7 +282,7 @@ def _result_mismatch(
             accepted = (*_PLAIN.get(name, (inner,)), *((float, int) if name == "decimal" else ()))
             if name == "int":
                 accepted = (int,)
-            if name == "string" and isinstance(inner, type) and is_text(inner):
+            if name == "string" and isinstance(inner, type) and is_stored_as_string(inner):
                 return ""
             is_enum = isinstance(inner, type) and issubclass(inner, Enum)
             return "" if inner in accepted or is_enum else f"`{type_text(annotation)}`"

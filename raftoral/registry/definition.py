@@ -14,7 +14,7 @@ from textwrap import dedent
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, cast, get_args
 from weakref import WeakKeyDictionary
 
-from raftoral.codec import UNREADABLE, pack_record, record_reader, trimmed, unpack_record
+from raftoral.codec import DECODE_ERRORS, pack_record, record_reader, trim_defaults, unpack_record
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.formats import supports
 from raftoral.registry.models import ModelChange, Models, model_changes
@@ -135,7 +135,7 @@ def python_definition(workflow: Workflow[Any, Any], checked: Checked | None = No
             workflow.retention_ms,
             workflow.id_retention_ms,
             pieces,
-            tuple(one.__name__ for one in workflow.raises),
+            tuple(error.__name__ for error in workflow.raises),
         )
         cached = _definition_cache[workflow] = Definition(
             workflow.name,
@@ -170,7 +170,7 @@ def _read_code(workflow: Workflow[Any, Any], checked: Checked) -> tuple[str, Pie
             source = dedent(inspect.getsource(function))
             # Code from `exec` has the file name "<string>", and since Python 3.13 so does `python -c`.
             if f"def {function.__name__}(" in source:
-                only_piece = (pieces.typed(function.__qualname__, source),)
+                only_piece = (pieces.piece_from_source(function.__qualname__, source),)
                 return source, only_piece, Reach(only_piece)
     except (OSError, TypeError, SyntaxError):
         pass
@@ -199,14 +199,14 @@ class Interface(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the interface for storage."""
-        return pack_record(trimmed(self))
+        return pack_record(trim_defaults(self))
 
     @classmethod
     def of(cls, definition: Definition) -> Interface:
         """Return the interface of a Python definition."""
         try:
             return cast("Interface", _read_interface(definition.ir))
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise CorruptionError(
                 f"the interface of {definition} cannot be read: {error}"
             ) from None
@@ -231,7 +231,7 @@ class Reach(NamedTuple):
             return cls(Interface.of(definition).pieces)
         try:
             return cast("Reach", _read_reach(definition.reach))
-        except (*UNREADABLE, TypeError) as error:
+        except (*DECODE_ERRORS, TypeError) as error:
             raise CorruptionError(f"the pieces of {definition} cannot be read: {error}") from None
 
 
@@ -239,7 +239,7 @@ _read_interface: Final = record_reader(Interface)
 _read_reach: Final = record_reader(Reach)
 
 
-def changes(deployed: Definition, local: Definition) -> str:
+def describe_changes(deployed: Definition, local: Definition) -> str:
     """Name the parts of a Python workflow that differ from the deployed definition, or return "".
 
     A piece that exists only locally is not a change: identical code references the same things, so an extra piece
@@ -255,24 +255,24 @@ def changes(deployed: Definition, local: Definition) -> str:
     names = [name for name, digest in old_reach.pieces if digest not in local_digests]
     if names:  # For a changed model, name the field.
         unsafe = [
-            each.field
-            for each in model_changes(old_reach.models, new_reach.models)
-            if not each.safe
+            item.field
+            for item in model_changes(old_reach.models, new_reach.models)
+            if not item.safe
         ]
         fields = {field.partition(".")[0]: field.partition(".")[2] for field in reversed(unsafe)}
         names = [
             f"{name}.{field}" if (field := fields.get(name.rpartition(".")[2])) else name
             for name in names
         ]
-    found = [f"`{name}`" for name in dict.fromkeys(names)]
+    labels = [f"`{name}`" for name in dict.fromkeys(names)]
     classes = dict(new_reach.specials)  # A class that is missing here was only used in a type hint.
     added = [
-        each for each in old_reach.specials if each[0] in classes and each not in new_reach.specials
+        item for item in old_reach.specials if item[0] in classes and item not in new_reach.specials
     ]
-    found = found or [f"`{name}`" for name, _ in added]
+    labels = labels or [f"`{name}`" for name, _ in added]
     options = ("search", "raises", "retention", "id_retention")
-    found += [f"`{name}`" for name in options if getattr(old, name) != getattr(new, name)]
-    return " and ".join(found[:3])
+    labels += [f"`{name}`" for name in options if getattr(old, name) != getattr(new, name)]
+    return " and ".join(labels[:3])
 
 
 def changed_models(deployed: Definition, local: Definition) -> list[ModelChange]:

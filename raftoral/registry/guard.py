@@ -35,7 +35,7 @@ _ALIASES: Final = {
 }
 
 
-def guarded(function: Callable[..., Any]) -> Callable[..., Any]:
+def guard_function(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the guarded copy of ``function``. Other kinds of callable are returned unchanged.
 
     The copy is cached on the function, and rebuilt when the module's globals change.
@@ -63,7 +63,7 @@ class _Guard:
             _is_identical(names, self._names) and _is_identical(vars(builtins), self._builtins)
         ):
             self._names, self._builtins = dict(names), dict(vars(builtins))
-            self._copy = _with_globals(self._function, _guarded_names(names))
+            self._copy = _with_globals(self._function, _guard_globals(names))
         return self._copy
 
 
@@ -76,14 +76,14 @@ def _is_identical(current: Mapping[str, Any], snapshot: Mapping[str, Any]) -> bo
     )
 
 
-def _guarded_names(names: dict[str, Any]) -> dict[str, Any]:
+def _guard_globals(names: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of a module's globals with guarded modules, functions and builtins."""
     copy = dict(names)
     for name, value in names.items():
         if isinstance(value, FunctionType) and value.__globals__ is names:
             copy[name] = _with_globals(value, copy)
         else:
-            copy[name] = _guarded_value(value)
+            copy[name] = _guard_value(value)
     copy["__builtins__"] = {
         **vars(builtins),
         **{
@@ -99,7 +99,7 @@ def _with_globals(function: FunctionType, names: dict[str, Any]) -> FunctionType
     """Return a function that runs the same code with different globals."""
     cells = function.__closure__
     if cells is not None:
-        cells = tuple(_guarded_cell(function, cell, names) for cell in cells)
+        cells = tuple(_guard_cell(function, cell, names) for cell in cells)
     copy = FunctionType(function.__code__, names, function.__name__, function.__defaults__, cells)
     copy.__kwdefaults__ = function.__kwdefaults__
     copy.__qualname__ = function.__qualname__
@@ -113,7 +113,7 @@ def _with_globals(function: FunctionType, names: dict[str, Any]) -> FunctionType
     return copy
 
 
-def _guarded_cell(function: FunctionType, cell: CellType, names: dict[str, Any]) -> CellType:
+def _guard_cell(function: FunctionType, cell: CellType, names: dict[str, Any]) -> CellType:
     """Return the closure cell, or a guarded copy if it holds the function that ``function`` decorates."""
     inner = getattr(function, "__wrapped__", None)
     try:
@@ -124,13 +124,13 @@ def _guarded_cell(function: FunctionType, cell: CellType, names: dict[str, Any])
         return cell
     assert isinstance(inner, FunctionType)
     same = inner.__globals__ is function.__globals__
-    return CellType(_with_globals(inner, names if same else _guarded_names(inner.__globals__)))
+    return CellType(_with_globals(inner, names if same else _guard_globals(inner.__globals__)))
 
 
-def _guarded_value(value: object) -> object:
+def _guard_value(value: object) -> object:
     """Return the value itself or, if workflows may not use it, a proxy that refuses every use."""
     if isinstance(value, ModuleType):
-        return guarded_module(value, _ALIASES.get(value.__name__, value.__name__))
+        return guard_module(value, _ALIASES.get(value.__name__, value.__name__))
     name = _dotted_name(value)
     rule = rules.rule_of(name) if name is not None else None
     if name is None or rule is None or rule is rules.UNKNOWN:
@@ -138,9 +138,9 @@ def _guarded_value(value: object) -> object:
     return RefusedName(name, value, rule)
 
 
-def guarded_module(module: ModuleType, name: str) -> ModuleType:
+def guard_module(module: ModuleType, name: str) -> ModuleType:
     """Return a guarding proxy for a module, or the module itself if nothing in it is refused."""
-    return RefusedModule(name, module) if rules.refuses_in(name) else module
+    return RefusedModule(name, module) if rules.has_refused_names(name) else module
 
 
 def _dotted_name(value: object) -> str | None:
@@ -170,4 +170,4 @@ def _import(
 ) -> ModuleType:
     """Replacement for ``__import__`` that returns the guarded module."""
     module = builtins.__import__(name, names, local, fromlist or (), level)
-    return guarded_module(module, _ALIASES.get(module.__name__, module.__name__))
+    return guard_module(module, _ALIASES.get(module.__name__, module.__name__))

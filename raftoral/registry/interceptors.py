@@ -75,12 +75,12 @@ class Interceptor:
 
 
 @contextmanager
-def nested(contexts: Iterable[AbstractContextManager[object]]) -> Iterator[None]:
+def enter_all(contexts: Iterable[AbstractContextManager[object]]) -> Iterator[None]:
     """Enter all contexts, the first one outermost. None of them can suppress an exception."""
     swallowed = None
     with ExitStack() as stack:
-        for each in contexts:
-            stack.enter_context(each)
+        for context in contexts:
+            stack.enter_context(context)
         try:
             yield
         except BaseException as error:
@@ -90,13 +90,13 @@ def nested(contexts: Iterable[AbstractContextManager[object]]) -> Iterator[None]
         raise swallowed
 
 
-def intercepted(
+def intercept(
     call: Callable[[], Any], plugins: Sequence[Interceptor], attempt: Attempting
 ) -> Callable[[], Any]:
     """Wrap an activity call in the contexts of all interceptors."""
 
     def around() -> AbstractContextManager[None]:
-        return nested(each.activity(attempt) for each in plugins)
+        return enter_all(plugin.activity(attempt) for plugin in plugins)
 
     async def on_loop(work: Callable[[], Any] = call) -> Any:
         with around():

@@ -8,7 +8,7 @@ from raftoral.convert import PLAIN_VALUES, result_as
 from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, UnknownQuery
 from raftoral.lang import compile as language
 from raftoral.registry import calls
-from raftoral.registry.definition import Definition, Interface, changes, python_definition
+from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 from raftoral.registry.python import caller_input, check_started, python_input, start_python
 from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.failures import failure_of
@@ -45,7 +45,7 @@ class Loader:
     def refusal(self, wait: ComputeWait) -> str:
         """Return why this application cannot start an attempt of a step, or "" if it can."""
         call = wait.effect.call
-        reason = calls.obstacle(self._registry, call)
+        reason = calls.why_not_callable(self._registry, call)
         return reason and calls.refusal(call.activity, wait.path, reason)
 
     def breaches(self, definition: Definition) -> str:
@@ -101,7 +101,7 @@ class Loader:
                 "pass it in the node's Registry"
             )
         local = python_definition(workflow)
-        changed = changes(definition, local)
+        changed = describe_changes(definition, local)
         if changed and {local.meaning_hash, local.in_format(2).meaning_hash} & {*definition.amends}:
             raise UnknownDefinition(
                 f"{definition} was amended, and this process still has the old code; restart it with "
@@ -149,7 +149,7 @@ class Loader:
         `UnknownDefinition` if this node does not have the workflow's code.
         """
         if definition.kind == "rwf":
-            plain = PLAIN_VALUES.data(payload)
+            plain = PLAIN_VALUES.encode(payload)
             return (
                 plain
                 if noun == "callback"
@@ -157,7 +157,7 @@ class Loader:
             )
         workflow = self._python_workflow(definition)
         mailboxes = self._registry.mailboxes[workflow.name, workflow.version]
-        return mailboxes.checked(noun, name, payload, rules.values)
+        return mailboxes.validate(noun, name, payload, rules.values)
 
     def evaluate_query(
         self, definition: Definition, query: str, cells: Mapping[str, Value], rules: Rules = CURRENT
@@ -181,7 +181,7 @@ class Loader:
                 str(message)
             ) from error
         try:
-            return (rules.values if definition.kind == "python" else PLAIN_VALUES).data(result)
+            return (rules.values if definition.kind == "python" else PLAIN_VALUES).encode(result)
         except Exception as error:  # An application's serializer may raise anything.
             what = f"the result of query {query} of {definition} cannot be stored"
             raise QueryFailed(what).quoting(str(error)) from None
@@ -201,11 +201,13 @@ class Loader:
         message, unless a parent run receives the error: what workflow code can read must not change.
         """
         if definition.kind == "rwf":
-            return language.decode_input(definition.ir, PLAIN_VALUES.data(given))
+            return language.decode_input(definition.ir, PLAIN_VALUES.encode(given))
         workflow = self.local_workflow(definition.name, definition.version)
         if workflow is not None:
             return (caller_input if for_caller else python_input)(workflow, given, rules)
-        return rules.values.unchecked(rules.values.input(_by_parameter(definition, given)))
+        return rules.values.mark_unchecked(
+            rules.values.encode_input(_by_parameter(definition, given))
+        )
 
     def check_started(self, definition: Definition, started: RunStarted) -> None:
         """Raise `InvalidInput` unless ``definition`` accepts the stored input of a run."""

@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.convert import clarify, shape
+from raftoral.convert import clarify_error, describe_type
 from raftoral.errors import InvalidInput
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ _COMPUTED: Final = ""
 """Placeholder for a callback key that cannot be determined from the source."""
 
 
-class Boxes(NamedTuple):
+class AcceptedMessages(NamedTuple):
     """The message names that a workflow accepts, with their types. ``complete`` means that there are no others."""
 
     kinds: dict[str, list[Any]]
@@ -40,48 +40,48 @@ class Boxes(NamedTuple):
 class Mailboxes:
     """The messages that one workflow accepts. ``found`` is the lint's result, or None if there is none."""
 
-    def __init__(self, workflow: Workflow[Any, Any], found: Mail | None) -> None:
+    def __init__(self, workflow: Workflow[Any, Any], lint_result: Mail | None) -> None:
         self._workflow = workflow
-        self._found = found
-        self._boxes: dict[str, Boxes] = {}
+        self._lint_result = lint_result
+        self._accepted: dict[str, AcceptedMessages] = {}
 
-    def checked(self, noun: str, name: str, payload: object, values: Values) -> Value:
+    def validate(self, noun: str, name: str, payload: object, values: Values) -> Value:
         """Validate the payload of a signal, update or callback (``noun``), and return its stored form.
 
         Raises `InvalidInput` with the expected type. If the type is unknown here, the run checks it later.
         """
-        kinds, complete = self.boxes(noun)
+        kinds, complete = self.accepted(noun)
         if noun == "callback":
             # Callback keys may be computed, so the types of those callbacks are candidates too.
             expected = [*kinds.get(name, ()), *kinds.get(_COMPUTED, ())]
         elif name not in kinds and complete:
-            from raftoral.lang.boundary import unknown_mail
+            from raftoral.lang.boundary import unknown_message_error
 
-            raise unknown_mail(noun, name, self._workflow.name, kinds)
+            raise unknown_message_error(noun, name, self._workflow.name, kinds)
         else:
             expected = kinds.get(name, [])
         if not expected or _UNKNOWN in expected:
-            return values.data(payload, f"{noun} {name}")
+            return values.encode(payload, f"{noun} {name}")
         try:
-            return values.payload(payload, expected, f"{noun} {name}")
+            return values.encode_payload(payload, expected, f"{noun} {name}")
         except InvalidInput as error:
-            accepted = " or ".join(shape(kind) for kind in expected)
-            message = clarify(str(error), {f"{noun} {name}": expected})
+            accepted = " or ".join(describe_type(kind) for kind in expected)
+            message = clarify_error(str(error), {f"{noun} {name}": expected})
             raise InvalidInput(
                 f"{message}; workflow {self._workflow.name} takes {accepted}"
             ) from None
 
-    def boxes(self, noun: str) -> Boxes:
+    def accepted(self, noun: str) -> AcceptedMessages:
         """Return the names of the signals or updates (``noun``), with their types."""
-        if noun not in self._boxes:
-            self._boxes[noun] = self._resolve_boxes(noun)
-        return self._boxes[noun]
+        if noun not in self._accepted:
+            self._accepted[noun] = self._resolve_accepted(noun)
+        return self._accepted[noun]
 
     # -------------------------------------------------------------- resolving expressions to types
-    def _resolve_boxes(self, noun: str) -> Boxes:
+    def _resolve_accepted(self, noun: str) -> AcceptedMessages:
         kinds: dict[str, list[Any]] = {}
-        complete = self._found is not None and self._found.complete
-        for receiver in [] if self._found is None else self._found.receivers:
+        complete = self._lint_result is not None and self._lint_result.complete
+        for receiver in [] if self._lint_result is None else self._lint_result.receivers:
             if receiver.noun != noun:
                 continue
             name = self._resolve(receiver.name, receiver.function)
@@ -100,8 +100,10 @@ class Mailboxes:
                 complete = False
         declared = self._workflow.mail.get(noun)
         if declared is None:
-            return Boxes(kinds, complete)
-        return Boxes(kinds | {name: [kind] for name, kind in declared.items()}, complete=True)
+            return AcceptedMessages(kinds, complete)
+        return AcceptedMessages(
+            kinds | {name: [kind] for name, kind in declared.items()}, complete=True
+        )
 
     def _resolve(self, node: ast.expr | None, function: Function) -> Any:
         """Resolve an expression in ``function`` to the object that it names, or to `_UNKNOWN`."""

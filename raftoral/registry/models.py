@@ -1,5 +1,7 @@
 """Compare a Python workflow's models with the deployed ones, and flag changes that break stored values.
 
+A model is an enum, or a class with declared fields such as a dataclass.
+
 The comparison uses the descriptions that `raftoral.lint.models` extracts from the source, so it needs neither
 version's code.
 """
@@ -35,20 +37,20 @@ class ModelChange(NamedTuple):
     """A change to one field or enum member. ``field`` is qualified, as in ``Order.count``."""
 
     field: str
-    what: str
+    description: str
     safe: bool
 
     def __str__(self) -> str:
-        return f"`{self.field}` {self.what}"
+        return f"`{self.field}` {self.description}"
 
 
 def model_changes(deployed: Models, local: Models) -> list[ModelChange]:
     """Return the changes to the classes that exist on both sides, unsafe changes first."""
-    local_models, found = dict(local), list[ModelChange]()
+    local_models, changes = dict(local), list[ModelChange]()
     for name, members in deployed:
-        if name in local_models and sum(each == name for each, _ in (*deployed, *local)) == 2:
-            found += _changes(name, _by_name(members), _by_name(local_models[name]))
-    return sorted(found, key=lambda change: change.safe)
+        if name in local_models and sum(other == name for other, _ in (*deployed, *local)) == 2:
+            changes += _changes(name, _by_name(members), _by_name(local_models[name]))
+    return sorted(changes, key=lambda change: change.safe)
 
 
 def _by_name(members: tuple[tuple[str, str, str], ...]) -> dict[str, tuple[str, str]]:
@@ -70,9 +72,9 @@ def _changes(
             yield ModelChange(field, f"is widened to `{new_text}`", safe=True)
         elif sort == "constant" and new[name][1] != sort:
             yield ModelChange(field, "loses its constant default", safe=False)
-    for name in [each for each in new if each not in old]:
-        what, safe = _ADDED[new[name][1]]
-        yield ModelChange(f"{owner}.{name}", what, safe)
+    for name in [key for key in new if key not in old]:
+        description, safe = _ADDED[new[name][1]]
+        yield ModelChange(f"{owner}.{name}", description, safe)
 
 
 _ADDED: Final = {
@@ -112,13 +114,13 @@ def _members(node: ast.expr) -> list[_Type]:
 
 def _generic(name: str, arguments: list[ast.expr]) -> list[_Type]:
     if name == "Literal":
-        return [_Type(name, ([_Type(ast.unparse(each))],)) for each in arguments]
+        return [_Type(name, ([_Type(ast.unparse(member))],)) for member in arguments]
     if name in _WRAPPERS:
         return _members(arguments[0])
     if name in ("Union", "Optional"):
-        return [each for one in arguments for each in _members(one)] + [_Type("None")] * (
-            name == "Optional"
-        )
+        return [member for argument in arguments for member in _members(argument)] + [
+            _Type("None")
+        ] * (name == "Optional")
     return [_Type(name, tuple(map(_members, arguments)))]
 
 
@@ -134,7 +136,7 @@ def _name(node: ast.expr) -> str:
 
 def _is_subtype(narrow: list[_Type], wide: list[_Type]) -> bool:
     """Return whether every value of the union ``narrow`` is also a value of ``wide``."""
-    return all(any(_covers(other, each) for other in wide) for each in narrow)
+    return all(any(_covers(other, member) for other in wide) for member in narrow)
 
 
 def _covers(wide: _Type, narrow: _Type) -> bool:

@@ -9,9 +9,9 @@ from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
 from raftoral.convert.hints import has_fields, parts_of
-from raftoral.convert.messages import clarify
+from raftoral.convert.messages import clarify_error
 from raftoral.errors import Cancelled, InvalidInput, UsageError, WorkflowFailed
-from raftoral.registry.guard import guarded
+from raftoral.registry.guard import guard_function
 from raftoral.replay.failures import failure_of
 from raftoral.replay.rules import CURRENT, Rules, rules_of
 from raftoral.tagged import RECORD, outer_tag
@@ -86,7 +86,9 @@ class PythonBody:
 def start_python(workflow: Workflow[Any, Any], started: RunStarted) -> PythonBody:
     """Create the generator for one run. Its code runs with guarded globals (see `raftoral.registry.guard`)."""
     rules = rules_of(started.rules)
-    generator = guarded(workflow.function)(**python_arguments(workflow, started.input, rules))
+    generator = guard_function(workflow.function)(
+        **python_arguments(workflow, started.input, rules)
+    )
     floats = rules.values.allows_floats(rules.hints.of(workflow.function).get("return", Any))
     return PythonBody(generator, workflow, floats, rules)
 
@@ -105,7 +107,7 @@ def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
     bound.apply_defaults()
     to_store = partial(rules.hints.to_store, workflow.function)
     return {
-        name: rules.values.stored(value, to_store(name, kinds.get(name, Any)), f"input.{name}")
+        name: rules.values.encode_as(value, to_store(name, kinds.get(name, Any)), f"input.{name}")
         for name, value in bound.arguments.items()
     }
 
@@ -116,7 +118,9 @@ def caller_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
         return python_input(workflow, given, rules)
     except InvalidInput as error:
         kinds = rules.hints.of(workflow.function)
-        message = clarify(str(error), {f"input.{name}": [kind] for name, kind in kinds.items()})
+        message = clarify_error(
+            str(error), {f"input.{name}": [kind] for name, kind in kinds.items()}
+        )
         if message == str(error):
             raise
         raise InvalidInput(message) from None
@@ -151,7 +155,7 @@ def python_arguments(
     if not isinstance(stored, dict):
         raise UsageError(f"the input of {workflow.name} is no map")
     kinds = rules.hints.of(workflow.function)
-    return {name: rules.values.argument(stored, name, kinds.get(name, Any)) for name in stored}
+    return {name: rules.values.read_argument(stored, name, kinds.get(name, Any)) for name in stored}
 
 
 def as_input(args: Sequence[object], kwargs: Mapping[str, object]) -> object:

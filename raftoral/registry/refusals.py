@@ -147,7 +147,7 @@ class RefusedModule(ModuleType):
         value = getattr(real, name)
         full = f"{dotted}.{name}"
         if isinstance(value, ModuleType):
-            return RefusedModule(full, value) if rules.refuses_in(full) else value
+            return RefusedModule(full, value) if rules.has_refused_names(full) else value
         if name.startswith("__") or (isinstance(value, type) and issubclass(value, BaseException)):
             return value
         rule = rules.rule_of(full)

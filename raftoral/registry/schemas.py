@@ -61,7 +61,7 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     boxes = registry.mailboxes[workflow.name, workflow.version]
 
     def mail(noun: str) -> dict[str, Schema]:
-        kinds = boxes.boxes(noun).kinds
+        kinds = boxes.accepted(noun).kinds
         return {name: _any_of(map(schema, each)) for name, each in kinds.items()}
 
     hints = hints_of(workflow.function)

@@ -25,20 +25,24 @@ _NO_FALL_THROUGH: Final = frozenset(
 )
 
 
-def in_cleanup(generator: object) -> bool:
+def is_in_cleanup(generator: object) -> bool:
     """Return whether a generator, or one that it delegates to, is suspended in clean-up code."""
-    return any(frame.f_lineno in _handlers(frame.f_code).cleanup for frame in _frames(generator))
+    return any(
+        frame.f_lineno in _analyze(frame.f_code).cleanup for frame in _delegation_frames(generator)
+    )
 
 
 def is_unwinding(generator: object) -> bool:
-    """Like `in_cleanup`, but only if an exception led there. A `finally` after a normal exit does not count."""
-    return any(frame.f_lasti in _handlers(frame.f_code).unwinding for frame in _frames(generator))
+    """Like `is_in_cleanup`, but only if an exception led there. A `finally` after a normal exit does not count."""
+    return any(
+        frame.f_lasti in _analyze(frame.f_code).unwinding for frame in _delegation_frames(generator)
+    )
 
 
-def in_try_except(generator: object) -> bool:
+def is_in_try_except(generator: object) -> bool:
     """Return whether the clean-up code in which a generator is suspended lies in a `try` that has an `except`."""
-    for frame in _frames(generator):
-        handlers = _handlers(frame.f_code)
+    for frame in _delegation_frames(generator):
+        handlers = _analyze(frame.f_code)
         if frame.f_lineno in handlers.guarded:
             return True
         if frame.f_lineno in handlers.cleanup:
@@ -46,14 +50,14 @@ def in_try_except(generator: object) -> bool:
     return False
 
 
-def _frames(generator: Any) -> Iterator[FrameType]:
+def _delegation_frames(generator: Any) -> Iterator[FrameType]:
     while isgenerator(generator) and generator.gi_frame is not None:
         yield generator.gi_frame
         generator = generator.gi_yieldfrom
 
 
 @lru_cache(maxsize=1024)
-def _handlers(code: CodeType) -> Handlers:
+def _analyze(code: CodeType) -> Handlers:
     return Handlers(code)
 
 
@@ -61,9 +65,9 @@ class Handlers:
     """The lines at which a function yields: ``cleanup`` in clean-up code, ``guarded`` in a `try` with an `except`."""
 
     def __init__(self, code: CodeType) -> None:
-        self._code = list(dis.get_instructions(code))
-        self._index = {each.offset: n for n, each in enumerate(self._code)}
-        self._target: dict[int, int] = {
+        self._instructions = list(dis.get_instructions(code))
+        self._index = {instruction.offset: n for n, instruction in enumerate(self._instructions)}
+        self._exception_target: dict[int, int] = {
             self._index[offset]: self._index[entry.target]
             for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
             for offset in range(entry.start, entry.end, 2)
@@ -72,76 +76,77 @@ class Handlers:
         """Where an exception in each instruction leads. Instructions are identified by their index."""
         self._exits: set[int] = set()
         self._except_exits: set[int] = set()
-        for n, each in enumerate(self._code):
-            if each.opname == "PUSH_EXC_INFO":
-                self._exits.add(self._target[n])
-                if self._code[n + 1].opname == "POP_TOP":  # A bare `except`.
-                    self._except_exits.add(self._target[n])
-            elif each.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"):
-                self._except_exits.add(self._target[n])
+        for n, instruction in enumerate(self._instructions):
+            if instruction.opname == "PUSH_EXC_INFO":
+                self._exits.add(self._exception_target[n])
+                if self._instructions[n + 1].opname == "POP_TOP":  # A bare `except`.
+                    self._except_exits.add(self._exception_target[n])
+            elif instruction.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"):
+                self._except_exits.add(self._exception_target[n])
         yields = [
-            (n, each.positions.lineno)
-            for n, each in enumerate(self._code)
-            if each.opname == "YIELD_VALUE" and each.positions is not None
+            (n, instruction.positions.lineno)
+            for n, instruction in enumerate(self._instructions)
+            if instruction.opname == "YIELD_VALUE" and instruction.positions is not None
         ]
         self.cleanup = {line for n, line in yields if self._cleanup_exit(n) is not None}
         # Depending on the version, a suspended frame points at its `yield` or at the next instruction.
         self.unwinding = {
-            each.offset
+            instruction.offset
             for n, _ in yields
             if self._cleanup_exit(n) is not None
-            for each in self._code[n : n + 2]
+            for instruction in self._instructions[n : n + 2]
         }
         """The offsets at which a frame is suspended in clean-up code that is handling an exception."""
         unguarded = {line for n, line in yields if not self._is_guarded(n)}
         self.guarded = {line for _, line in yields} - unguarded
 
-    def _unwinding(self, n: int) -> Iterator[int]:
+    def _unwind_blocks(self, n: int) -> Iterator[int]:
         """Yield the blocks that an uncaught exception in an instruction passes through, innermost first."""
-        while n in self._target:
-            n = self._target[n]
+        while n in self._exception_target:
+            n = self._exception_target[n]
             yield n
 
     def _is_guarded(self, n: int) -> bool:
         """Return whether a `try` with an `except` encloses an instruction, and all the clean-up that it is in."""
         return any(
-            self._code[block].opname == "PUSH_EXC_INFO"
-            and self._target[block] in self._except_exits
-            for block in self._unwinding(self._cleanup_exit(n) or n)
+            self._instructions[block].opname == "PUSH_EXC_INFO"
+            and self._exception_target[block] in self._except_exits
+            for block in self._unwind_blocks(self._cleanup_exit(n) or n)
         )
 
     def _cleanup_exit(self, n: int) -> int | None:
         """Return the exit of the outermost handler that makes an instruction clean-up; None if none does."""
-        found = None
-        for depth, block in enumerate(self._enclosing(n)):
+        outermost = None
+        for depth, block in enumerate(self._enclosing_exits(n)):
             if block not in self._except_exits or self._only_raises(n, block, depth):
-                found = block
-        return found
+                outermost = block
+        return outermost
 
-    def _enclosing(self, n: int) -> Iterator[int]:
+    def _enclosing_exits(self, n: int) -> Iterator[int]:
         """Yield the exit of each handler whose body contains an instruction, innermost first."""
-        for block in self._unwinding(n):
-            if block in self._exits and self._code[n].opname != "PUSH_EXC_INFO":
+        for block in self._unwind_blocks(n):
+            if block in self._exits and self._instructions[n].opname != "PUSH_EXC_INFO":
                 yield block
             n = block
 
     def _only_raises(self, start: int, exit_block: int, depth: int) -> bool:
         """Return whether `raise` is the only way out of a handler, from an instruction ``depth`` handlers inside it."""
+        # Search the control flow. ``depth`` counts open nested handlers, so below 0 ours was left normally.
         todo, seen, raises = [(start, depth)], {exit_block}, False
         while todo:
             n, depth = todo.pop()
             if n in seen:
                 continue
             seen.add(n)
-            each = self._code[n]
-            depth += (each.opname == "PUSH_EXC_INFO") - (each.opname == "POP_EXCEPT")
+            instruction = self._instructions[n]
+            depth += (instruction.opname == "PUSH_EXC_INFO") - (instruction.opname == "POP_EXCEPT")
             if depth < 0:
                 return False
-            raises = raises or each.opname == "RAISE_VARARGS"
-            if n in self._target:
-                todo.append((self._target[n], depth))
-            if each.opcode in dis.hasjrel:
-                todo.append((self._index[each.argval], depth))
-            if each.opname not in _NO_FALL_THROUGH:
+            raises = raises or instruction.opname == "RAISE_VARARGS"
+            if n in self._exception_target:
+                todo.append((self._exception_target[n], depth))
+            if instruction.opcode in dis.hasjrel:
+                todo.append((self._index[instruction.argval], depth))
+            if instruction.opname not in _NO_FALL_THROUGH:
                 todo.append((n + 1, depth))
         return raises

@@ -30,7 +30,7 @@ LAST_HEARTBEAT: Final = "last_heartbeat"
 
 PARTS_USED: Final = "raftoral.used"
 PART_REFUSED: Final = "raftoral.refused"
-"""Keys in the details of an attempt's failure that its owner removes: `Memory.count_used` and `Memory.caused`."""
+"""Keys in the details of an attempt's failure that its owner removes: `Memory.count_used` and `Memory.is_refusal`."""
 
 PROGRESS: Final = "raftoral.progress"
 """The key in the details of an `AttemptFailed` that holds the step's ``[reached, forgiven]``; see `ComputeWait`."""
@@ -118,7 +118,7 @@ class ActivityContext:
         ``details`` is any storable value of up to 16 KiB, and None keeps the previous details. Other values raise
         `InvalidInput` or `LimitExceeded`.
         """
-        plain = self.rules.values.progress(details)
+        plain = self.rules.values.encode_heartbeat(details)
         packed = b""
         if plain is not None:
             packed = pack(plain, bytes_max=DETAILS_BYTES_MAX, depth_max=DETAILS_DEPTH_MAX)
@@ -174,7 +174,7 @@ def for_next_attempt(
         extra[PARTS_TO_REDO] = [*context.memory.redo]
     if used := context.memory.count_used():
         extra[PARTS_USED] = used
-    if context.memory.caused(error):
+    if context.memory.is_refusal(error):
         extra[PART_REFUSED] = True
     if not extra or not isinstance(details, dict):
         return failure

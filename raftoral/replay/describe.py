@@ -59,10 +59,10 @@ FIELDS_SHOWN: Final = 200
 
 def describe(event: Event, notation: Notation = STORED) -> str:
     """Return an event as one line: its kind, its path and the recorded data."""
-    return visible(_line(event, notation))
+    return visible(_describe_event(event, notation))
 
 
-def _line(event: Event, notation: Notation) -> str:
+def _describe_event(event: Event, notation: Notation) -> str:
     text = notation.value
     match event:
         case RunStarted(name, version, _, value):

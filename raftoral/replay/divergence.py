@@ -22,8 +22,8 @@ from raftoral.replay.steps import (
     WAIT,
     Step,
     branches_of,
-    by_branch,
     recorded_steps,
+    steps_by_branch,
     yielded_steps,
 )
 from raftoral.replay.text import short
@@ -107,8 +107,8 @@ def compare(
     """
     branches = branches_of(recorded, yielded)
     recorded_by_branch, yielded_by_branch = (
-        by_branch(recorded, branches),
-        by_branch(yielded, branches),
+        steps_by_branch(recorded, branches),
+        steps_by_branch(yielded, branches),
     )
     mismatches = [
         (recorded_by_branch[branch][index], branch, index)
@@ -130,41 +130,41 @@ def compare(
     cause, message, differences = _diagnose(
         recorded_by_branch[branch][index:], yielded_by_branch[branch][index:], yielded_names, ended
     )
-    rows, at = _table(recorded, yielded, old, now[0] if now else None)
+    rows, at = _build_table(recorded, yielded, old, now[0] if now else None)
     line = now[0].line if now else ""
     return Divergence(cause, message, tuple(differences), rows, at, line, ended)
 
 
 def _first_difference(recorded: Sequence[Step], yielded: Sequence[Step]) -> int | None:
     for index, step in enumerate(recorded):
-        if index >= len(yielded) or not _same(step, yielded[index]):
+        if index >= len(yielded) or not _is_same_step(step, yielded[index]):
             return index
     return None
 
 
-def _same(old: Step, new: Step) -> bool:
-    return old.name == new.name and _same_kind(old, new) and _same_arguments(old, new)
+def _is_same_step(old: Step, new: Step) -> bool:
+    return old.name == new.name and _is_same_kind(old, new) and _has_same_arguments(old, new)
 
 
-def _same_kind(old: Step, new: Step) -> bool:
+def _is_same_kind(old: Step, new: Step) -> bool:
     return old.kind == new.kind or (old.kind == WAIT and new.kind in _TIMERS)
 
 
-def _same_arguments(old: Step, new: Step) -> bool:
+def _has_same_arguments(old: Step, new: Step) -> bool:
     # Plain `==` would treat True, 1 and 1.0 as equal.
     return (
         old.arguments is None
         or new.arguments is None
-        or _typed(old.arguments) == _typed(new.arguments)
+        or _tag_with_types(old.arguments) == _tag_with_types(new.arguments)
     )
 
 
-def _typed(value: Any) -> Any:
+def _tag_with_types(value: Any) -> Any:
     match value:
         case list() | tuple():
-            return [_typed(one) for one in value]
+            return [_tag_with_types(one) for one in value]
         case dict():
-            return {key: _typed(one) for key, one in value.items()}
+            return {key: _tag_with_types(one) for key, one in value.items()}
         case _:
             return type(value).__name__, value
 
@@ -187,7 +187,7 @@ def _diagnose(
         return "goes on", f"the recorded run ended here; this code would {action} next", []
     later = {step.name for step in new[1:]}
     recorded_later = {step.name: step for step in old[1:]}
-    if now.name in recorded_later and _same_arguments(recorded_later[now.name], now):
+    if now.name in recorded_later and _has_same_arguments(recorded_later[now.name], now):
         if was.name in later:
             return "moved", f"{_label(was)} came before {_label(now)}, and comes after it now", []
         missing = [step for step in old if step.position < recorded_later[now.name].position]
@@ -200,7 +200,7 @@ def _diagnose(
         verb = f"{'is' if len(missing) < 2 else 'are'} gone{'' if ended else ', or come later'}"
         return "removed", f"{names} {verb}: the code skips to {_label(now)}", []
     if was.name not in yielded_names and was.kind == now.kind and was.arguments is not None:
-        if _same_arguments(was, now):
+        if _has_same_arguments(was, now):
             return "renamed", f"{_label(was)} is called {_label(now)} now", []
         if difflib.SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
             message = f"{_label(now)} is new here; did you rename {_label(was)}, and change it?"
@@ -210,7 +210,7 @@ def _diagnose(
 
 def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
     """Explain how two steps with the same name differ: in their kind, or in their arguments."""
-    if not _same_kind(was, now):
+    if not _is_same_kind(was, now):
         message = f"{_label(was)} was a {_KINDS.get(was.kind, was.kind)}"
         return "kind", f"{message} and is a {_KINDS.get(now.kind, now.kind)} now", []
     differences = _differences(was, now)
@@ -244,20 +244,20 @@ def _differences(was: Step, now: Step) -> list[str]:
         case "end" | "child":
             # Both hold the action first, and then its value.
             pairs = zip(was.arguments, now.arguments, strict=True)
-            return _truncated(line for old, new in pairs for line in _diff("", old, new))
+            return _truncate(line for old, new in pairs for line in _diff("", old, new))
         case _:
-            return _truncated(_diff("", was.arguments, now.arguments))
+            return _truncate(_diff("", was.arguments, now.arguments))
 
 
 def _call_differences(before: object, after: object) -> list[str]:
     match before, after:
         case [str(), list(args), dict(kwargs)], [str(), list(new_args), dict(new_kwargs)]:
-            return _truncated([*_diff("argument ", args, new_args), *_diff("", kwargs, new_kwargs)])
+            return _truncate([*_diff("argument ", args, new_args), *_diff("", kwargs, new_kwargs)])
         case _:
             return ["the arguments are long, so only their digests were recorded"]
 
 
-def _truncated(lines: Iterable[str]) -> list[str]:
+def _truncate(lines: Iterable[str]) -> list[str]:
     shown = list(lines)
     hidden = len(shown) - DIFFERENCES_MAX
     return shown if hidden <= 0 else [*shown[:DIFFERENCES_MAX], f"and {hidden} more"]
@@ -279,7 +279,7 @@ def _diff(location: str, old: object, new: object) -> Iterator[str]:
                 )
                 yield from _diff_item(inner, dict(enumerate(one)), dict(enumerate(other)), index)
         case _:
-            if _typed(old) != _typed(new):
+            if _tag_with_types(old) != _tag_with_types(new):
                 name = f"{location}: " if location else ""
                 yield f"{name}{short(old, 50)} -> {short(new, 50)}"
 
@@ -296,7 +296,7 @@ def _diff_item(
 
 
 # ------------------------------------------------------------------ the table
-def _table(
+def _build_table(
     recorded: Sequence[Step], yielded: Sequence[Step], old: Step, now: Step | None
 ) -> tuple[tuple[Row, ...], int]:
     """Return all rows in recorded order, and the index of the divergent row."""
@@ -315,7 +315,7 @@ def _table(
                 rows.append(Row(step, now, False))
                 extra = [one for one in extra if one is not now]
                 continue
-        rows.append(Row(step, other, other is not None and _same(step, other)))
+        rows.append(Row(step, other, other is not None and _is_same_step(step, other)))
     rows += [Row(None, step, False) for step in extra]
     return tuple(rows), at
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import VALUE_BYTES_MAX, pack_value
 from raftoral.convert import result_as, to_plain
-from raftoral.convert.annotations import written
+from raftoral.convert.annotations import raw_annotations
 from raftoral.convert.tagged_encode import holds_objects
 from raftoral.errors import Cancelled, CorruptionError, InvalidInput, LimitExceeded, WorkflowFailed
 from raftoral.replay.frames import entry_package, own_frames
@@ -59,7 +59,7 @@ def outcome_unknown(failure: Value) -> bool:
             return False
 
 
-def still_unknown(failure: Failure, *, always: bool = False) -> Failure:
+def keep_outcome_unknown(failure: Failure, *, always: bool = False) -> Failure:
     """Return the failure to record for an attempt that follows one with an unknown outcome.
 
     The step's outcome stays unknown if the new failure says nothing about earlier attempts, or if ``always`` is
@@ -73,9 +73,9 @@ def still_unknown(failure: Failure, *, always: bool = False) -> Failure:
     return [name, message, {**details, "outcome": "unknown"}, *where]
 
 
-def concluded(failure: Failure, *, unsure: bool) -> Failure:
+def finalize_failure(failure: Failure, *, unsure: bool) -> Failure:
     """Return an attempt's failure as it is recorded. ``unsure``: an earlier attempt may have taken effect."""
-    name, message, details, *rest = still_unknown(failure) if unsure else failure
+    name, message, details, *rest = keep_outcome_unknown(failure) if unsure else failure
     if isinstance(details, dict) and details.get("outcome") == UNREACHED:
         details = {key: value for key, value in details.items() if key != "outcome"}
     return [name, message, details, *rest]
@@ -95,23 +95,23 @@ def failure_of(error: BaseException, declared: Declared = None, rules: Rules = E
         name, message = "Cancelled", error.reason
     else:
         name, message = type(error).__name__, message_of(error)
-    name, message = _storable(name, 200), _storable(message, MESSAGE_MAX)
-    details, problems = _stored_fields(_fields(error, declared), rules)
+    name, message = _sanitize(name, 200), _sanitize(message, MESSAGE_MAX)
+    details, problems = _stored_fields(_collect_fields(error, declared), rules)
     if problems:
-        suffix = _storable(f" ({'; '.join(problems)})", 500)
+        suffix = _sanitize(f" ({'; '.join(problems)})", 500)
         message = message[: MESSAGE_MAX - len(suffix)] + suffix
     return [name, message, details]
 
 
-def recorded(error: BaseException, *, explained: bool = True) -> Failure:
+def to_stored_failure(error: BaseException, *, explained: bool = True) -> Failure:
     """Reverse `as_error`: return the stored failure that an exception was built from.
 
     Classes and traceback need format 3, so they are included only if ``explained`` is set.
     """
-    return _propagated(error, CURRENT if explained else EARLIER)
+    return _propagated_failure(error, CURRENT if explained else EARLIER)
 
 
-def _propagated(error: BaseException, rules: Rules) -> Failure:
+def _propagated_failure(error: BaseException, rules: Rules) -> Failure:
     failure = failure_of(error, None, rules)
     if not isinstance(error, WorkflowFailed):
         return failure
@@ -120,19 +120,21 @@ def _propagated(error: BaseException, rules: Rules) -> Failure:
     return _with_origin(failure, error.where, error.classes, error.traceback)
 
 
-def ended_by(error: BaseException, rules: Rules) -> Failure:
+def run_failure(error: BaseException, rules: Rules) -> Failure:
     """Return the failure that ends a run. If the workflow's own code raised it, it includes that traceback.
 
     A replay compares such an end by its name only, so line numbers may change.
     """
     is_propagated = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
     if is_propagated or not rules.explains_failures or isinstance(error, Cancelled):
-        return _propagated(error, rules)
-    where = _storable(error.where, WHERE_MAX) if isinstance(error, WorkflowFailed) else ""
-    return _with_origin(failure_of(error, None, rules), where, _classes(error), traceback_of(error))
+        return _propagated_failure(error, rules)
+    where = _sanitize(error.where, WHERE_MAX) if isinstance(error, WorkflowFailed) else ""
+    return _with_origin(
+        failure_of(error, None, rules), where, _class_names(error), traceback_of(error)
+    )
 
 
-def raised(
+def attempt_failure(
     error: BaseException, declared: Declared = None, rules: Rules = CURRENT, *, located: bool = True
 ) -> Failure:
     """Return an attempt's failure: `failure_of` the exception, plus the data that only the live exception has.
@@ -146,8 +148,8 @@ def raised(
     if outcome != FAILED and failure[0] not in implied:
         failure[2]["outcome"] = outcome
     frames = own_frames(error, entry_package(error)) if located else []
-    where = _storable(str(frames[-1]), WHERE_MAX) if frames else ""
-    return _with_origin(failure, where, _classes(error), traceback_of(error))
+    where = _sanitize(str(frames[-1]), WHERE_MAX) if frames else ""
+    return _with_origin(failure, where, _class_names(error), traceback_of(error))
 
 
 def _with_origin(failure: Failure, where: str, classes: Sequence[str], traceback: str) -> Failure:
@@ -159,13 +161,13 @@ def _with_origin(failure: Failure, where: str, classes: Sequence[str], traceback
     return [*failure, where] if where else failure
 
 
-def _classes(error: BaseException) -> Sequence[str]:
+def _class_names(error: BaseException) -> Sequence[str]:
     """Return the names of an exception's class and its bases, except `Exception` and `BaseException`."""
     if type(error) is WorkflowFailed:
         return error.classes
     kinds = (kind for kind in type(error).__mro__ if issubclass(kind, BaseException))
     own = [kind for kind in kinds if kind not in (Exception, BaseException)][:CLASSES_MAX]
-    return [_storable(class_name(kind), WHERE_MAX) for kind in own]
+    return [_sanitize(class_name(kind), WHERE_MAX) for kind in own]
 
 
 def class_name(kind: type) -> str:
@@ -174,22 +176,22 @@ def class_name(kind: type) -> str:
     return f"{'__main__' if module.startswith('__') else module}.{kind.__name__}"
 
 
-def _fields(error: BaseException, declared: Declared) -> dict[str, Any]:
+def _collect_fields(error: BaseException, declared: Declared) -> dict[str, Any]:
     if isinstance(error, Cancelled):
         return {}
-    found = dict(error.details) if isinstance(error, WorkflowFailed) else {}
+    fields = dict(error.details) if isinstance(error, WorkflowFailed) else {}
     for kind in reversed(type(error).__mro__):
         if kind.__module__.partition(".")[0] == "raftoral":
             continue
-        for name in (*_annotated(kind), *(declared or {}).get(kind.__name__, ())):
+        for name in (*_annotated_fields(kind), *(declared or {}).get(kind.__name__, ())):
             with suppress(Exception):  # The attribute is unset, or a property that raises.
-                found.setdefault(name, getattr(error, name))
-    return found
+                fields.setdefault(name, getattr(error, name))
+    return fields
 
 
-def _annotated(kind: type) -> list[str]:
+def _annotated_fields(kind: type) -> list[str]:
     """Return the public fields that a class itself declares, except class variables."""
-    hints = written(kind).items()
+    hints = raw_annotations(kind).items()
     return [name for name, hint in hints if "ClassVar" not in str(hint) and name[0] != "_"]
 
 
@@ -199,7 +201,7 @@ def _stored_fields(fields: dict[str, Any], rules: Rules) -> tuple[dict[str, Valu
     sizes, problems = {}, []
     for name, value in fields.items():
         try:
-            stored = rules.values.data(value)
+            stored = rules.values.encode(value)
             # The reader of an error declares no class for its fields, so store objects as plain data.
             field = {str(name): to_plain(value) if holds_objects(stored) else stored}
             sizes[str(name)] = len(pack_value([field]))
@@ -216,12 +218,12 @@ def _stored_fields(fields: dict[str, Any], rules: Rules) -> tuple[dict[str, Valu
     return plain, problems
 
 
-def _storable(text: str, length_max: int) -> str:
+def _sanitize(text: str, length_max: int) -> str:
     """Truncate ``text`` and replace lone surrogates, so that a history can store it."""
     return text[:length_max].encode("utf-8", "replace").decode()
 
 
-def thrown(failure: Value, attempts: int = 0) -> WorkflowFailed:
+def as_application_error(failure: Value, attempts: int = 0) -> WorkflowFailed:
     """Return a stored failure as the exception that application code sees, with its field values restored."""
     error = as_error(failure, attempts)
     error.details = {name: result_as(each) for name, each in error.details.items()}

@@ -39,15 +39,17 @@ def entry_package(error: BaseException) -> str:
 
 def own_frames(error: BaseException, package: str) -> list[Frame]:
     """Return the frames of ``package`` and of all non-library code, outermost first."""
-    found = []
+    frames = []
     for frame, line in walk_tb(error.__traceback__):
         module, code = _module(frame), frame.f_code
         top = module.partition(".")[0]
         if top not in ("raftoral", "raftoral_repl") and (
             top == package or not is_library(module, code.co_filename)
         ):
-            found.append(Frame(_short(module, code.co_filename), line, code.co_name))
-    return found
+            frames.append(
+                Frame(_package_relative_path(module, code.co_filename), line, code.co_name)
+            )
+    return frames
 
 
 def _module(frame: FrameType) -> str:
@@ -56,7 +58,7 @@ def _module(frame: FrameType) -> str:
     return str(getattr(spec, "name", None) or frame.f_globals.get("__name__"))
 
 
-def _short(module: str, file: str) -> str:
+def _package_relative_path(module: str, file: str) -> str:
     """Return a file's path without the directories above its package, which are private."""
     path, name = PurePath(file), module.replace(".", "/")
     known = (f"{name}.py", f"{name}/__init__.py")

@@ -19,16 +19,16 @@ from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.codec import (
-    UNREADABLE,
+    DECODE_ERRORS,
     VALUE_BYTES_MAX,
     VALUE_DEPTH_MAX,
     Packed,
     Sealed,
-    bounded,
+    constrained_type,
     pack,
     pack_record,
     record_reader,
-    trimmed,
+    trim_defaults,
     unpack,
     unpack_first,
     unpack_trusted,
@@ -534,7 +534,7 @@ def encode(event: Event, *, floats: bool = False) -> bytes:
     events' bytes unchanged, and a replay can still compare them.
     """
     kind = type(event)
-    fields = [_TAGS[kind], *trimmed(event)]
+    fields = [_TAGS[kind], *trim_defaults(event)]
     return pack(fields, floats=floats, bytes_max=EVENT_BYTES_MAX, names=_NAMES[kind])
 
 
@@ -546,7 +546,7 @@ def encode_result(path: str, call: bytes, value: bytes, attempts: int) -> bytes 
 
 _RESULT_HEAD: Final = pack_record((_TAGS[ActivityEnded], *[None] * 5))[:-5]
 _read_result: Final = record_reader(
-    GenericAlias(tuple, (str, str, bytes, bool, Packed, bounded(int, ge=0, le=INT_MAX)))
+    GenericAlias(tuple, (str, str, bytes, bool, Packed, constrained_type(int, ge=0, le=INT_MAX)))
 )
 
 
@@ -559,7 +559,7 @@ def split_result(data: bytes) -> tuple[str, bytes, bytes, int] | None:
         return None
     try:
         _, path, call, ok, value, attempts = fields = _read_result(data)
-    except (*UNREADABLE, RecursionError):
+    except (*DECODE_ERRORS, RecursionError):
         return None
     return (path, call, bytes(value), attempts) if ok and pack_record(fields) == data else None
 
@@ -574,7 +574,7 @@ def is_kind(data: bytes, kind: type[Event]) -> bool:
     return data.startswith(_HEADS[kind], 1)
 
 
-def chained(chain: bytes, events: Iterable[bytes]) -> bytes:
+def extend_chain(chain: bytes, events: Iterable[bytes]) -> bytes:
     """Extend ``chain``, the digest of a history (empty at its start), by ``events``.
 
     Two histories of the same length have the same digest only if they are identical.
@@ -606,7 +606,7 @@ def capacity_of(events: Iterable[Event]) -> int:
     return max((each.capacity for each in events if isinstance(each, LimitsRenewed)), default=1)
 
 
-def too_long() -> Failure:
+def too_long_failure() -> Failure:
     """Return the failure for a history that has reached its limit."""
     message = (
         f"the history has reached its bound of {HISTORY_EVENTS_MAX:,} events or "
@@ -638,17 +638,17 @@ def is_beside(data: bytes) -> bool:
     return (is_repetitive or event.omitted) and not parts_to_redo(event.error)
 
 
-def in_history(events: Iterable[bytes]) -> list[bytes]:
+def filter_history_events(events: Iterable[bytes]) -> list[bytes]:
     """Return the events that belong in the history, dropping those for which `is_beside` is true."""
     return [*filterfalse(is_beside, events)]
 
 
 def decode(data: bytes) -> Event:
-    """Decode an event that `take` has already validated; raise `CorruptionError` if it is damaged."""
-    return _event(unpack_trusted(data), data)
+    """Decode an event that `decode_untrusted` has already validated; raise `CorruptionError` if it is damaged."""
+    return _build_event(unpack_trusted(data), data)
 
 
-def _event(fields: Any, data: bytes) -> Event:
+def _build_event(fields: Any, data: bytes) -> Event:
     try:
         kind, *rest = fields
         return _KINDS[kind](*rest)
@@ -659,7 +659,7 @@ def _event(fields: Any, data: bytes) -> Event:
 _DECODED_MAX: Final = 256
 _DECODED_BYTES_MAX: Final = 1_024
 _decoded: Final[dict[bytes, Event]] = {}
-"""A cache of the activity results that `take` decoded for a state machine, which does not keep them.
+"""A cache of the activity results that `decode_untrusted` decoded for a state machine, which does not keep them.
 
 The owner replays each event right afterwards. The replay pops the entry, so no two replays share an object.
 """
@@ -672,7 +672,7 @@ def decode_for_replay(data: bytes) -> Event:
     if data.startswith(_HEADS[Remembered], 1):
         _, path, part, failures = unpack_first(data, 4)
         return Remembered(path, part, failures, None)
-    return _event(unpack_trusted(data), data)
+    return _build_event(unpack_trusted(data), data)
 
 
 PARTS_TO_REDO: Final = "raftoral.redo"
@@ -705,7 +705,7 @@ def is_inside(part: str, others: Iterable[str]) -> bool:
     return any(part == other or part.startswith(f"{other}/") for other in others)
 
 
-def take(data: bytes) -> Event:
+def decode_untrusted(data: bytes) -> Event:
     """Decode and validate untrusted bytes; raise `CorruptionError` unless `encode` could have produced them.
 
     The fields are validated too, because a replay trusts every event that a group has accepted. Raises
@@ -723,9 +723,9 @@ def take(data: bytes) -> Event:
     tag = fields[0] if isinstance(fields, list) and fields else None
     if isinstance(tag, str) and (tag not in _KINDS or len(fields) > len(_FIELDS[tag]) + 1):
         raise ReleaseTooOld(f"the event `{tag:.40}`, or a new field of it")
-    event = _event(fields, data)
+    event = _build_event(fields, data)
     check(event)
-    if len(trimmed(event)) != len(fields) - 1:
+    if len(trim_defaults(event)) != len(fields) - 1:
         raise CorruptionError(f"this {type(event).__name__} holds a default that is left out")
     return event
 

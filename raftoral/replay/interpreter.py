@@ -27,7 +27,7 @@ from inspect import getgeneratorstate, isgenerator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from raftoral.codec import bare
+from raftoral.codec import normalize_packed
 from raftoral.convert import Unreadable
 from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
@@ -36,7 +36,7 @@ from raftoral.replay.describe import describe
 from raftoral.replay.effects import Compute, Pending, Sleep, compensation_for
 from raftoral.replay.effects.branches import RACE
 from raftoral.replay.effects.sagas import BLOCKING_ATTEMPTS_MAX, OUTCOME, UNDO, InDoubt
-from raftoral.replay.failures import as_error, outcome_unknown, thrown
+from raftoral.replay.failures import as_application_error, as_error, outcome_unknown
 from raftoral.replay.history import (
     HISTORY_TOO_LONG,
     ActivityEnded,
@@ -75,7 +75,7 @@ from raftoral.replay.history import (
     is_child,
     is_inside,
     parts_to_redo,
-    too_long,
+    too_long_failure,
 )
 from raftoral.replay.packing import UnreadableValue, call_bytes, is_same_call
 from raftoral.replay.rules import for_language, rules_of
@@ -297,7 +297,7 @@ class Replay(Scheduler):
         self._pending.advance_past(data)
         self.run_ahead()
         if not self.ended:
-            self._cancel(self.root, HISTORY_TOO_LONG, as_error(too_long()))
+            self._cancel(self.root, HISTORY_TOO_LONG, as_error(too_long_failure()))
             self._run_ready()
 
     def _on_skipped(self, event: StepSkipped, data: bytes) -> None:
@@ -383,7 +383,7 @@ class Replay(Scheduler):
             if event.ok:
                 self._resume_with_value(branch, event, kind)
             else:
-                self._throw(branch, thrown(event.value))
+                self._throw(branch, as_application_error(event.value))
         self._run_ready()
 
     def _on_attempt(self, event: AttemptFailed | HeartbeatNoted, data: bytes) -> None:
@@ -515,7 +515,7 @@ class Replay(Scheduler):
     ) -> None:
         undo, compensates_in_doubt = wait.effect.options.undo, self.rules.compensates_in_doubt
         if not event.ok:
-            failure = thrown(event.value, event.attempts)
+            failure = as_application_error(event.value, event.attempts)
             unsure = compensates_in_doubt and undo is not None and outcome_unknown(event.value)
             if unsure and branch.scopes.undo is not None:
                 branch.scopes.undo.add(event.path, InDoubt(wait.effect, failure))
@@ -694,7 +694,7 @@ def changed_compensation(old: Replay, new: Replay) -> str:
     """Describe a completed step that the new code would compensate differently or not at all; empty if none."""
     now = new.compensations()
     for path, call in old.compensations().items():
-        if path not in now or bare(now[path]) != bare(call):
+        if path not in now or normalize_packed(now[path]) != normalize_packed(call):
             how = "compensate it differently" if path in now else "no longer compensate it"
             return f"step `{path}` is done, and the new code would {how}"
     return ""

@@ -46,7 +46,7 @@ _FORWARD: Final = {pack(name): pack(tag) for name, tag in _TAGS.items()}
 _BACKWARD: Final = {tag: name for name, tag in _FORWARD.items()}
 
 
-def _renamed(data: bytes, names: dict[bytes, bytes]) -> bytes:
+def _replace_tag(data: bytes, names: dict[bytes, bytes]) -> bytes:
     """Replace the first item of a packed event. Both the list and the name have one-byte headers."""
     end = 2 + (data[1] & 0x1F) if len(data) > 1 else 0
     name = names.get(data[1:end])
@@ -55,12 +55,12 @@ def _renamed(data: bytes, names: dict[bytes, bytes]) -> bytes:
     return data[:1] + name + data[end:]
 
 
-def upgraded(data: bytes) -> bytes:
+def upgrade_event(data: bytes) -> bytes:
     """Return an event of a8fbda7 in the current encoding; raise `CorruptionError` for other bytes."""
-    return marked(_renamed(data, _FORWARD))
+    return mark_as_legacy(_replace_tag(data, _FORWARD))
 
 
-def marked(data: bytes) -> bytes:
+def mark_as_legacy(data: bytes) -> bytes:
     """Return a current event with the fields set that make it replay as it did in a8fbda7."""
     if is_kind(data, RunStarted) or history.is_beside(data):
         match decode(data):
@@ -73,8 +73,8 @@ def marked(data: bytes) -> bytes:
     return data
 
 
-def original(data: bytes) -> bytes:
-    """Return the bytes that a8fbda7 stored for an event; the inverse of `upgraded`."""
+def downgrade_event(data: bytes) -> bytes:
+    """Return the bytes that a8fbda7 stored for an event; the inverse of `upgrade_event`."""
     if is_kind(data, RunStarted) or is_kind(data, AttemptFailed):
         match decode(data):
             case RunStarted() as started:
@@ -83,7 +83,7 @@ def original(data: bytes) -> bytes:
                 data = encode(failed._replace(kept=False), floats=True)
             case _:
                 pass
-    return _renamed(data, _BACKWARD)
+    return _replace_tag(data, _BACKWARD)
 
 
 def estimated_times(events: Sequence[bytes], ended_at: int = 0) -> list[int]:

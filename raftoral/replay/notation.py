@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from raftoral import tagged
-from raftoral.replay.rewording import reworded
+from raftoral.replay.rewording import reword
 from raftoral.replay.text import TEXT_MAX, short, text_of
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class Notation:
 
     def failure(self, text: str) -> str:
         """Return a text of the form ``Name: message``, with the library's own messages reworded for display."""
-        return reworded(text) if self.for_display else text
+        return reword(text) if self.for_display else text
 
     def is_timeout(self, path: str) -> bool:
         """Return whether the timer at ``path`` only limits the other branches of its race."""
@@ -76,14 +76,16 @@ class PythonNotation(Notation):
         """Format a value; see `Notation.value`."""
         has_names = role in ("input", "child input", "error") and type(value) in _MAPS
         if has_names and not tagged.outer_tag(value):
-            return joined(_bracketed("(", _named(value.items()), ")"), columns or self.width)
-        return joined(_python(value), columns or self.width)
+            return join_fragments(
+                _format_items("(", _format_fields(value.items()), ")"), columns or self.width
+            )
+        return join_fragments(_format_python(value), columns or self.width)
 
 
 _MAPS: Final = (dict, tagged.TaggedMap)
 
 
-def joined(fragments: Iterable[str], columns: int) -> str:
+def join_fragments(fragments: Iterable[str], columns: int) -> str:
     """Join fragments into at most ``columns`` characters, and consume no more of them than that needs."""
     text, columns = "", min(columns, TEXT_MAX)
     for fragment in fragments:
@@ -93,10 +95,11 @@ def joined(fragments: Iterable[str], columns: int) -> str:
     return text
 
 
-def _python(value: Any) -> Iterator[str]:
+def _format_python(value: Any) -> Iterator[str]:
+    """Yield the fragments of a stored value in Python syntax. Its tag, if any, names the original type."""
     tag = tagged.outer_tag(value)
     sign, name = tag[:1], tag[1:].partition(":")[0]
-    if tag in tagged.SPELLED or tag in ("$date", "$time"):
+    if tag in tagged.TEXT_PARSERS or tag in ("$date", "$time"):
         text = str(tagged.payload_of(value))
         yield f"'{text}'" if tag == "$text" else text
     elif tag == tagged.MOMENT:
@@ -106,42 +109,46 @@ def _python(value: Any) -> Iterator[str]:
     elif tag == tagged.NUMBER:
         yield str(tagged.payload_of(value))
     elif sign == tagged.RECORD and isinstance(value, dict):
-        yield from _bracketed(f"{name}(", _named(tagged.without(value, tagged.HIDDEN)), ")")
+        yield from _format_items(
+            f"{name}(", _format_fields(tagged.omit_marked(value, tagged.HIDDEN)), ")"
+        )
     elif sign == tagged.RECORD and isinstance(value, tagged.TaggedList):
-        yield from _bracketed(f"{name}(", _named(zip(value.extra[1:], value, strict=False)), ")")
+        yield from _format_items(
+            f"{name}(", _format_fields(zip(value.extra[1:], value, strict=False)), ")"
+        )
     elif tag == "$tuple":
-        yield from _bracketed("(", map(_python, value), ",)" if len(value) == 1 else ")")
+        yield from _format_items("(", map(_format_python, value), ",)" if len(value) == 1 else ")")
     elif tag == "$set":
-        yield from _bracketed("{", map(_python, value), "}") if value else ["set()"]
+        yield from _format_items("{", map(_format_python, value), "}") if value else ["set()"]
     elif tag:
-        yield from _bracketed(f"{name}(", [_python(tagged.unwrapped(value))], ")")
+        yield from _format_items(f"{name}(", [_format_python(tagged.remove_outer_tag(value))], ")")
     elif isinstance(value, dict):
-        pairs = zip(_keys(value), value.values(), strict=False)
-        yield from _bracketed("{", (_pair(f"{key}: ", item) for key, item in pairs), "}")
+        pairs = zip(_format_keys(value), value.values(), strict=False)
+        yield from _format_items("{", (_format_pair(f"{key}: ", item) for key, item in pairs), "}")
     elif isinstance(value, list):
-        yield from _bracketed("[", map(_python, value), "]")
+        yield from _format_items("[", map(_format_python, value), "]")
     else:
         yield text_of(value)
 
 
-def _keys(value: dict[str, Any]) -> Iterator[str]:
+def _format_keys(value: dict[str, Any]) -> Iterator[str]:
     """Yield the keys of a map. A map whose keys were not strings stores the originals, or their common tag."""
     keys = getattr(value, "extra", None)
     if isinstance(keys, str):
         keys = [tagged.tagged(keys, key) for key in value]
-    return ("".join(_python(key)) for key in keys or value)
+    return ("".join(_format_python(key)) for key in keys or value)
 
 
-def _named(fields: Iterable[tuple[str, Any]]) -> Iterator[Iterator[str]]:
-    return (_pair(f"{name}=", item) for name, item in fields)
+def _format_fields(fields: Iterable[tuple[str, Any]]) -> Iterator[Iterator[str]]:
+    return (_format_pair(f"{name}=", item) for name, item in fields)
 
 
-def _pair(label: str, value: Any) -> Iterator[str]:
+def _format_pair(label: str, value: Any) -> Iterator[str]:
     yield label
-    yield from _python(value)
+    yield from _format_python(value)
 
 
-def _bracketed(opening: str, items: Iterable[Iterable[str]], closing: str) -> Iterator[str]:
+def _format_items(opening: str, items: Iterable[Iterable[str]], closing: str) -> Iterator[str]:
     yield opening
     for at, item in enumerate(items):
         yield ", " if at else ""

@@ -34,20 +34,20 @@ def outcome_of(error: BaseException) -> str:
     verdicts, seen = set[str](), set[int]()
     stack = [(error, False)]
     while stack and len(seen) < _ERRORS_MAX:
-        each, connecting = stack.pop()
-        if id(each) in seen:
+        current, connecting = stack.pop()
+        if id(current) in seen:
             continue
-        seen.add(id(each))
+        seen.add(id(current))
         try:
-            declared = _declared_outcome(each)
-            verdict = declared or _classify(each, connecting=connecting)
-            inner = [] if declared else [*_related_errors(each)]
+            declared = _declared_outcome(current)
+            verdict = declared or _classify(current, connecting=connecting)
+            inner = [] if declared else [*_related_errors(current)]
         except Exception:  # noqa: S112  Skip an exception whose attributes raise.
             continue
         if verdict == UNKNOWN:
             return UNKNOWN
         verdicts.add(verdict)
-        stack += [(one, connecting or verdict == UNREACHED) for one in inner]
+        stack += [(related, connecting or verdict == UNREACHED) for related in inner]
     if stack:
         return UNKNOWN
     return UNREACHED if UNREACHED in verdicts else FAILED
@@ -87,10 +87,10 @@ def _classify(error: BaseException, *, connecting: bool) -> str:
                 return ""
             if verdict := rule if isinstance(rule, str) else rule(error):
                 return verdict
-    return "" if connecting else next(filter(None, map(_by_name, kinds)), "")
+    return "" if connecting else next(filter(None, map(_classify_by_name, kinds)), "")
 
 
-def _by_name(kind: type) -> str:
+def _classify_by_name(kind: type) -> str:
     """Classify an error of an unlisted client library by common patterns in class names."""
     module = sys.modules.get(kind.__module__)
     if not is_library(kind.__module__, getattr(module, "__file__", None) or ""):
@@ -101,37 +101,37 @@ def _by_name(kind: type) -> str:
     return UNKNOWN if re.search(lost, kind.__name__) else ""
 
 
-def _status(status: object) -> str:
+def _classify_status(status: object) -> str:
     """Classify an HTTP status: 502 and 504 mean a lost response; 408, 429 and 503 an unprocessed request."""
     return UNKNOWN if status in (502, 504) else UNREACHED if status in (408, 429, 503) else FAILED
 
 
-def _response(error: Any) -> str:
-    return _status(getattr(error.response, "status_code", None))
+def _classify_response(error: Any) -> str:
+    return _classify_status(getattr(error.response, "status_code", None))
 
 
-def _os(error: OSError) -> str:
+def _classify_os_error(error: OSError) -> str:
     no_route = (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN, errno.EADDRNOTAVAIL)
     return UNREACHED if error.errno in no_route or "Connect call failed" in str(error) else ""
 
 
-def _by_message(connecting: str) -> Callable[[Any], str]:
+def _message_rule(connecting: str) -> Callable[[Any], str]:
     """Return a rule for a class that covers both cases: `UNREACHED` if the message matches, else `UNKNOWN`."""
     return lambda error: UNREACHED if re.search(connecting, str(error), re.IGNORECASE) else UNKNOWN
 
 
-def _grpc(error: Any) -> str:
+def _classify_grpc(error: Any) -> str:
     code, details = error.code().name, error.details() or ""
     if code == "UNAVAILABLE":
-        return _by_message("failed to connect|resol(ution|ving)|lookup failed")(details)
+        return _message_rule("failed to connect|resol(ution|ving)|lookup failed")(details)
     lost = code in ("DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details
     return UNKNOWN if lost else UNREACHED if code == "RESOURCE_EXHAUSTED" else FAILED
 
 
-def _postgres(error: Any) -> str:
+def _classify_postgres(error: Any) -> str:
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     if state is None:
-        return _by_message(
+        return _message_rule(
             "connection failed|connection is (bad|closed)|connection to server (at|on)|could not connect"
             "|could not translate|failed to resolve"
         )(error)
@@ -140,85 +140,92 @@ def _postgres(error: Any) -> str:
     return UNKNOWN if state.startswith("08") or state in ("40003", "57P01", "57P02") else FAILED
 
 
-def _mysql(error: Any) -> str:
+def _classify_mysql(error: Any) -> str:
     number = error.args[0]
     return UNKNOWN if number in (2006, 2013) else UNREACHED if number in (2002, 2003, 2005) else ""
 
 
-def _rules(unknown: str = "", unreached: str = "", **classifiers: Callable[[Any], str]) -> Any:
+def _make_rules(unknown: str = "", unreached: str = "", **classifiers: Callable[[Any], str]) -> Any:
+    """Map class names to verdicts or classifiers. ``unknown`` and ``unreached`` are space-separated names."""
     listed = dict.fromkeys(unknown.split(), UNKNOWN) | dict.fromkeys(unreached.split(), UNREACHED)
     return {**listed, **classifiers}
 
 
-_HTTPX: Final = _rules(
+_HTTPX: Final = _make_rules(
     "TimeoutException NetworkError RemoteProtocolError DecodingError",
     "ConnectError ConnectTimeout PoolTimeout ProxyError",
-    HTTPStatusError=_response,
+    HTTPStatusError=_classify_response,
 )
-_MODEL_API: Final = _rules(APIStatusError=_response, APITimeoutError=lambda _: FAILED)
+_MODEL_API: Final = _make_rules(APIStatusError=_classify_response, APITimeoutError=lambda _: FAILED)
 """Timeouts of these clients are classified by their cause, which shows whether a connection was made."""
 
 _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
-    "builtins": _rules(
+    "builtins": _make_rules(
         "TimeoutError BrokenPipeError ConnectionAbortedError ConnectionResetError",
         "ConnectionRefusedError",
         ConnectionError=lambda error: UNREACHED if type(error) is ConnectionError else "",
-        OSError=_os,
+        OSError=_classify_os_error,
     ),
-    "asyncio": _rules("IncompleteReadError"),
-    "concurrent": _rules("BrokenProcessPool"),
-    "http": _rules("BadStatusLine IncompleteRead"),
-    "imaplib": _rules("abort"),
-    "smtplib": _rules("SMTPServerDisconnected", "SMTPConnectError"),
-    "socket": _rules(unreached="gaierror herror"),
-    "ssl": _rules("SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"),
-    "subprocess": _rules("TimeoutExpired"),
+    "asyncio": _make_rules("IncompleteReadError"),
+    "concurrent": _make_rules("BrokenProcessPool"),
+    "http": _make_rules("BadStatusLine IncompleteRead"),
+    "imaplib": _make_rules("abort"),
+    "smtplib": _make_rules("SMTPServerDisconnected", "SMTPConnectError"),
+    "socket": _make_rules(unreached="gaierror herror"),
+    "ssl": _make_rules(
+        "SSLEOFError SSLSyscallError SSLZeroReturnError", "SSLCertVerificationError"
+    ),
+    "subprocess": _make_rules("TimeoutExpired"),
     # `urlopen` wraps only errors that occur before the request is fully sent.
-    "urllib": _rules("ContentTooShortError", "URLError", HTTPError=lambda e: _status(e.code)),
-    "raftoral": _rules("ProposalUnknown NodeStopped", "Unavailable"),
-    "aiohttp": _rules(
+    "urllib": _make_rules(
+        "ContentTooShortError", "URLError", HTTPError=lambda e: _classify_status(e.code)
+    ),
+    "raftoral": _make_rules("ProposalUnknown NodeStopped", "Unavailable"),
+    "aiohttp": _make_rules(
         "ClientConnectionError ClientPayloadError",
         "ClientConnectorError ClientSSLError ConnectionTimeoutError",
-        ClientResponseError=lambda error: _status(error.status),
+        ClientResponseError=lambda error: _classify_status(error.status),
     ),
     "anthropic": _MODEL_API,
-    "anyio": _rules("BrokenResourceError EndOfStream IncompleteRead"),
-    "asyncpg": _rules(PostgresError=_postgres),
-    "botocore": _rules(
+    "anyio": _make_rules("BrokenResourceError EndOfStream IncompleteRead"),
+    "asyncpg": _make_rules(PostgresError=_classify_postgres),
+    "botocore": _make_rules(
         "HTTPClientError IncompleteReadError",
         "ConnectionError",
-        ClientError=lambda error: _status(error.response["ResponseMetadata"]["HTTPStatusCode"]),
+        ClientError=lambda error: _classify_status(
+            error.response["ResponseMetadata"]["HTTPStatusCode"]
+        ),
     ),
-    "grpc": _rules(RpcError=_grpc),
+    "grpc": _make_rules(RpcError=_classify_grpc),
     "httpcore": _HTTPX,
     "httpcore2": _HTTPX,
     "httpx": _HTTPX,
     "httpx2": _HTTPX,
-    "MySQLdb": _rules(OperationalError=_mysql),
+    "MySQLdb": _make_rules(OperationalError=_classify_mysql),
     "openai": _MODEL_API,
-    "psycopg": _rules(
+    "psycopg": _make_rules(
         unreached="ConnectionTimeout",
-        OperationalError=_postgres,
-        Error=lambda error: _postgres(error) if error.sqlstate else FAILED,
+        OperationalError=_classify_postgres,
+        Error=lambda error: _classify_postgres(error) if error.sqlstate else FAILED,
     ),
-    "psycopg2": _rules(OperationalError=_postgres),
-    "psycopg_pool": _rules(unreached="PoolClosed PoolTimeout TooManyRequests"),
-    "pymongo": _rules(
+    "psycopg2": _make_rules(OperationalError=_classify_postgres),
+    "psycopg_pool": _make_rules(unreached="PoolClosed PoolTimeout TooManyRequests"),
+    "pymongo": _make_rules(
         "AutoReconnect WTimeoutError", "ServerSelectionTimeoutError WaitQueueTimeoutError"
     ),
-    "pymysql": _rules(OperationalError=_mysql),
-    "redis": _rules(
+    "pymysql": _make_rules(OperationalError=_classify_mysql),
+    "redis": _make_rules(
         unreached="AuthenticationError BusyLoadingError MaxConnectionsError",
-        ConnectionError=_by_message("connecting to|No connection available"),
-        TimeoutError=_by_message("connecting to"),
+        ConnectionError=_message_rule("connecting to|No connection available"),
+        TimeoutError=_message_rule("connecting to"),
     ),
     # Its ConnectionError wraps an error of urllib3, which decides the verdict.
-    "requests": _rules(
+    "requests": _make_rules(
         "Timeout ChunkedEncodingError ContentDecodingError",
         "ConnectTimeout ProxyError",
-        HTTPError=_response,
+        HTTPError=_classify_response,
     ),
-    "urllib3": _rules(
+    "urllib3": _make_rules(
         "TimeoutError ProtocolError", "ConnectTimeoutError EmptyPoolError ProxyError"
     ),
 }

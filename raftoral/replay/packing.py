@@ -5,10 +5,18 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.codec import bare, pack, pack_flat, pack_record, pack_value, unpack, unpack_trusted
+from raftoral.codec import (
+    normalize_packed,
+    pack,
+    pack_flat,
+    pack_record,
+    pack_value,
+    unpack,
+    unpack_trusted,
+)
 from raftoral.convert.exact import EXACT_VALUES, are_plain
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, WorkflowFailed
-from raftoral.replay.failures import ended_by
+from raftoral.replay.failures import run_failure
 from raftoral.replay.history import (
     CALL_BYTES_MAX,
     CellSet,
@@ -68,7 +76,7 @@ def call_bytes(effect: Compute[Any], rules: Rules = CURRENT) -> bytes:
             return without_secrets(data)
     function = call.function
     floats = values.allows_floats(Any) or function is None or rules.hints.takes_float(function)
-    arguments, full = values.arguments(call.args, dict(call.kwargs))
+    arguments, full = values.fingerprint(call.args, dict(call.kwargs))
     name = call.activity
     if full is None:
         return _call_or_digest(name, _packed_call(name, arguments, floats=floats))
@@ -92,7 +100,7 @@ def _call_or_digest(activity: str, data: bytes) -> bytes:
 
 def is_same_call(effect: Compute[Any], call: bytes, recorded: bytes, rules: Rules) -> bool:
     """Return whether ``call``, the `call_bytes` of ``effect``, matches ``recorded``, allowing safe model changes."""
-    if call == recorded or bare(call) == bare(recorded):
+    if call == recorded or normalize_packed(call) == normalize_packed(recorded):
         return True
     (full, size), (recorded_full, recorded_size) = (
         _digest_and_size(call),
@@ -101,7 +109,8 @@ def is_same_call(effect: Compute[Any], call: bytes, recorded: bytes, rules: Rule
     if full == recorded_full:
         return True
     name, arguments = effect.call.activity, (effect.call.args, dict(effect.call.kwargs))
-    forms = rules.values.earlier_forms(*arguments, size - recorded_size)
+    # A field may have been added since: try the forms that the arguments could have had before.
+    forms = rules.values.earlier_fingerprints(*arguments, size - recorded_size)
     return any(
         _call_or_digest(name, _packed_call(name, each, floats=True)) == recorded for each in forms
     )
@@ -133,30 +142,32 @@ def is_same_event(yielded: bytes, recorded: bytes, source: object, rules: Rules)
         field is not None
         and type(yielded_event) is type(recorded_event)
         and yielded_event._replace(**{field: None}) == recorded_event._replace(**{field: None})
-        and rules.values.alike(
+        and rules.values.is_equivalent(
             getattr(yielded_event, field), getattr(recorded_event, field), source
         )
     )
 
 
-def set_bytes(cell: Cell[Any], value: object, rules: Rules) -> tuple[bytes, object]:
+def encode_checkpoint(cell: Cell[Any], value: object, rules: Rules) -> tuple[bytes, object]:
     """Return the encoded `CellSet` for a checkpoint's new value, and the value as it will be read back."""
-    stored, held = rules.values.cell(value, cell.kind, declared=cell.declared)
+    stored, held = rules.values.encode_checkpoint(value, cell.kind, declared=cell.declared)
     return encode(CellSet(cell.path, stored), floats=rules.values.allows_floats(cell.kind)), held
 
 
-def end_bytes(value: object, kind: Any, rules: Rules, *, floats: bool) -> bytes:
+def encode_completion(value: object, kind: Any, rules: Rules, *, floats: bool) -> bytes:
     """Encode the end of a run that returned ``value``. The run fails if ``value`` cannot be stored as ``kind``."""
     try:
-        return encode(RunEnded("completed", rules.values.end(value, kind)), floats=floats)
+        return encode(
+            RunEnded("completed", rules.values.encode_run_result(value, kind)), floats=floats
+        )
     except Exception as error:
-        return failed_bytes(error, rules)
+        return encode_failure(error, rules)
 
 
-def failed_bytes(error: BaseException, rules: Rules) -> bytes:
+def encode_failure(error: BaseException, rules: Rules) -> bytes:
     """Encode the end of a run that raised ``error``."""
     status = "cancelled" if isinstance(error, Cancelled) else "failed"
-    return encode(RunEnded(status, ended_by(error, rules)), floats=True)
+    return encode(RunEnded(status, run_failure(error, rules)), floats=True)
 
 
 # ------------------------------------------------------------------ results of activities
@@ -197,7 +208,7 @@ def stored_result(
         is_untyped = rules.values is EXACT_VALUES and (kind is dict or kind is Any or kind is None)
         if is_untyped and type(value) is dict and (both := pack_flat(value)):
             return both
-        stored = rules.values.result(value, kind)
+        stored = rules.values.encode_result(value, kind)
         return stored, pack_value(stored)
     except (RaftoralError, RecursionError) as error:
         message = f"the result of {activity} cannot be stored: {error}"

@@ -16,7 +16,7 @@ from raftoral.replay.history import (
     HISTORY_EVENTS_MAX,
     RunEnded,
     decode,
-    too_long,
+    too_long_failure,
 )
 from raftoral.replay.packing import is_same_event
 
@@ -82,7 +82,7 @@ class Outbox:
             self.position + len(self.entries) >= 2 * self.capacity * HISTORY_EVENTS_MAX - 2
             or self.size + size > 2 * self.capacity * HISTORY_BYTES_MAX
         ):
-            raise as_error(too_long())
+            raise as_error(too_long_failure())
 
     def put(
         self, branch: Branch, data: bytes, line: Callable[[], str], source: object = None
@@ -121,7 +121,7 @@ class Outbox:
         yielded = self.entries[number]
         return (
             yielded == data
-            or _same_failure(yielded, data)
+            or _is_same_failure(yielded, data)
             or is_same_event(yielded, data, self._sources[number], rules)
         )
 
@@ -147,7 +147,7 @@ class Outbox:
         self._sources.clear()
 
 
-def _same_failure(expected: bytes, recorded: bytes) -> bool:
+def _is_same_failure(expected: bytes, recorded: bytes) -> bool:
     """Return whether both events end a run with the same error name. Messages may contain memory addresses."""
     yielded_event, recorded_event = decode(expected), decode(recorded)
     if not isinstance(yielded_event, RunEnded) or not isinstance(recorded_event, RunEnded):

@@ -1,5 +1,6 @@
 """An attempt's access to the parts of an activity's work that earlier attempts completed.
 
+A *part* is a named result that an activity records with `remember`; it is *settled* once the log has stored it.
 Nothing here is replayed, so an activity may take a different path in each attempt. It looks up parts by name, and
 parts that it does not look up stay unused.
 """
@@ -130,7 +131,7 @@ class Memory:
         self._used.add(part)
         self._settled = True
 
-    def caused(self, error: BaseException | None) -> bool:
+    def is_refusal(self, error: BaseException | None) -> bool:
         """Return whether an attempt's exception comes from the refusal of a part's result."""
         if error is None or not self._refused:
             return False

@@ -54,7 +54,7 @@ _WORDING: Final = {
 """For each error name, the patterns of its stored messages and their replacements."""
 
 
-def reworded(text: str) -> str:
+def reword(text: str) -> str:
     """Reword the library's messages in a text that quotes failures as ``Name: message``."""
     for name, messages in _WORDING.items():
         if f"{name}: " in text:

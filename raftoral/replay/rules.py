@@ -12,7 +12,7 @@ from functools import cache
 from typing import Final
 
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, Values
-from raftoral.convert.hints import ALL_OR_NOTHING, EACH_ALONE, Hints
+from raftoral.convert.hints import ALL_OR_NOTHING, PER_ANNOTATION, Hints
 from raftoral.formats import supports
 
 
@@ -21,7 +21,7 @@ class Rules:
     """One set of rules; ``number`` is what `RunStarted.rules` holds."""
 
     number: int
-    hints: Hints = EACH_ALONE
+    hints: Hints = PER_ANNOTATION
     """How the annotations of workflows, activities and classes are read."""
     values: Values = EXACT_VALUES
     """How values are stored, read and compared."""

@@ -21,7 +21,7 @@ from raftoral.errors import (
     UsageError,
     WorkflowFailed,
 )
-from raftoral.replay.cleanup import in_cleanup, in_try_except, is_unwinding
+from raftoral.replay.cleanup import is_in_cleanup, is_in_try_except, is_unwinding
 from raftoral.replay.effects import (
     AwaitCallback,
     Callback,
@@ -55,7 +55,7 @@ from raftoral.replay.effects.sagas import (
     CompensationFailed,
     final_error,
 )
-from raftoral.replay.failures import thrown
+from raftoral.replay.failures import as_application_error
 from raftoral.replay.history import (
     BranchesClosed,
     BranchesOpened,
@@ -68,7 +68,13 @@ from raftoral.replay.history import (
     encode,
 )
 from raftoral.replay.joins import Branch, Join, check_size
-from raftoral.replay.packing import UnreadableValue, call_bytes, end_bytes, failed_bytes, set_bytes
+from raftoral.replay.packing import (
+    UnreadableValue,
+    call_bytes,
+    encode_checkpoint,
+    encode_completion,
+    encode_failure,
+)
 from raftoral.replay.pending_events import Outbox
 from raftoral.replay.rules import CURRENT
 from raftoral.replay.text import short
@@ -222,7 +228,7 @@ class Scheduler:
         then the sender's fault, and the error is raised in the workflow.
         """
         if type(event) is CallbackEnded and not holds_objects(event.value):
-            return self.rules.values.taken(event.value, kind)
+            return self.rules.values.read_unchecked(event.value, kind)
         try:
             return self.rules.values.read(event.value, kind)
         except Unreadable as error:
@@ -324,10 +330,10 @@ class Scheduler:
             self._ended_with = value, CompensationFailed(self._failed_compensations.values(), None)
         error = final_error(error, self._failed_compensations.values())
         if error is not None:
-            data = failed_bytes(error, self.rules)
+            data = encode_failure(error, self.rules)
         else:
             assert self.body is not None
-            data = end_bytes(value, self.body.returns, self.rules, floats=self.body.floats)
+            data = encode_completion(value, self.body.returns, self.rules, floats=self.body.floats)
         self._yield(branch, "", data, value)
         self._mark_ended()
 
@@ -496,7 +502,7 @@ class Scheduler:
                 f"checkpoint `{cell.path}` belongs to another branch; give the result back and set "
                 "it there"
             )
-        data, stored = set_bytes(cell, value, self.rules)
+        data, stored = encode_checkpoint(cell, value, self.rules)
         recorded = self._emit(branch, cell.path, data, value)
         if recorded:
             self.committed[cell.path] = data
@@ -519,7 +525,7 @@ class Scheduler:
     def _path(self, branch: Branch, key: str | None, kind: str = "") -> str:
         """Reserve and return the path for a new step: from its key, or else from its kind and a counter."""
         scopes = branch.scopes
-        path = scopes.unnamed(kind) if key is None else scopes.path(key)
+        path = scopes.next_unnamed_path(kind) if key is None else scopes.path(key)
         if path in self._paths:
             raise UsageError(
                 f"two steps are called `{path}`; inside a loop, open a scope for each turn: "
@@ -536,7 +542,7 @@ class Scheduler:
     ) -> str:
         assert self.started is not None
         child = self._children.get(path) or f"{self.run_id}/{self.started.generation}/{path}"
-        child_input = self.rules.values.input(effect.given)
+        child_input = self.rules.values.encode_input(effect.given)
         detached = isinstance(effect, StartWorkflow)
         request = ChildRequested(
             path,
@@ -555,7 +561,7 @@ class Scheduler:
         arrived = self._arrived.get(path)
         if arrived is not None:
             if not arrived.ok:
-                raise thrown(arrived.value)
+                raise as_application_error(arrived.value)
             return self._read(arrived, kind)
         branch.blocked = wait = self.waits[path]
         if isinstance(wait, CallbackWait):
@@ -842,13 +848,13 @@ class Scheduler:
             return False
         branch.scopes.cancel_deferred = True
         if branch is self.root and self.body is not None and self.body.is_python:
-            self._may_catch_cancel = in_try_except(branch.generator)
+            self._may_catch_cancel = is_in_try_except(branch.generator)
         return True
 
     def _is_cleaning_up(self, branch: Branch) -> bool:
         """Return whether a branch's own code is suspended in clean-up, whatever its parent's code is doing."""
         assert self.body is not None
-        return in_cleanup(branch.generator) if self.body.is_python else branch.scopes.cleanup > 0
+        return is_in_cleanup(branch.generator) if self.body.is_python else branch.scopes.cleanup > 0
 
     def _is_unwinding(self, branch: Branch) -> bool:
         """Return whether a branch is cleaning up after an exception, which a retry of the run may withdraw.

@@ -117,14 +117,14 @@ def recorded_steps(events: Sequence[Event]) -> list[Step]:
             before = steps[index]
             if step.kind != WAIT and before.arguments is None:
                 # The event that ends a wait reveals the kind of step.
-                steps[index] = _located(step, before.position, before.count)
+                steps[index] = _with_location(step, before.position, before.count)
             continue
         open_at[step.path] = len(steps)
-        steps.append(_located(step, position, _count(step, counts)))
+        steps.append(_with_location(step, position, _next_count(step, counts)))
     return steps
 
 
-def _count(step: Step, counts: defaultdict[str, int]) -> int:
+def _next_count(step: Step, counts: defaultdict[str, int]) -> int:
     """Return the number of earlier steps with this path. The end of a group is always 1, after its opening."""
     if step.kind == CLOSED:
         return 1
@@ -132,7 +132,7 @@ def _count(step: Step, counts: defaultdict[str, int]) -> int:
     return counts[step.path] - 1
 
 
-def _located(step: Step, position: int, count: int, line: str = "") -> Step:
+def _with_location(step: Step, position: int, count: int, line: str = "") -> Step:
     return Step(step.kind, step.path, step.arguments, step.text, count, position, line)
 
 
@@ -273,7 +273,7 @@ class _Lookahead:
         return True
 
     def _add_step(self, step: Step, line: str) -> None:
-        self._steps.append(_located(step, -1, _count(step, self._counts), line))
+        self._steps.append(_with_location(step, -1, _next_count(step, self._counts), line))
 
     def _feed_answer(self) -> bool:
         """Feed the oldest recorded answer to any current wait; return whether there was one."""
@@ -345,35 +345,35 @@ _SEGMENT: Final = re.compile(r"/[^/]+|\[[^\]]*\]")
 def branches_of(*sides: Sequence[Step]) -> dict[str, str]:
     """Map the path of each branch that contains a step to its group. "" is the workflow itself."""
     groups = {step.path for steps in sides for step in steps if step.kind == "branches"}
-    found = {"": ""}
+    group_of = {"": ""}
     for steps in sides:
-        found.update(_branch(step.path, groups) for step in steps)
-    return found
+        group_of.update(_innermost_branch(step.path, groups) for step in steps)
+    return group_of
 
 
-def by_branch(steps: Iterable[Step], branches: dict[str, str]) -> dict[str, list[Step]]:
+def steps_by_branch(steps: Iterable[Step], branches: dict[str, str]) -> dict[str, list[Step]]:
     """Return the steps of each branch. Each branch of a closed group ends with the group's `CLOSED` step."""
     groups = set(branches.values()) - {""}
-    found: dict[str, list[Step]] = {branch: [] for branch in branches}
+    grouped: dict[str, list[Step]] = {branch: [] for branch in branches}
     closed: dict[str, Step] = {}
     for step in steps:
-        found[_branch(step.path, groups)[0]].append(step)
+        grouped[_innermost_branch(step.path, groups)[0]].append(step)
         if step.kind == CLOSED:
             closed[step.path] = step
     for branch, group in branches.items():
         if group in closed:
-            found[branch].append(closed[group])
-    return found
+            grouped[branch].append(closed[group])
+    return grouped
 
 
-def _branch(path: str, groups: set[str]) -> tuple[str, str]:
+def _innermost_branch(path: str, groups: set[str]) -> tuple[str, str]:
     """Return the innermost branch that a path is in, and the group of that branch."""
     if path.startswith(UNDO):  # Compensations can run concurrently, in any order.
         return path.removesuffix(OUTCOME), ""
-    found = "", ""
+    innermost = "", ""
     for group in groups:
         rest = path[len(group) :] if path.startswith(group) else ""
         segment = _SEGMENT.match(rest)
         if segment is not None and segment.end() < len(rest):
-            found = max(found, (group + segment[0], group), key=lambda each: len(each[0]))
-    return found
+            innermost = max(innermost, (group + segment[0], group), key=lambda each: len(each[0]))
+    return innermost

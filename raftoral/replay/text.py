@@ -40,14 +40,14 @@ def short(value: object, columns: int = 60) -> str:
 def text_of(value: object) -> str:
     """Format a workflow value for display, truncated after 20,000 characters. Never raises."""
     try:
-        text = _text(value, frozenset())
+        text = _format(value, frozenset())
     except Exception:
         # An application's class may raise in `repr`, or be nested too deeply.
         text = f"<{type(value).__name__}>"
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... ({len(text):,} characters)"
 
 
-def _text(value: object, outer: frozenset[int]) -> str:
+def _format(value: object, seen: frozenset[int]) -> str:
     match value:
         case Money() | Decimal():
             return str(value)
@@ -67,23 +67,23 @@ def _text(value: object, outer: frozenset[int]) -> str:
         case _:
             # Memory addresses differ between replays.
             return _ADDRESS.sub("", repr(value))
-    if id(value) in outer:
+    if id(value) in seen:
         return "..."
-    return _container(value, outer | {id(value)})
+    return _format_container(value, seen | {id(value)})
 
 
-def _container(value: object, outer: frozenset[int]) -> str:
+def _format_container(value: object, seen: frozenset[int]) -> str:
     match value:
         case Mapping():
-            items = (f"{_text(key, outer)}: {_text(item, outer)}" for key, item in value.items())
+            items = (f"{_format(key, seen)}: {_format(item, seen)}" for key, item in value.items())
             return f"{{{', '.join(items)}}}"
         case list() | tuple():
             opening, closing = "[]" if isinstance(value, list) else "()"
-            return f"{opening}{', '.join(_text(item, outer) for item in value)}{closing}"
+            return f"{opening}{', '.join(_format(item, seen) for item in value)}{closing}"
         case _:
             assert is_dataclass(value)
             shown = (
-                f"{field.name}={_text(getattr(value, field.name, '?'), outer)}"
+                f"{field.name}={_format(getattr(value, field.name, '?'), seen)}"
                 for field in fields(value)
                 if field.repr
             )

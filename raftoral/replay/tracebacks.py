@@ -26,21 +26,23 @@ _MEMBER: Final = "The above exception is a member of the exception group below."
 class _Link(NamedTuple):
     error: BaseException
     relation: str
-    """The sentence that links it to the exception that refers to it."""
+    """The line printed after this exception: whether it is a cause, a context or a group member."""
 
 
 def traceback_of(error: BaseException) -> str:
     """Return an exception's traceback; empty if it would add nothing to the name and message."""
-    chain, package = _chain(error), entry_package(error)
+    chain, package = _walk_chain(error), entry_package(error)
     omitted = len(chain) - ERRORS_MAX
     if omitted > 0:
         chain = [*chain[: ERRORS_MAX - 1], chain[-1]]
     frames = [own_frames(link.error, package) for link in chain]
-    if len(chain) == 1 and not frames[0] and not _recorded(error):
+    if len(chain) == 1 and not frames[0] and not _stored_traceback(error):
         return ""
     blocks = [
-        "\n\n".join(filter(None, [_block(link.error, own, share), link.relation]))
-        for link, own, share in zip(chain, frames, _shares([*map(len, frames)]), strict=True)
+        "\n\n".join(filter(None, [_format_exception(link.error, own, share), link.relation]))
+        for link, own, share in zip(
+            chain, frames, _allocate_frames([*map(len, frames)]), strict=True
+        )
     ]
     if omitted > 0:
         blocks.insert(-1, f"[{omitted} more exceptions]")
@@ -53,50 +55,51 @@ def traceback_of(error: BaseException) -> str:
 
 def causes_of(error: BaseException) -> list[BaseException]:
     """Return an exception with all that its traceback would show: its causes, contexts and group members."""
-    return [link.error for link in _chain(error)]
+    return [link.error for link in _walk_chain(error)]
 
 
-def _chain(error: BaseException) -> list[_Link]:
+def _walk_chain(error: BaseException) -> list[_Link]:
     """Return an exception with its causes and group members, each before its own causes and members."""
-    found: dict[int, _Link] = {}
+    links: dict[int, _Link] = {}
     stack = [_Link(error, "")]
-    while stack and len(found) < _SEARCHED_MAX:
-        each = (link := stack.pop()).error
-        if id(each) in found:
+    while stack and len(links) < _SEARCHED_MAX:
+        current = (link := stack.pop()).error
+        if id(current) in links:
             continue
-        found[id(each)] = link
-        if each.__cause__ is not None:
-            stack.append(_Link(each.__cause__, _CAUSE))
-        elif each.__context__ is not None and not each.__suppress_context__:
-            stack.append(_Link(each.__context__, _CONTEXT))
-        if isinstance(each, BaseExceptionGroup):
-            stack += [_Link(member, _MEMBER) for member in each.exceptions]
-    return [*found.values()]
+        links[id(current)] = link
+        if current.__cause__ is not None:
+            stack.append(_Link(current.__cause__, _CAUSE))
+        elif current.__context__ is not None and not current.__suppress_context__:
+            stack.append(_Link(current.__context__, _CONTEXT))
+        if isinstance(current, BaseExceptionGroup):
+            stack += [_Link(member, _MEMBER) for member in current.exceptions]
+    return [*links.values()]
 
 
-def _shares(wanted: list[int]) -> list[int]:
+def _allocate_frames(lengths: list[int]) -> list[int]:
     """Divide `FRAMES_MAX` evenly among tracebacks of these lengths."""
-    shares, left = [0] * len(wanted), FRAMES_MAX
-    for done, at in enumerate(sorted(range(len(wanted)), key=wanted.__getitem__)):
-        shares[at] = min(wanted[at], left // (len(wanted) - done))
+    # Shortest first, so that the frames that a short traceback does not need go to the longer ones.
+    shares, left = [0] * len(lengths), FRAMES_MAX
+    for done, at in enumerate(sorted(range(len(lengths)), key=lengths.__getitem__)):
+        shares[at] = min(lengths[at], left // (len(lengths) - done))
         left -= shares[at]
     return shares
 
 
-def _block(error: BaseException, frames: list[Frame], share: int) -> str:
-    lines = [f'  File "{each.file}", line {each.line}, in {each.function}' for each in frames]
-    if len(lines) > share:
-        lines[1 : len(lines) - share + 1] = [f"  [{len(lines) - share} more frames]"]
+def _format_exception(error: BaseException, frames: list[Frame], frames_max: int) -> str:
+    lines = [f'  File "{frame.file}", line {frame.line}, in {frame.function}' for frame in frames]
+    if len(lines) > frames_max:
+        lines[1 : len(lines) - frames_max + 1] = [f"  [{len(lines) - frames_max} more frames]"]
     if lines:
         lines.insert(0, "Traceback (most recent call last):")
-    if earlier := _recorded(error):
+    if earlier := _stored_traceback(error):
         if not lines:
             return earlier
         lines.insert(0, f"{earlier}\n\nThe above failure was raised again here:\n")
     return "\n".join([*lines, _last_line(error)])
 
 
-def _recorded(error: BaseException) -> str:
+def _stored_traceback(error: BaseException) -> str:
     return error.traceback if isinstance(error, WorkflowFailed) else ""
 
 

@@ -65,7 +65,7 @@ def timeouts(steps: Sequence[Awaited], notation: Notation) -> dict[str, Awaited]
     return {
         race: timer
         for timer in timers
-        for race in [_group(timer.path)]
+        for race in [_enclosing_group(timer.path)]
         if any(each is not timer and each.path.startswith(f"{race}/") for each in steps)
     }
 
@@ -77,8 +77,8 @@ def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waitin
     for step in steps:
         # The outermost race with a timeout, since its limit applies to everything inside it.
         race = min((each for each in limits if step.path.startswith(f"{each}/")), default="")
-        if not race and _group(step.path).rpartition("/")[2].startswith("race#"):
-            race = _group(step.path)
+        if not race and _enclosing_group(step.path).rpartition("/")[2].startswith("race#"):
+            race = _enclosing_group(step.path)
         groups.setdefault(race or step.path, []).append(step)
     return [
         Waiting(_race_text(race, members, limits.get(race), notation), [s.path for s in members])
@@ -88,7 +88,7 @@ def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waitin
 
 def waiting_text(steps: Sequence[Awaited], notation: Notation, limit: int = 3) -> str:
     """Describe pending steps in one line, which names at most ``limit`` different waits."""
-    texts = _counted(each.text for each in waits_in_source(steps, notation))
+    texts = _count_duplicates(each.text for each in waits_in_source(steps, notation))
     return "; ".join([*texts[:limit], *["and more"] * (len(texts) > limit)])
 
 
@@ -128,10 +128,10 @@ def _step_text(step: Awaited) -> str:
     return f"{step.kind} {step.name}{line}{limit_text(step) * (step.kind == 'signal')}"
 
 
-def _counted(texts: Iterable[str]) -> list[str]:
+def _count_duplicates(texts: Iterable[str]) -> list[str]:
     return [text + f" in {n} branches" * (n > 1) for text, n in Counter(texts).items()]
 
 
-def _group(path: str) -> str:
+def _enclosing_group(path: str) -> str:
     """Return the path of the group that has a step as one of its named branches; empty if there is none."""
     return path.rsplit("/", 2)[0] if path.count("/") > 1 else ""

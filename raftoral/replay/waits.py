@@ -213,7 +213,7 @@ def timer_due(effect: Sleep | SleepUntil | ReceiveSignal[Any], now: Millis) -> M
     """Return when a wait that starts ``now`` ends; None for a signal without a timeout."""
     match effect:
         case SleepUntil(until):
-            return _bounded(millis_since_epoch(until))
+            return _clamp_due(millis_since_epoch(until))
         case Sleep(span):
             return due_after(as_span(span), now)
         case ReceiveSignal():
@@ -224,8 +224,8 @@ def timer_due(effect: Sleep | SleepUntil | ReceiveSignal[Any], now: Millis) -> M
 
 def due_after(span: timedelta, now: Millis) -> Millis:
     """Return the timestamp ``span`` after ``now``, capped at the latest that can be stored."""
-    return _bounded(now + millis_of(span))
+    return _clamp_due(now + millis_of(span))
 
 
-def _bounded(due: int) -> Millis:
+def _clamp_due(due: int) -> Millis:
     return Millis(min(max(due, 0), DUE_MAX))

@@ -100,7 +100,7 @@ class BlockingCalls(ABC):
 
     @abstractmethod
     def _wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run the coroutine ``coroutine`` to completion and return its result."""
+        """Run a coroutine to completion and return its result."""
 
     # -------------------------------------------------------------- runs
     @overload

@@ -1,4 +1,7 @@
-"""Views that compare a canary version with its baseline, and their text for the CLI, console and log."""
+"""Views that compare a canary version with its baseline, and their text for the CLI, console and log.
+
+A canary is a version that receives a percentage (its *share*) of the new runs. Its baseline is the version before it.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ class ComparisonView:
 
 
 def verdict_line(view: ComparisonView) -> str:
-    """Return the verdict of a comparison as a sentence."""
+    """Format the verdict of a comparison."""
     if view.max_failed is None:
         return "no failure limit is set; `--max-failed` sets one"
     if view.verdict == "too_early":
@@ -85,7 +88,7 @@ def verdict_line(view: ComparisonView) -> str:
 
 
 def rollback_line(view: DefinitionView) -> str:
-    """Return a sentence that says why the cluster rolled a version back."""
+    """Return a message that says why the cluster rolled a version back."""
     return f"{view.name}@{view.version} was rolled back: {view.rollback}"
 
 

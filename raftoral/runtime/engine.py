@@ -44,7 +44,7 @@ from raftoral.runtime.cluster.seeds import Seeds
 from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
 from raftoral.runtime.environment import Environment, real_environment
 from raftoral.runtime.execution.attempts import Attempts
-from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
+from raftoral.runtime.execution.executor import CACHED_RUNS_MAX, Executor
 from raftoral.runtime.execution.threads import is_exiting
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.monitoring.handovers import serve_busy
@@ -52,12 +52,12 @@ from raftoral.runtime.monitoring.health import LoggedWarnings
 from raftoral.runtime.monitoring.state import (
     all_groups,
     cluster_view,
+    current_warnings,
     node_views,
     serve_groups,
     serve_lag,
     serve_voters,
     waiting_for,
-    warnings_now,
 )
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.wiring import Services
@@ -349,14 +349,14 @@ class Engine:
         self._manager = Manager(identity.node, self.incarnation, config, self.host, self)
         self._manager.stopped = store.last_stopped()
         self._join_handler.open(self.host)
-        self._every(MANAGE_EVERY_S, self._manager.tick)
-        self._every(EXECUTORS_EVERY_S, self._tick_executors)
+        self._run_every(MANAGE_EVERY_S, self._manager.tick)
+        self._run_every(EXECUTORS_EVERY_S, self._tick_executors)
         self._background.append(asyncio.get_running_loop().create_task(self._keys.keep_reporting()))
-        self._every(WARN_EVERY_S, self._log_warnings)
+        self._run_every(WARN_EVERY_S, self._log_warnings)
         if self._tls is not None:
             self._load_revoked_certificates()
-            self._every(POLL_SEEDS_EVERY_S, partial(_renew_certificate, self._tls))
-        self._every(TRIM_MEMORY_EVERY_S, self._environment.trim_memory)
+            self._run_every(POLL_SEEDS_EVERY_S, partial(_renew_certificate, self._tls))
+        self._run_every(TRIM_MEMORY_EVERY_S, self._environment.trim_memory)
         self._background.append(asyncio.get_running_loop().create_task(self._poll_seeds()))
 
     async def _poll_seeds(self) -> None:
@@ -395,7 +395,7 @@ class Engine:
             await wait_for_replicas(self.host, cast("int", self.config.expect), self._set_phase)
         if self.services.routing.encryption.is_on:
             try:
-                await self.services.routing.encryption.registered_sealer()
+                await self.services.routing.encryption.register_sealer()
             except Unavailable as error:
                 log.warning("this node cannot encrypt, so it starts no runs: %s", error)
             await self._keys.report()
@@ -414,8 +414,8 @@ class Engine:
 
     async def nodes(self) -> list[NodeView]:
         """Return the nodes of the cluster."""
-        gaps = await self.services.versions.gaps()
-        return node_views(self, (await all_groups(self)).owned, gaps)
+        missing_code = await self.services.versions.missing_code_by_node()
+        return node_views(self, (await all_groups(self)).owned, missing_code)
 
     async def metrics(self) -> str:
         """Return the metrics of this node."""
@@ -443,30 +443,30 @@ class Engine:
             self._environment.random_below,
         )
         self.executors[group] = executor
-        self._divide_generator_budget()
+        self._divide_cache_budget()
         executor.load()
 
     def close_group(self, group: GroupId) -> None:
         """Stop hosting an execution group that this node has left, and delete its data."""
         log.debug("this node has left group %d", group)
         self.executors.pop(group).close()
-        self._divide_generator_budget()
+        self._divide_cache_budget()
         self.host.remove_group(group, forget=True)
-        self.services.replaced(group)
+        self.services.on_state_replaced(group)
 
-    def _divide_generator_budget(self) -> None:
+    def _divide_cache_budget(self) -> None:
         for executor in self.executors.values():
-            executor.generators_max = GENERATORS_MAX // len(self.executors)
+            executor.cached_runs_max = CACHED_RUNS_MAX // len(self.executors)
 
     def set_peers(self, peers: Mapping[NodeId, str]) -> None:
         """Give the transport the ids and addresses of the other nodes."""
-        self.transport.set_peers(self._seeds.corrected(peers))
+        self.transport.set_peers(self._seeds.correct_addresses(peers))
 
     # -------------------------------------------------------------- events
-    def application_changed(self, amended: str = "") -> None:
+    def application_changed(self, amended_workflow: str = "") -> None:
         """Reload the application's workflows and activities, and have the groups reassign their parked runs.
 
-        Attempts in flight continue, except those of the workflow ``amended``. In development mode any code may
+        Attempts in flight continue, except those of ``amended_workflow``. In development mode any code may
         have changed, so the node starts a new incarnation instead.
         """
         assert self._manager is not None, "the application changes after the start"
@@ -477,7 +477,7 @@ class Engine:
                 executor.load()
             return
         for executor in self.executors.values():
-            executor.replaced(amended)
+            executor.reload(amended_workflow)
         self._manager.republish()
 
     def _on_applied(self, group: GroupId, _index: Index, events: Sequence[Any]) -> None:
@@ -500,7 +500,7 @@ class Engine:
 
     def _on_leadership(self, group: GroupId, is_leader: bool) -> None:
         self.counters.elections += is_leader
-        self.services.leads(group, is_leader)
+        self.services.on_leadership(group, is_leader)
 
     def _load_revoked_certificates(self) -> None:
         if self._tls is not None:
@@ -516,7 +516,7 @@ class Engine:
             # Runs without an owner are assigned one only when a node publishes again.
             self.application_changed("" if keeps_old_code else definition.name)
         for executor in self.executors.values():
-            executor.amended()
+            executor.on_amended()
 
     def _on_state_replaced(self, group: GroupId, _index: Index) -> None:
         """Reload everything derived from a group's state, after a snapshot or a rewrite replaced it."""
@@ -525,10 +525,10 @@ class Engine:
             self._load_revoked_certificates()
             self._stop_if_removed()
             for executor in self.executors.values():
-                executor.amended()  # The snapshot may contain amended definitions.
+                executor.on_amended()  # The snapshot may contain amended definitions.
         if group in self.executors:
-            self.executors[group].replaced()
-            self.services.replaced(group)
+            self.executors[group].reload()
+            self.services.on_state_replaced(group)
 
     def _stop_if_removed(self) -> None:
         """Stop this node after the current drain if the local replica of group 0 records its removal."""
@@ -552,12 +552,12 @@ class Engine:
     def _fail(self, error: BaseException) -> None:
         """Record a fatal error such as a disk failure. The node stops, so it never acknowledges unstored data."""
         if isinstance(error, ReleaseTooOld):
-            error = self.services.releases.too_old(error)
+            error = self.services.releases.add_upgrade_advice(error)
         if not self.failed.done():
             self.failed.set_result(error)
 
     def _tick_executors(self) -> None:
-        is_leaving = self.node in management.leaving(self.host.groups[MANAGEMENT].state)
+        is_leaving = self.node in management.leaving_nodes(self.host.groups[MANAGEMENT].state)
         for executor in self.executors.values():
             executor.tick(leaves_cluster=is_leaving)
         self.services.tick()
@@ -566,7 +566,7 @@ class Engine:
         """Log new and resolved health warnings. During startup, `_log_waiting` logs instead."""
         if not self.is_running:
             return
-        appeared, resolved = self._logged_warnings.update(warnings_now(self))
+        appeared, resolved = self._logged_warnings.update(current_warnings(self))
         levels = {"error": logging.ERROR, "warning": logging.WARNING, "note": logging.INFO}
         for each in appeared:
             if self.config.dev and each.severity == "note":
@@ -576,7 +576,7 @@ class Engine:
         for each in resolved:
             log.info("resolved: %s [%s]", each.text, each.code)
 
-    def _every(self, seconds: float, work: Any) -> None:
+    def _run_every(self, seconds: float, work: Any) -> None:
         async def repeat() -> None:
             while True:
                 try:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftoral.node")
 
-STEP_SHARE: Final = 0.8
+STEP_TIMEOUT_FRACTION: Final = 0.8
 """The fraction of the shortest election timeout that one step of workflow code may take."""
 
 
@@ -103,7 +103,7 @@ def real_environment(
         clock,
         random_below,
         lambda: uuid4().hex[:12],
-        Watchdog(STEP_SHARE * config.election_timeout_s),
+        Watchdog(STEP_TIMEOUT_FRACTION * config.election_timeout_s),
         TcpTransport(
             Local("", NodeId(0), config.name),
             config.listen,

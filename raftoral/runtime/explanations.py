@@ -1,4 +1,4 @@
-"""Sentences that explain the state of a run, shared by the command line and the console."""
+"""Messages that explain the state of a run, shared by the command line and the console."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftoral.machines import restored_runs
 from raftoral.owner import stalls
 from raftoral.replay.describe import fields_text
 from raftoral.replay.notation import PYTHON
-from raftoral.replay.rewording import reworded
+from raftoral.replay.rewording import reword
 from raftoral.replay.waiting import Awaited, limit_text, timeouts, waiting_text
 from raftoral.runtime.views import HIDDEN_VALUE
 
@@ -37,7 +37,7 @@ class Why(NamedTuple):
     @property
     def line(self) -> str:
         """The title and detail on one line, for lists."""
-        return _joined(self.title, self.detail)
+        return _join_parts(self.title, self.detail)
 
     def __str__(self) -> str:
         return f"{self.line.removesuffix('.')}. {self.then}".strip()
@@ -62,7 +62,7 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
         return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":
         then = "Nothing is compensated. It stays parked until you fix its code, resume it or cancel it."
-        return Why("parked", "It is parked", reworded(run.reason), then)
+        return Why("parked", "It is parked", reword(run.reason), then)
     if run.queue:
         return Why(
             "running",
@@ -81,14 +81,14 @@ def waits_for(run: RunView, notation: Notation) -> str:
     """Describe what a run waits for in the terms of its source; empty if it waits for nothing."""
     if run.ended or not run.standing:
         return run.waiting_for
-    text = waiting_text([*map(_awaited, run.standing)], notation)
+    text = waiting_text([*map(_to_awaited, run.standing)], notation)
     # Only `waiting_for` counts the steps that `standing` has no room for.
     more = re.search(r", and (\d+) more$", run.waiting_for)
     is_partial = more is not None and int(more[1]) >= len(run.standing)
     return f"{text.removesuffix('; and more')}; and more" if is_partial else text
 
 
-def _awaited(step: StandingView) -> Awaited:
+def _to_awaited(step: StandingView) -> Awaited:
     span = max(0, step.due - step.since) if step.since else 0
     # A timer starts slightly after the event that led to it, so round that delay away.
     unit = 60_000 if span >= 6 * 3_600_000 else 1_000 if span >= 1_000 else 10
@@ -103,7 +103,7 @@ def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
     name, message = run.error.name, run.error.message
     if run.status != "failed":
         return Why("ended", f"It was {run.status}", message, f"It ended {ago}.")
-    message = reworded(f"{name}: {message}").removeprefix(f"{name}: ")
+    message = reword(f"{name}: {message}").removeprefix(f"{name}: ")
     message = f"{message} {fields_text(run.error.details, notation, name)}".strip()
     if run.declared:
         then = "The workflow declares this error, so it needs no attention."
@@ -116,26 +116,28 @@ def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
         then = (
             f"It failed {ago}. A retry cannot continue it: {run.retry_refusal.removesuffix('.')}."
         )
-    return Why("failed", title, _joined(name, message), then)
+    return Why("failed", title, _join_parts(name, message), then)
 
 
 def _explain_waiting(steps: list[StandingView], now: int, notation: Notation) -> Why:
-    limits = timeouts([*map(_awaited, steps)], notation)
+    limits = timeouts([*map(_to_awaited, steps)], notation)
 
-    def place(step: StandingView) -> str:
+    def location_suffix(step: StandingView) -> str:
         """Return the line of a step and its time limit, as a suffix."""
         timers = [timer for race, timer in limits.items() if step.path.startswith(f"{race}/")]
-        timers += [_awaited(step)] * (step.kind == "signal" and step.due > 0)
+        timers += [_to_awaited(step)] * (step.kind == "signal" and step.due > 0)
         limit = limit_text(min(timers, key=lambda each: each.due)) if timers else ""
         return f" (line {step.line})" * bool(step.line) + limit
 
-    if signals := awaited(steps):
+    if signals := awaited_signals(steps):
         names = " or ".join(dict.fromkeys(each.name for each in signals))
         due = min((each.due for each in steps if each.due), default=0)
         end = f"The wait times out in {duration_text(due - now)}."
         waited = duration_text(now - signals[0].since)
         then = f"It has been waiting for {waited}. {end if due else 'There is no time limit.'}"
-        return Why("waits", f"It is waiting for the signal {names}{place(signals[0])}", "", then)
+        return Why(
+            "waits", f"It is waiting for the signal {names}{location_suffix(signals[0])}", "", then
+        )
     timer_paths = {each.path for each in limits.values()}
     step = max(
         (each for each in steps if each.path not in timer_paths),
@@ -147,8 +149,8 @@ def _explain_waiting(steps: list[StandingView], now: int, notation: Notation) ->
         when = f"starts in {duration_text(step.due - now)}" if step.due > now else "is running"
         title = f"Attempt {step.attempt:,}{of} of {step.name} {when}"
         then = f"{since} It is retried automatically."
-        kind = "failing" if failing(steps) else "running"
-        return Why(kind, title, _joined(step.error, step.message), then)
+        kind = "failing" if failing_steps(steps) else "running"
+        return Why(kind, title, _join_parts(step.error, step.message), then)
     title = {
         "compute": f"{step.name} {f'is waiting in queue {step.queue}' if step.queue else 'is running'}",
         "call": f"It is waiting for a run of {step.name}",
@@ -158,21 +160,21 @@ def _explain_waiting(steps: list[StandingView], now: int, notation: Notation) ->
         sum(each.kind in ("compute", "call") for each in steps) > 1
     )
     end = f" It continues in {duration_text(step.due - now)} at the latest." * (step.due > now)
-    return Why("running", title + place(step) + others, "", since + end)
+    return Why("running", title + location_suffix(step) + others, "", since + end)
 
 
 def main_step(steps: list[StandingView]) -> StandingView:
     """Return the step that counts and filters use for a run: a failing step, an awaited signal, or the oldest."""
-    return (failing(steps) or awaited(steps) or steps)[0]
+    return (failing_steps(steps) or awaited_signals(steps) or steps)[0]
 
 
-def awaited(steps: list[StandingView]) -> list[StandingView]:
+def awaited_signals(steps: list[StandingView]) -> list[StandingView]:
     """Return the signal steps that a run is waiting for; empty while an activity or a child is in flight."""
     is_busy = any(each.kind in ("compute", "call") for each in steps)
     return [] if is_busy else [each for each in steps if each.kind == "signal"]
 
 
-def failing(steps: list[StandingView]) -> list[StandingView]:
+def failing_steps(steps: list[StandingView]) -> list[StandingView]:
     """Return the steps that keep failing and are still being retried."""
     return [each for each in steps if each.error and each.attempt >= FAILING_FROM_ATTEMPT]
 
@@ -186,7 +188,7 @@ def cause_line(cause: CauseView) -> str:
     }.get(cause.kind, cause.kind.capitalize())
     # Drop the directory; the file name is enough.
     message = re.sub(r" at /\S*/(?=[^/ ]+:\d+$)", " at ", cause.message)
-    return reworded(_joined(title, cause.error, message))
+    return reword(_join_parts(title, cause.error, message))
 
 
 def headline(view: AttentionView) -> str:
@@ -221,5 +223,5 @@ def literal(value: object) -> str:
     return json.dumps(value, ensure_ascii=False).replace("{", r"\{").replace("}", r"\}")
 
 
-def _joined(*parts: str) -> str:
+def _join_parts(*parts: str) -> str:
     return ": ".join(filter(None, parts))

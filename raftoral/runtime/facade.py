@@ -18,14 +18,14 @@ from uuid import uuid4
 
 from raftoral.convert import result_as
 from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition, UnknownRun
-from raftoral.registry.interceptors import Interceptor, Sending, incoming, nested
+from raftoral.registry.interceptors import Interceptor, Sending, enter_all, incoming
 from raftoral.registry.python import as_input
 from raftoral.replay.effects import Queue, Workflow
 from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime import operations as ops
-from raftoral.runtime.operations.arguments import arguments_of, checked, instance_of, seconds
-from raftoral.runtime.pagination import Cursors, Page, place_of
-from raftoral.runtime.runs import Run, result_in, result_kind
+from raftoral.runtime.operations.arguments import arguments_of, check_argument, instance_of, seconds
+from raftoral.runtime.pagination import Cursors, Page, parse_cursor
+from raftoral.runtime.runs import Run, result_kind, unwrap_result
 from raftoral.security.tokens import digest_of, new_token
 from raftoral.textfiles import NotText, read_text
 
@@ -82,10 +82,10 @@ class OperationCaller(ABC):
         if not (
             intercept
             and (interceptors := self._interceptors())
-            and (intercepted := op.intercepted())
+            and (intercepted := op.interceptor_info())
         ):
             return await self._transport.call(op)
-        with nested(each.send(Sending(*intercepted, incoming.get({}))) for each in interceptors):
+        with enter_all(each.send(Sending(*intercepted, incoming.get({}))) for each in interceptors):
             return await self._transport.call(op)
 
     def _stream(self, op: Stream[R]) -> AsyncIterator[R]:
@@ -116,7 +116,7 @@ class RunCalls(OperationCaller):
                 describe = ops.definitions.Describe(view.name, view.version)
                 if kind is Any and (await self._perform(describe)).returns_nothing:
                     return None
-        return result_in(view, kind, timeout)
+        return unwrap_result(view, kind, timeout)
 
     async def _warn_of_options(
         self, op: ops.runs.Start, args: Sequence[object], **options: object
@@ -281,7 +281,7 @@ class RunCalls(OperationCaller):
         `InvalidInput` for invalid arguments.
         """
         op = _start_operation(workflow, as_input(args, kwargs), id, version)
-        checked("timeout", seconds, timeout)
+        check_argument("timeout", seconds, timeout)
         await self._warn_of_options(op, args, id=id, version=version, timeout=timeout)
         return await self._result(op, timeout)
 
@@ -418,7 +418,7 @@ class RunCalls(OperationCaller):
         from raftoral.replay.failures import failure_of  # Lazy import: the CLI rarely needs it.
 
         failure: Any = failure_of(
-            checked("error", instance_of(BaseException, "an exception"), error)
+            check_argument("error", instance_of(BaseException, "an exception"), error)
         )
         await self._perform(ops.runs.FailCallback(token, *failure[:3]))
 
@@ -525,7 +525,7 @@ class RunCalls(OperationCaller):
         try:
             page = Page(await self._perform(op))
         except UnknownRun:
-            if (place := place_of(op.after or "")) is None:
+            if (place := parse_cursor(op.after or "")) is None:
                 raise
             # Nodes before 0.4 mistake a cursor for the id of a child.
             page = Page(await self._perform(op.replace(after=place.run_id)))
@@ -799,7 +799,7 @@ class ClusterCalls(OperationCaller):
         Running calls continue, even if they exceed the new limits. Calls with the same ``request`` id take effect
         only once.
         """
-        checked("queue", instance_of(Queue, "a Queue"), queue)
+        check_argument("queue", instance_of(Queue, "a Queue"), queue)
         limits = queue.concurrency, queue.rate, queue.per, queue.per_key
         await self._perform(ops.cluster.PutQueue(queue.name, *limits, request))
 

@@ -70,7 +70,7 @@ class GroupPort:
 
     def _is_full(self) -> bool:
         """Return whether the group has stopped writing because its disks are full."""
-        short = self._engine.services.node_reports.short
+        short = self._engine.services.node_reports.full_groups
         return self._group in short and short[self._group] is Level.LAST
 
     def published(self) -> bool:

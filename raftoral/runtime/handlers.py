@@ -18,7 +18,7 @@ from raftoral.replay.effects import Queue, as_span
 from raftoral.replay.effects.queues import Limits, Place
 from raftoral.runtime.base.backpressure import CONTROL, READ, WORK, Ticket, current_ticket
 from raftoral.runtime.operations import cluster, definitions, runs, schedules
-from raftoral.runtime.operations.arguments import checked
+from raftoral.runtime.operations.arguments import check_argument
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.views import SpecView
 from raftoral.values import millis_of, millis_since_epoch
@@ -67,7 +67,7 @@ class Handlers:
     @cached_property
     def table(self) -> dict[type, Any]:
         """The handler of each operation. Built lazily, because the engine has no services until it starts."""
-        return _table(self.engine)
+        return _build_table(self.engine)
 
     async def call(self, op: Operation[R]) -> R:
         """Execute an operation and return its result."""
@@ -136,9 +136,9 @@ class LocalTransport:
             self._get_engine()
 
 
-async def _start(e: Engine, op: runs.Start) -> str:
+async def _start(engine: Engine, op: runs.Start) -> str:
     def start(arguments: object) -> Awaitable[str]:
-        return e.services.requests.start(
+        return engine.services.requests.start(
             op.workflow,
             arguments,
             run_id=op.id,
@@ -150,11 +150,11 @@ async def _start(e: Engine, op: runs.Start) -> str:
         )
 
     if op.queue and op.queue_limits:
-        await e.services.queues.declare(op.queue, Limits.parse(op.queue_limits))
+        await engine.services.queues.declare(op.queue, Limits.parse(op.queue_limits))
     if not op.single:
         return await start(op.input)
     # A single object is either the first argument or a map of all arguments. The latter is usual for `.rwf`.
-    definition = await e.services.definitions.find(op.workflow, op.version, op.id or "")
+    definition = await engine.services.definitions.find(op.workflow, op.version, op.id or "")
     first, second = (op.input, [op.input]) if definition.kind == "rwf" else ([op.input], op.input)
     try:
         return await start(first)
@@ -164,27 +164,27 @@ async def _start(e: Engine, op: runs.Start) -> str:
         raise
 
 
-async def _show(e: Engine, op: runs.Show) -> RunView:
+async def _show(engine: Engine, op: runs.Show) -> RunView:
     if op.timeout:
-        return await e.services.lookup.wait(
+        return await engine.services.lookup.wait(
             op.id, _timeout_or_none(op.timeout), or_parked=op.or_parked
         )
-    view = await e.services.lookup.show(op.id, local=op.local, or_copy=True)
-    return view if op.local else await e.services.forks.with_refusal(view)
+    view = await engine.services.lookup.show(op.id, local=op.local, or_copy=True)
+    return view if op.local else await engine.services.forks.add_retry_refusal(view)
 
 
-def _list(e: Engine, op: runs.List) -> Awaitable[list[RunView]]:
+def _list(engine: Engine, op: runs.List) -> Awaitable[list[RunView]]:
     cells = {path: pack(value, floats=True) for path, value in (op.attributes or {}).items()}
     after, before = _millis(op.started_after), _millis(op.started_before)
     run_filter = Filter(
         op.status, op.name, op.version, after, before and max(before, 0), cells, op.where
     )
-    return e.services.listing.page(run_filter, op.limit, op.after)
+    return engine.services.listing.page(run_filter, op.limit, op.after)
 
 
-def _put_schedule(e: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleView]:
-    checked("zone", partial(Calendar, "@daily"), op.zone)
-    checked("when", Calendar, op.when)
+def _put_schedule(engine: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleView]:
+    check_argument("zone", partial(Calendar, "@daily"), op.zone)
+    check_argument("when", Calendar, op.when)
     spec = SpecView(
         name=op.workflow,
         when=op.when,
@@ -196,35 +196,35 @@ def _put_schedule(e: Engine, op: schedules.PutSchedule) -> Awaitable[ScheduleVie
         end_at=_millis(op.end) or 0,
         catch_up_ms=max(1, millis_of(as_span(CATCH_UP if op.catch_up is None else op.catch_up))),
     )
-    return e.services.schedules.put(op.id, spec)
+    return engine.services.schedules.put(op.id, spec)
 
 
-async def _backfill(e: Engine, op: schedules.BackfillSchedule) -> list[str]:
+async def _backfill(engine: Engine, op: schedules.BackfillSchedule) -> list[str]:
     period = millis_since_epoch(op.start), millis_since_epoch(op.end)
-    return [*await e.services.schedules.backfill(op.id, *period)]
+    return [*await engine.services.schedules.backfill(op.id, *period)]
 
 
 def _share(op: definitions.Deploy | definitions.DeployAll | definitions.SetVersion) -> Share:
     return Share.of(op.percent, op.max_failed, op.min_runs)
 
 
-async def _attention(e: Engine, _op: runs.Attention) -> AttentionView:
-    view = await e.services.counts.attention()
-    return replace(view, rollbacks=e.services.definitions.rollbacks())
+async def _attention(engine: Engine, _op: runs.Attention) -> AttentionView:
+    view = await engine.services.counts.attention()
+    return replace(view, rollbacks=engine.services.definitions.rollbacks())
 
 
-async def _amend(e: Engine, op: definitions.Amend) -> list[DefinitionView]:
-    return [await e.services.definitions.amend(op.definition, op.instead_of, op.signature)]
+async def _amend(engine: Engine, op: definitions.Amend) -> list[DefinitionView]:
+    return [await engine.services.definitions.amend(op.definition, op.instead_of, op.signature)]
 
 
-async def _remove_node(e: Engine, op: cluster.RemoveNode) -> None:
-    await e.services.removal.request(op.node, None if op.grace is None else as_span(op.grace))
+async def _remove_node(engine: Engine, op: cluster.RemoveNode) -> None:
+    await engine.services.removal.request(op.node, None if op.grace is None else as_span(op.grace))
 
 
-async def _set_replicas(e: Engine, op: cluster.SetReplicas) -> None:
-    await e.services.routing.propose(MANAGEMENT, SetReplicas(op.replicas).encode())
+async def _set_replicas(engine: Engine, op: cluster.SetReplicas) -> None:
+    await engine.services.routing.propose(MANAGEMENT, SetReplicas(op.replicas).encode())
     # So that this node's next status shows the change.
-    await e.services.routing.barrier(MANAGEMENT)
+    await engine.services.routing.barrier(MANAGEMENT)
 
 
 def _timeout_or_none(seconds: float) -> float | None:
@@ -235,81 +235,83 @@ def _millis(at: datetime | None) -> int | None:
     return None if at is None else millis_since_epoch(at)
 
 
-def _table(e: Engine) -> dict[type, Any]:
-    s = e.services
+def _build_table(engine: Engine) -> dict[type, Any]:
+    services = engine.services
     return dict([
-        runs.Start.handled_by(partial(_start, e)),
-        runs.List.handled_by(partial(_list, e)),
-        runs.Count.handled_by(lambda op: s.counts.count([*op.by], op.where)),
-        runs.Attention.handled_by(partial(_attention, e)),
-        runs.Changes.handled_by(lambda op: s.listing.changes(op.where, op.limit)),
-        runs.Stops.handled_by(lambda op: s.replays.stops(op.id, op.first, op.last, op.whole)),
-        runs.Show.handled_by(partial(_show, e)),
-        runs.Watch.handled_by(lambda op: s.lookup.watch(op.id)),
-        runs.History.handled_by(lambda op: s.histories.history(op.id, local=op.local, generation=op.generation)),
-        runs.Follow.handled_by(lambda op: s.histories.follow(op.id, op.generation, op.position)),
-        runs.Query.handled_by(lambda op: s.queries.query(op.run_id, op.query, consistent=op.consistent)),
-        runs.Signal.handled_by(lambda op: s.requests.signal(op.run_id, op.signal, op.payload, op.id, op.by)),
+        runs.Start.handled_by(partial(_start, engine)),
+        runs.List.handled_by(partial(_list, engine)),
+        runs.Count.handled_by(lambda op: services.counts.count([*op.by], op.where)),
+        runs.Attention.handled_by(partial(_attention, engine)),
+        runs.Changes.handled_by(lambda op: services.listing.changes(op.where, op.limit)),
+        runs.Stops.handled_by(lambda op: services.replays.stops(op.id, op.first, op.last, op.whole)),
+        runs.Show.handled_by(partial(_show, engine)),
+        runs.Watch.handled_by(lambda op: services.lookup.watch(op.id)),
+        runs.History.handled_by(lambda op: services.histories.history(op.id, local=op.local, generation=op.generation)),
+        runs.Follow.handled_by(lambda op: services.histories.follow(op.id, op.generation, op.position)),
+        runs.Query.handled_by(lambda op: services.queries.query(op.run_id, op.query, consistent=op.consistent)),
+        runs.Signal.handled_by(lambda op: services.requests.signal(op.run_id, op.signal, op.payload, op.id, op.by)),
         runs.Update.handled_by(
-            lambda op: s.requests.update(op.run_id, op.update, op.payload, op.id, _timeout_or_none(op.timeout), op.by)
+            lambda op: services.requests.update(
+                op.run_id, op.update, op.payload, op.id, _timeout_or_none(op.timeout), op.by
+            )
         ),
-        runs.Cancel.handled_by(lambda op: s.requests.cancel(op.id, op.reason, op.request, op.by)),
-        runs.Terminate.handled_by(lambda op: s.requests.terminate(op.id, op.reason, op.request, op.by)),
-        runs.Skip.handled_by(lambda op: s.requests.skip(op.id, op.step, op.reason, op.request, op.by)),
-        runs.Pause.handled_by(lambda op: s.requests.pause(op.id, op.reason, op.request, op.by)),
-        runs.Migrate.handled_by(lambda op: s.versions.migrate(op.run_id, op.version, op.other_undo)),
-        runs.Resume.handled_by(lambda op: s.requests.resume(op.id, op.request, op.by)),
-        runs.Retry.handled_by(lambda op: s.forks.retry(op.id, op.generation, op.new_keys, op.by)),
-        runs.Fork.handled_by(lambda op: s.forks.fork(op.id, op.position, op.new_id or "", op.version)),
-        runs.CompleteCallback.handled_by(lambda op: s.requests.complete_callback(op.token, op.value)),
+        runs.Cancel.handled_by(lambda op: services.requests.cancel(op.id, op.reason, op.request, op.by)),
+        runs.Terminate.handled_by(lambda op: services.requests.terminate(op.id, op.reason, op.request, op.by)),
+        runs.Skip.handled_by(lambda op: services.requests.skip(op.id, op.step, op.reason, op.request, op.by)),
+        runs.Pause.handled_by(lambda op: services.requests.pause(op.id, op.reason, op.request, op.by)),
+        runs.Migrate.handled_by(lambda op: services.versions.migrate(op.run_id, op.version, op.other_undo)),
+        runs.Resume.handled_by(lambda op: services.requests.resume(op.id, op.request, op.by)),
+        runs.Retry.handled_by(lambda op: services.forks.retry(op.id, op.generation, op.new_keys, op.by)),
+        runs.Fork.handled_by(lambda op: services.forks.fork(op.id, op.position, op.new_id or "", op.version)),
+        runs.CompleteCallback.handled_by(lambda op: services.requests.complete_callback(op.token, op.value)),
         runs.FailCallback.handled_by(
-            lambda op: s.requests.fail_callback(op.token, WorkflowFailed(op.name, op.message, op.details))
+            lambda op: services.requests.fail_callback(op.token, WorkflowFailed(op.name, op.message, op.details))
         ),
-        runs.BeatCallback.handled_by(lambda op: s.requests.beat_callback(op.token)),
+        runs.BeatCallback.handled_by(lambda op: services.requests.beat_callback(op.token)),
 
-        schedules.PutSchedule.handled_by(partial(_put_schedule, e)),
-        schedules.ShowSchedule.handled_by(lambda op: s.schedules.show(op.id)),
-        schedules.ListSchedules.handled_by(lambda op: s.schedules.all()),
-        schedules.DropSchedule.handled_by(lambda op: s.schedules.drop(op.id, op.revision)),
-        schedules.PauseSchedule.handled_by(lambda op: s.schedules.pause(op.id, op.reason, op.request)),
-        schedules.ResumeSchedule.handled_by(lambda op: s.schedules.resume(op.id, op.request)),
-        schedules.TriggerSchedule.handled_by(lambda op: s.schedules.trigger(op.id, _millis(op.at))),
-        schedules.BackfillSchedule.handled_by(partial(_backfill, e)),
+        schedules.PutSchedule.handled_by(partial(_put_schedule, engine)),
+        schedules.ShowSchedule.handled_by(lambda op: services.schedules.show(op.id)),
+        schedules.ListSchedules.handled_by(lambda op: services.schedules.all()),
+        schedules.DropSchedule.handled_by(lambda op: services.schedules.drop(op.id, op.revision)),
+        schedules.PauseSchedule.handled_by(lambda op: services.schedules.pause(op.id, op.reason, op.request)),
+        schedules.ResumeSchedule.handled_by(lambda op: services.schedules.resume(op.id, op.request)),
+        schedules.TriggerSchedule.handled_by(lambda op: services.schedules.trigger(op.id, _millis(op.at))),
+        schedules.BackfillSchedule.handled_by(partial(_backfill, engine)),
 
-        definitions.Deploy.handled_by(lambda op: s.definitions.deploy_text(op.path, op.what, _share(op))),
-        definitions.Amend.handled_by(partial(_amend, e)),
+        definitions.Deploy.handled_by(lambda op: services.definitions.deploy_text(op.path, op.what, _share(op))),
+        definitions.Amend.handled_by(partial(_amend, engine)),
         definitions.DeployAll.handled_by(
-            lambda op: s.definitions.deploy_all(
+            lambda op: services.definitions.deploy_all(
                 op.definitions, [*op.checked_against], op.by, op.note, op.signature, op.checks, _share(op)
             )
         ),
-        definitions.Missing.handled_by(lambda op: s.versions.missing(op.definitions)),
-        definitions.Definitions.handled_by(lambda op: e.definitions()),
-        definitions.Definition.handled_by(lambda op: s.definitions.find(op.name, op.version)),
-        definitions.Describe.handled_by(lambda op: s.replays.describe(op.name, op.version or None)),
+        definitions.Missing.handled_by(lambda op: services.versions.missing(op.definitions)),
+        definitions.Definitions.handled_by(lambda op: engine.definitions()),
+        definitions.Definition.handled_by(lambda op: services.definitions.find(op.name, op.version)),
+        definitions.Describe.handled_by(lambda op: services.replays.describe(op.name, op.version or None)),
         definitions.SetVersion.handled_by(
-            lambda op: s.versions.set_state(op.name, op.version, op.state, _share(op), op.by, op.note)
+            lambda op: services.versions.set_state(op.name, op.version, op.state, _share(op), op.by, op.note)
         ),
         definitions.CompareVersions.handled_by(
-            lambda op: s.canaries.compare(op.name, op.version, op.max_failed, op.min_runs)
+            lambda op: services.canaries.compare(op.name, op.version, op.max_failed, op.min_runs)
         ),
 
-        cluster.Status.handled_by(lambda op: e.view()),
-        cluster.Nodes.handled_by(lambda op: e.nodes()),
-        cluster.RemoveNode.handled_by(partial(_remove_node, e)),
-        cluster.SetReplicas.handled_by(partial(_set_replicas, e)),
-        cluster.Queues.handled_by(lambda op: s.queues.all()),
+        cluster.Status.handled_by(lambda op: engine.view()),
+        cluster.Nodes.handled_by(lambda op: engine.nodes()),
+        cluster.RemoveNode.handled_by(partial(_remove_node, engine)),
+        cluster.SetReplicas.handled_by(partial(_set_replicas, engine)),
+        cluster.Queues.handled_by(lambda op: services.queues.all()),
         cluster.PutQueue.handled_by(
-            lambda op: s.queues.set(Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key), op.request)
+            lambda op: services.queues.set(Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key), op.request)
         ),
-        cluster.FinishUpgrade.handled_by(lambda op: s.releases.finish()),
-        cluster.Backup.handled_by(lambda op: s.backups.stream()),
-        cluster.Metrics.handled_by(lambda op: e.metrics()),
+        cluster.FinishUpgrade.handled_by(lambda op: services.releases.finish()),
+        cluster.Backup.handled_by(lambda op: services.backups.stream()),
+        cluster.Metrics.handled_by(lambda op: engine.metrics()),
         cluster.AddToken.handled_by(
-            lambda op: s.access.add(op.digest, op.name, op.scopes, millis_of(as_span(op.expires)))
+            lambda op: services.access.add(op.digest, op.name, op.scopes, millis_of(as_span(op.expires)))
         ),
-        cluster.Tokens.handled_by(lambda op: s.access.all()),
-        cluster.CheckToken.handled_by(lambda op: s.access.check(op.digest)),
-        cluster.RevokeToken.handled_by(lambda op: s.access.revoke(op.id, False)),
-        cluster.RevokeCertificate.handled_by(lambda op: s.access.revoke(op.serial, True)),
+        cluster.Tokens.handled_by(lambda op: services.access.all()),
+        cluster.CheckToken.handled_by(lambda op: services.access.check(op.digest)),
+        cluster.RevokeToken.handled_by(lambda op: services.access.revoke(op.id, False)),
+        cluster.RevokeCertificate.handled_by(lambda op: services.access.revoke(op.serial, True)),
     ])  # fmt: skip

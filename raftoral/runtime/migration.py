@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import CorruptionError, NodeStopped, StorageFailed
 from raftoral.formats import MIGRATED, MIGRATED_TO
-from raftoral.groups.group import stamped
+from raftoral.groups.group import split_timestamp
 from raftoral.ids import MANAGEMENT, Index
 from raftoral.machines import keyspace, listing
 from raftoral.machines.commands import Legacy
@@ -71,7 +71,7 @@ def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: N
         if not legacy.is_committed(folder):
             log.warning("%s was written by commit a8fbda7; migrating it", path)
             try:
-                _build(folder, claim, report)
+                _build_draft(folder, claim, report)
                 legacy.commit(folder)
             except BaseException:
                 with suppress(OSError):
@@ -92,7 +92,7 @@ def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: N
     )
 
 
-def _build(folder: Path, claim: Claim, report: Callable[[str], None]) -> None:
+def _build_draft(folder: Path, claim: Claim, report: Callable[[str], None]) -> None:
     with (
         closing(legacy.LegacyStore(folder, claim.copy())) as old,
         closing(RocksNodeStore(legacy.new_draft(folder))) as new,
@@ -141,7 +141,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
 
     if old.applied:  # Otherwise this member is still waiting for its first snapshot.
         new.bootstrap(old.snapshot().meta)
-        convert = state.converted_management if old.group == MANAGEMENT else state.converted
+        convert = state.convert_management if old.group == MANAGEMENT else state.convert_execution
         size = 0
         for key, value in convert(old.machine):
             new.machine.put(key, value)
@@ -153,14 +153,14 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
     new.set_hard_state(old.initial_state()[0])
     end = Index(old.last_index() + 1)
     while (first := Index(new.last_index() + 1)) < end:
-        new.append([*map(_wrapped, old.entries(first, end, BATCH_BYTES))])
+        new.append([*map(_wrap_as_legacy, old.entries(first, end, BATCH_BYTES))])
         flush()
     flush()
 
 
-def _wrapped(entry: Entry) -> Entry:
+def _wrap_as_legacy(entry: Entry) -> Entry:
     if entry.kind is EntryKind.CONF or not entry.data:
         return entry
-    command = stamped(entry.data)[1]
+    command = split_timestamp(entry.data)[1]
     stamp = entry.data[: len(entry.data) - len(command)]
     return entry._replace(data=stamp + Legacy(command).encode())

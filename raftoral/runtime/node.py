@@ -432,7 +432,7 @@ class Local(Calls):
     async def check_token(self, digest: str) -> TokenView:
         """See `Calls.check_token`."""
         access = self._node._running().services.access  # noqa: SLF001  # same module
-        return access.just_checked(digest) or await super().check_token(digest)
+        return access.cached_check(digest) or await super().check_token(digest)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
         return await self._node._deploy_python(workflow)  # noqa: SLF001  # same module

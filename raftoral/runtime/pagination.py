@@ -32,7 +32,7 @@ def cursor_of(run: RunView) -> str:
     return f"{run.started_at}/at/{run.id}"
 
 
-def place_of(after: str) -> Place | None:
+def parse_cursor(after: str) -> Place | None:
     """Parse a cursor. Returns None if ``after`` is a run id instead."""
     match = _CURSOR.fullmatch(after)
     return None if match is None else Place(Millis(int(match[1])), RunId(match[2]))

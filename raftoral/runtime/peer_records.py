@@ -78,7 +78,7 @@ def read_request(kind: type[T], data: Any) -> T:
     return kind(**data)
 
 
-def checking_arguments(
+def with_argument_check(
     method: str, handler: Callable[..., Awaitable[T]]
 ) -> Callable[..., Awaitable[T]]:
     """Wrap the async handler of a peer method, so that a wrong number of arguments raises `InvalidInput`."""
@@ -93,9 +93,9 @@ def checking_arguments(
     return call
 
 
-def _unsupported(what: str) -> InvalidInput:
+def _unsupported(feature: str) -> InvalidInput:
     return InvalidInput(
-        f"this node does not support {what}; `raftoral upgrade` shows which release each node runs"
+        f"this node does not support {feature}; `raftoral upgrade` shows which release each node runs"
     )
 
 

@@ -1,7 +1,7 @@
 """Redacts results for callers without the scope ``values``: names, paths, states and times stay, run data goes.
 
-A field is hidden unless it is marked public (`raftoral.runtime.marks`). A sentence that mixes names with data is
-a secret field; `restate` rebuilds it from the redacted view, so it cannot contain data.
+A field is hidden unless it is marked public (`raftoral.runtime.marks`). A message that mixes names with data, such
+as a run's ``reason``, is secret too. `rebuild_messages` rebuilds it from the redacted view, so it cannot contain data.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def redact(result: T) -> T:
     if isinstance(result, list):
         return cast("T", [*map(redact, result)])
     if result is None or is_dataclass(result):
-        return cast("T", _public(result))
+        return cast("T", _redact_nested(result))
     raise TypeError(f"cannot redact a {type(result).__name__}: return a view with marked fields")
 
 
@@ -69,32 +69,44 @@ def marks_of(kind: type) -> dict[str, Mark | PublicKeys | None]:
     }
 
 
-def _public(value: Any) -> Any:
+def _redact_nested(value: Any) -> Any:
     """Return the value of a public field, with any nested views redacted."""
     if value is None or isinstance(value, str | int):
         return value
     if is_dataclass(value):
         kind: Any = type(value)
-        return restate(kind(**{name: rule(getattr(value, name)) for name, rule in _rules(kind)}))
+        return rebuild_messages(
+            kind(
+                **{
+                    name: redact_field(getattr(value, name))
+                    for name, redact_field in _field_redactors(kind)
+                }
+            )
+        )
     if type(value) in (list, tuple):
-        return type(value)(map(_public, value))
+        return type(value)(map(_redact_nested, value))
     if isinstance(value, dict):
-        return {key: _public(each) for key, each in value.items()}
+        return {key: _redact_nested(each) for key, each in value.items()}
     return value
 
 
 @cache
-def _rules(kind: type) -> list[tuple[str, Callable[[Any], Any]]]:
+def _field_redactors(kind: type) -> list[tuple[str, Callable[[Any], Any]]]:
     hints, marks = get_type_hints(kind), marks_of(kind)
-    return [(each.name, _rule(each, hints[each.name], marks[each.name])) for each in fields(kind)]
+    return [
+        (each.name, _field_redactor(each, hints[each.name], marks[each.name]))
+        for each in fields(kind)
+    ]
 
 
-def _rule(field: Field[Any], hint: Any, mark: Mark | PublicKeys | None) -> Callable[[Any], Any]:
+def _field_redactor(
+    field: Field[Any], hint: Any, mark: Mark | PublicKeys | None
+) -> Callable[[Any], Any]:
     """Return the function that redacts one field. A hidden field becomes an empty value of its type."""
     if field.name == "hidden":  # Lets the caller tell an emptied field from an empty value.
         return lambda _: True
     if mark is Mark.PUBLIC:
-        return _public
+        return _redact_nested
     if isinstance(mark, PublicKeys):
         return lambda value: {key: each for key, each in value.items() if key in mark.keys}
     if (plain := get_origin(hint) or hint) in (str, bytes, list, tuple, dict, int, bool):
@@ -103,15 +115,15 @@ def _rule(field: Field[Any], hint: Any, mark: Mark | PublicKeys | None) -> Calla
     return lambda _: default
 
 
-# ------------------------------------------------------------------ sentences
+# ------------------------------------------------------------------ messages
 @singledispatch
-def restate(view: Any) -> Any:
-    """Return a redacted view with its sentences rebuilt from the remaining fields."""
+def rebuild_messages(view: Any) -> Any:
+    """Return a redacted view with its message fields rebuilt from the remaining fields."""
     return view
 
 
-@restate.register
-def _run(view: RunView) -> RunView:
+@rebuild_messages.register
+def _rebuild_run(view: RunView) -> RunView:
     if view.ended:
         return view
     reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"
@@ -133,18 +145,18 @@ def _waiting_for(steps: list[StandingView]) -> str:
     return f"{first}, and {more} more" if more else first
 
 
-@restate.register
-def _attempt(view: AttemptView) -> AttemptView:
+@rebuild_messages.register
+def _rebuild_attempt(view: AttemptView) -> AttemptView:
     return replace(view, error=view.error_name)
 
 
-@restate.register
-def _definition(view: DefinitionView) -> DefinitionView:
+@rebuild_messages.register
+def _rebuild_definition(view: DefinitionView) -> DefinitionView:
     return replace(view, check="\n".join(each.line for each in view.replays))
 
 
-@restate.register
-def _warning(view: WarningView) -> WarningView:
+@rebuild_messages.register
+def _rebuild_warning(view: WarningView) -> WarningView:
     return replace(view, text=f"run {view.run} is stuck on this node") if view.run else view
 
 
@@ -156,6 +168,6 @@ _REPLAY_FAULTS: Final = {
 }
 
 
-@restate.register
-def _replay(view: ReplayView) -> ReplayView:
+@rebuild_messages.register
+def _rebuild_replay(view: ReplayView) -> ReplayView:
     return replace(view, problem=_REPLAY_FAULTS.get(view.fault, ""))

@@ -58,11 +58,11 @@ def remember(part: str, function: Callable[..., Any], /, *args: Any, **kwargs: A
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        return _in_thread(context, function, args, kwargs)
-    return _on_loop(context, function, args, kwargs)
+        return _remember_sync(context, function, args, kwargs)
+    return _remember_async(context, function, args, kwargs)
 
 
-def _in_thread(
+def _remember_sync(
     context: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
     recorded = context.memory.recall(context.part)
@@ -79,14 +79,14 @@ def _in_thread(
                 attempt_context.reset(token)
             try:
                 with context.memory.storing(context.part):
-                    recorded = (_as_stored(context, function, result),)
+                    recorded = (_to_stored_form(context, function, result),)
                     _settle(context, recorded[0]).result()
             except concurrent.futures.CancelledError:
                 raise Cancelled("this attempt ends here") from None
     return _read(context, function, recorded[0])
 
 
-async def _on_loop(
+async def _remember_async(
     context: ActivityContext, function: Callable[..., Any], args: Any, kwargs: Any
 ) -> Any:
     recorded = context.memory.recall(context.part)
@@ -100,12 +100,12 @@ async def _on_loop(
             finally:
                 attempt_context.reset(token)
             with context.memory.storing(context.part):
-                recorded = (_as_stored(context, function, result),)
+                recorded = (_to_stored_form(context, function, result),)
                 await asyncio.wrap_future(_settle(context, recorded[0]))
     return _read(context, function, recorded[0])
 
 
-def _as_stored(context: ActivityContext, function: Callable[..., Any], result: object) -> Any:
+def _to_stored_form(context: ActivityContext, function: Callable[..., Any], result: object) -> Any:
     return unpack(result_bytes(f"part `{context.part}`", function, result, _rules(context)))
 
 

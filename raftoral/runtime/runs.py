@@ -112,7 +112,7 @@ def result_kind(workflow: Workflow[Any, Any] | None) -> Any:
     return declared[-1] if declared else Any
 
 
-def result_in(view: RunView, kind: Any, timeout: float | None) -> Any:
+def unwrap_result(view: RunView, kind: Any, timeout: float | None) -> Any:
     """Return the result from the view that a wait returned, or raise as `Run.result` does."""
     if view.status == "parked":
         raise RunParked(f"run {view.id} is parked").quoting(view.reason)

@@ -30,77 +30,79 @@ FILE: Final = "config"
 class Kind(NamedTuple):
     """The type of a setting.
 
-    ``read`` parses an option's string or a TOML value, and raises `ValueError` if it is invalid. ``what``
-    describes the valid values, for error messages.
+    ``read`` parses an option's string or a TOML value, and raises `ValueError` if it is invalid.
+    ``description`` names the valid values, for error messages.
     """
 
-    what: str
+    description: str
     metavar: str
     read: Callable[[Any], object]
 
 
-def _text(given: Any) -> str:
+def _parse_text(given: Any) -> str:
     if not isinstance(given, str):
         raise ValueError(given)  # noqa: TRY004 - like `int` and `float` for an invalid string
     return given
 
 
-def _texts(given: Any) -> list[str]:
+def _parse_texts(given: Any) -> list[str]:
     given = given if isinstance(given, list) else [given]
-    parts = [part.strip() for each in given for part in _text(each).split(",")]
+    parts = [part.strip() for each in given for part in _parse_text(each).split(",")]
     return [part for part in parts if part]
 
 
-def _flag(given: Any) -> bool:
+def _parse_flag(given: Any) -> bool:
     words = {"true": True, "1": True, "yes": True, "false": False, "0": False, "no": False}
     if isinstance(given, str) and given.lower() in words:
         return words[given.lower()]
     if not isinstance(given, bool):
-        raise ValueError(given)  # noqa: TRY004 - as in `_text`
+        raise ValueError(given)  # noqa: TRY004 - as in `_parse_text`
     return given
 
 
-def _count(given: Any) -> int:
+def _parse_count(given: Any) -> int:
     if isinstance(given, bool | float) or (number := int(given)) < 1:
         raise ValueError(given)
     return number
 
 
-def _seconds(given: Any) -> float:
+def _parse_seconds(given: Any) -> float:
     if isinstance(given, bool) or not 0 <= (number := float(given)) < float("inf"):
         raise ValueError(given)
     return number
 
 
-def _span(given: Any) -> str:
+def _parse_duration(given: Any) -> str:
     from raftoral.values import parse_span
 
-    parse_span(_text(given))
+    parse_span(_parse_text(given))
     return str(given)
 
 
-def _address(given: Any) -> str:
+def _parse_address(given: Any) -> str:
     from raftoral.transport.addresses import split_address
 
     try:
-        split_address(_text(given))
+        split_address(_parse_text(given))
     except UsageError:
         raise ValueError(given) from None
     return str(given)
 
 
-def _http(given: Any) -> str:
-    return _text(given) if _text(given).startswith("unix:/") else _address(given)
+def _parse_http_address(given: Any) -> str:
+    return _parse_text(given) if _parse_text(given).startswith("unix:/") else _parse_address(given)
 
 
-TEXT: Final = Kind("a string", "TEXT", _text)
-TEXTS: Final = Kind("a list of strings, or a comma-separated string", "HOST:PORT", _texts)
-FLAG: Final = Kind("true or false", "", _flag)
-COUNT: Final = Kind("a whole number, 1 or more", "NUMBER", _count)
-SECONDS: Final = Kind("a number of seconds, 0 or more", "SECONDS", _seconds)
-SPAN: Final = Kind("a duration such as 12h or 7d", "SPAN", _span)
-ADDRESS: Final = Kind("HOST:PORT, such as 127.0.0.1:7400", "HOST:PORT", _address)
-HTTP_ADDRESS: Final = Kind("HOST:PORT, such as 127.0.0.1:7480, or unix:/PATH", "HOST:PORT", _http)
+TEXT: Final = Kind("a string", "TEXT", _parse_text)
+TEXTS: Final = Kind("a list of strings, or a comma-separated string", "HOST:PORT", _parse_texts)
+FLAG: Final = Kind("true or false", "", _parse_flag)
+COUNT: Final = Kind("a whole number, 1 or more", "NUMBER", _parse_count)
+SECONDS: Final = Kind("a number of seconds, 0 or more", "SECONDS", _parse_seconds)
+SPAN: Final = Kind("a duration such as 12h or 7d", "SPAN", _parse_duration)
+ADDRESS: Final = Kind("HOST:PORT, such as 127.0.0.1:7400", "HOST:PORT", _parse_address)
+HTTP_ADDRESS: Final = Kind(
+    "HOST:PORT, such as 127.0.0.1:7480, or unix:/PATH", "HOST:PORT", _parse_http_address
+)
 PATH: Final = TEXT._replace(metavar="PATH")
 
 
@@ -300,7 +302,9 @@ def _read(setting: Setting, value: Any, label: str, source: str) -> ResolvedSett
     try:
         return ResolvedSetting(setting, setting.kind.read(value), source)
     except (ValueError, TypeError, OverflowError):
-        raise UsageError(f"{label} must be {setting.kind.what}, not {value!r:.100}") from None
+        raise UsageError(
+            f"{label} must be {setting.kind.description}, not {value!r:.100}"
+        ) from None
 
 
 def _load_file(path: Path) -> dict[str, object]:

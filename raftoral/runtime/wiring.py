@@ -131,20 +131,20 @@ class Services:
         if execution.ScheduleChanged in kinds:
             self._schedule_runner.changed(group)
 
-    def leads(self, group: GroupId, is_leader: bool) -> None:
+    def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Called when this node starts leading a group (with its whole log applied) or stops leading it."""
         if group != MANAGEMENT:
-            self._outboxes.leads(group, is_leader)
-            self._schedule_runner.leads(group, is_leader)
-            self._count_enabler.leads(group, is_leader)
-            self._queue_leader.leads(group, is_leader)
-            self._stalled_queues.leads(group, is_leader)
+            self._outboxes.on_leadership(group, is_leader)
+            self._schedule_runner.on_leadership(group, is_leader)
+            self._count_enabler.on_leadership(group, is_leader)
+            self._queue_leader.on_leadership(group, is_leader)
+            self._stalled_queues.on_leadership(group, is_leader)
 
-    def replaced(self, group: GroupId) -> None:
+    def on_state_replaced(self, group: GroupId) -> None:
         """Called when an execution group's state was replaced, or the group was removed from this node."""
         self.subscriptions.wake_group(group)
         if not self.routing.is_here(group):
-            self.leads(group, is_leader=False)
+            self.on_leadership(group, is_leader=False)
 
     def peer_lost(self, node: NodeId) -> None:
         """Called when the connection to a peer is lost."""

@@ -69,11 +69,11 @@ def create_authority(
     )
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     certificate = (
-        _builder(name, name, key.public_key(), now, now + CA_LIFETIME)
+        _new_builder(name, name, key.public_key(), now, now + CA_LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(issues=True), critical=True)
         .add_extension(identifier, critical=False)
-        .add_extension(_authority(identifier), critical=False)
+        .add_extension(_authority_key_id(identifier), critical=False)
         .sign(key, hashes.SHA256())
     )
     write(key_path, _pem(key), 0o600)
@@ -99,7 +99,7 @@ def issue(
     certificate and ``force`` is not set.
     """
     alternatives: list[x509.GeneralName] = [x509.DNSName(dns_name(checked_name(node)))]
-    alternatives += [_host(each) for each in dict.fromkeys((*DEFAULT_HOSTS, *hosts))]
+    alternatives += [_alternative_name(each) for each in dict.fromkeys((*DEFAULT_HOSTS, *hosts))]
     node_folder = folder / node
     key_path, path = node_folder / "node.key", node_folder / "node.crt"
     authority_key, authority = _load_authority(folder, now)
@@ -115,7 +115,7 @@ def issue(
         )
     units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, each) for each in scopes]
     certificate = (
-        _builder(
+        _new_builder(
             x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, node)]),
             authority.subject,
             key.public_key(),
@@ -127,7 +127,7 @@ def issue(
         .add_extension(_key_usage(issues=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(_authority(identifier), critical=False)
+        .add_extension(_authority_key_id(identifier), critical=False)
         .sign(authority_key, hashes.SHA256())
     )
     write(key_path, _pem(key), 0o600)
@@ -149,7 +149,7 @@ def inspect(path: str | Path) -> CertificateInfo:
 
 
 # ------------------------------------------------------------------ certificates
-def _builder(
+def _new_builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
@@ -182,11 +182,11 @@ def _key_usage(*, issues: bool) -> x509.KeyUsage:
     )
 
 
-def _authority(identifier: x509.SubjectKeyIdentifier) -> x509.AuthorityKeyIdentifier:
+def _authority_key_id(identifier: x509.SubjectKeyIdentifier) -> x509.AuthorityKeyIdentifier:
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
-def _host(host: str) -> x509.GeneralName:
+def _alternative_name(host: str) -> x509.GeneralName:
     """Convert a host to a subject alternative name. Raises `UsageError` if it is invalid or names a node."""
     try:
         return x509.IPAddress(ip_address(host.removeprefix("[").removesuffix("]")))

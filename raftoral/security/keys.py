@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import CodecFailed, UsageError
-from raftoral.system import locked_folder, sync_file, sync_folder
+from raftoral.system import lock_folder, sync_file, sync_folder
 from raftoral.textfiles import read_text
 
 if TYPE_CHECKING:
@@ -202,7 +202,7 @@ def _locked(path: Path) -> Iterator[Path]:
     real = path.resolve() if path.is_symlink() else path
     with ExitStack() as held:
         try:
-            held.enter_context(locked_folder(real.parent))
+            held.enter_context(lock_folder(real.parent))
         except OSError as error:
             raise UsageError(f"cannot read the keys in {path}: {error.strerror}") from None
         yield real

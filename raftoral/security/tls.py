@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.errors import NotTrusted, UsageError
 from raftoral.security.names import dns_name, node_of
 from raftoral.system import is_exposed
-from raftoral.textfiles import encoding_of, read_text
+from raftoral.textfiles import detect_encoding, read_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator
@@ -212,7 +212,7 @@ class Channel:
         self._mismatch_message = mismatch_message
         self._has_received = False
         if server_name is not None:
-            self._guarded(self._tls.do_handshake)
+            self._run_step(self._tls.do_handshake)
 
     def is_plaintext(self, data: bytes) -> bool:
         """Return whether these first bytes start a plaintext connection, and this channel allows that."""
@@ -233,7 +233,7 @@ class Channel:
                 )
         self._incoming.write(data)
         pieces: list[bytes] = []
-        self._guarded(lambda: self._read(pieces))
+        self._run_step(lambda: self._read(pieces))
         if self._serial in self._revoked:  # Checked on every read, to close open connections too.
             raise NotTrusted(
                 "its certificate is revoked; issue a new one with `raftoral certs issue NAME --force`"
@@ -242,7 +242,7 @@ class Channel:
 
     def send(self, data: bytes) -> None:
         """Encrypt ``data``. Call this only once the channel is `secured`."""
-        self._guarded(lambda: self._tls.write(data))
+        self._run_step(lambda: self._tls.write(data))
 
     def outgoing(self) -> bytes:
         """Return the pending bytes to write to the socket."""
@@ -272,7 +272,7 @@ class Channel:
             )
         self.peer, self.secured, self._serial = node, True, serial_of(certificate)
 
-    def _guarded(self, step: Callable[[], object]) -> None:
+    def _run_step(self, step: Callable[[], object]) -> None:
         try:
             step()
         except ssl.SSLWantReadError:
@@ -310,7 +310,7 @@ def _plain_pem(name: str | Path) -> Iterator[Path]:
     """
     path = Path(name)
     text, data = read_text(path, "replace"), path.read_bytes()
-    if encoding_of(data).startswith("utf-8") and b"\n" in data:
+    if detect_encoding(data).startswith("utf-8") and b"\n" in data:
         yield path
         return
     with TemporaryDirectory() as folder:

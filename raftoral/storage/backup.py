@@ -50,7 +50,7 @@ class Head:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class GroupHeader:
     """A group, and the last log entry that its state includes."""
 
     group: GroupId
@@ -75,21 +75,21 @@ class BackupWriter:
     def head(self, head: Head) -> bytes:
         """Return the format line and the header."""
         self._hash.update(FIRST_LINE)
-        return FIRST_LINE + self._part(_HEAD, pack_record(astuple(head)))
+        return FIRST_LINE + self._encode_part(_HEAD, pack_record(astuple(head)))
 
-    def group(self, place: Place) -> bytes:
+    def group(self, header: GroupHeader) -> bytes:
         """Return the part that starts a group."""
-        return self._part(_GROUP, pack_record(astuple(place)))
+        return self._encode_part(_GROUP, pack_record(astuple(header)))
 
     def chunk(self, data: bytes) -> bytes:
         """Return a chunk of the current group's state."""
-        return self._part(_CHUNK, data)
+        return self._encode_part(_CHUNK, data)
 
     def end(self) -> bytes:
         """Return the final part, with the checksum."""
-        return self._part(_END, self._hash.digest())
+        return self._encode_part(_END, self._hash.digest())
 
-    def _part(self, kind: bytes, body: bytes) -> bytes:
+    def _encode_part(self, kind: bytes, body: bytes) -> bytes:
         part = _PART.pack(kind, len(body)) + body
         self._hash.update(part)
         return part
@@ -108,41 +108,41 @@ class BackupReader:
         self._hash = sha256()
         if self._read_exactly(len(FIRST_LINE)) != FIRST_LINE:
             raise UsageError(f"{name} is not a backup that this release of Raftoral can read")
-        kind, body = self._part()
+        kind, body = self._read_part()
         if kind != _HEAD:
-            raise self._damaged()
-        cluster, at, node = self._record(body, str, int, int)
+            raise self._corruption_error()
+        cluster, at, node = self._decode_record(body, str, int, int)
         self.head = Head(cluster, Millis(at), NodeId(node))
 
-    def groups(self) -> Iterator[tuple[Place, Iterator[bytes]]]:
+    def groups(self) -> Iterator[tuple[GroupHeader, Iterator[bytes]]]:
         """Yield each group with an iterator over its chunks, which must be exhausted before the next group.
 
         Raises `CorruptionError` if the file is damaged or incomplete, at the latest when it reaches the end.
         """
-        kind, body = self._part()
+        kind, body = self._read_part()
         while kind == _GROUP:
-            group, index, term = self._record(body, int, int, int)
+            group, index, term = self._decode_record(body, int, int, int)
             next_part: list[tuple[bytes, bytes]] = []
-            yield Place(GroupId(group), Index(index), Term(term)), self._chunks(next_part)
+            yield GroupHeader(GroupId(group), Index(index), Term(term)), self._chunks(next_part)
             ((kind, body),) = next_part
         if kind != _END or self._source.read(1):
-            raise self._damaged()
+            raise self._corruption_error()
 
     def _chunks(self, next_part: list[tuple[bytes, bytes]]) -> Iterator[bytes]:
         """Yield the chunks of one group, then append the part that follows them to ``next_part``."""
-        while (part := self._part())[0] == _CHUNK:
+        while (part := self._read_part())[0] == _CHUNK:
             yield part[1]
         next_part.append(part)
 
-    def _part(self) -> tuple[bytes, bytes]:
+    def _read_part(self) -> tuple[bytes, bytes]:
         """Return the kind and body of the next part. The final part's checksum is verified."""
         expected = self._hash.digest()
         kind, length = _PART.unpack(self._read_exactly(_PART.size))
         if length > CHUNK_BYTES_MAX:
-            raise self._damaged()
+            raise self._corruption_error()
         body = self._read_exactly(length)
         if kind == _END and body != expected:
-            raise self._damaged()
+            raise self._corruption_error()
         return kind, body
 
     def _read_exactly(self, size: int) -> bytes:
@@ -152,14 +152,14 @@ class BackupReader:
         self._hash.update(data)
         return data
 
-    def _record(self, body: bytes, *kinds: type) -> list[Any]:
+    def _decode_record(self, body: bytes, *kinds: type) -> list[Any]:
         try:
             record = unpack_record(body)
         except CorruptionError:
-            raise self._damaged() from None
+            raise self._corruption_error() from None
         if [type(each) for each in record] != list(kinds):
-            raise self._damaged()
+            raise self._corruption_error()
         return record
 
-    def _damaged(self) -> CorruptionError:
+    def _corruption_error(self) -> CorruptionError:
         return CorruptionError(f"the backup {self._name} is damaged; use another one")

@@ -153,7 +153,7 @@ class NodeStore:
         batch = self._disk.batch()
         for group in self.groups():
             batch.delete_range(records.group_prefix(group), records.group_end(group))
-        batch.delete_range(records.VOTES, records.letter_end(records.VOTES))
+        batch.delete_range(records.VOTES, records.tag_end(records.VOTES))
         batch.put(records.RETIRED_KEY, records.seal(records.RETIRED_KEY, []))
         for store in self._groups.values():
             store.abandon()
@@ -165,13 +165,13 @@ class NodeStore:
     # -------------------------------------------------------------- groups
     def groups(self) -> list[GroupId]:
         """Return the ids of the groups that are stored or open, in ascending order."""
-        found = set(self._groups)
+        ids = set(self._groups)
         low = records.group_prefix(GroupId(0))
         while (first := next(self._disk.scan(low, records.NODE), None)) is not None:
             group = GroupId(int.from_bytes(first[0][:4], "big"))
-            found.add(group)
+            ids.add(group)
             low = records.group_end(group)
-        return sorted(found)
+        return sorted(ids)
 
     def group(self, group: GroupId) -> GroupStore:
         """Return the store of ``group``, opening or creating it on first use.

@@ -32,7 +32,7 @@ from zlib import crc32
 
 from raftoral.at_fork import close_in_forks
 from raftoral.errors import StorageFailed, UsageError
-from raftoral.storage.records import corruption
+from raftoral.storage.records import corruption_error
 from raftoral.system import (
     HAS_FDATASYNC,
     lock_file,
@@ -192,7 +192,7 @@ class Folder:
         if path.exists():
             return os.open(path, os.O_RDWR)
         if Path(self.database).exists():
-            raise corruption(self.path, "the file `synced` is missing beside the database")
+            raise corruption_error(self.path, "the file `synced` is missing beside the database")
         # Write under a temporary name, so that a crash halfway does not look like corruption.
         draft = path.with_suffix(".new")
         mark = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -232,7 +232,7 @@ class Folder:
             return max(numbers)
         os.close(self._mark)
         self._claim.close()
-        raise corruption(self.path, "the file `synced` is corrupt")
+        raise corruption_error(self.path, "the file `synced` is corrupt")
 
 
 def _folder_error(path: str, error: OSError) -> UsageError | StorageFailed:

@@ -102,7 +102,7 @@ class GroupStore:
         self._spare = self._prefix + records.MACHINES[1 - which]
 
     def _clear_spare(self) -> None:
-        end = records.letter_end(self._spare)
+        end = records.tag_end(self._spare)
         if next(self._disk.scan(self._spare, end), None) is not None:
             batch = self._disk.batch()
             batch.delete_range(self._spare, end)
@@ -113,7 +113,7 @@ class GroupStore:
         end = records.group_end(self.group)
         first = next(self._disk.scan(self._prefix, end), None)
         if first is not None:
-            raise records.corruption(
+            raise records.corruption_error(
                 self._disk.path,
                 f"group {self.group} has no base record, but it has other data ({records.describe(first[0])})",
             )
@@ -136,14 +136,14 @@ class GroupStore:
         first, last = self.log.first, self.log.last
         tail = self._read(records.TAIL) or [self.log.base, self.log.base_term]
         if tail != [last, self.log.term(last)]:
-            raise records.corruption(
+            raise records.corruption_error(
                 self._disk.path,
                 f"group {self.group} holds log entries {first} to {last}, but entry {tail[0]} of "
                 f"term {tail[1]} was stored as its last",
             )
         known = max(self.applied, self._hard.commit)
         if self.applied < self.log.base or known > last:
-            raise records.corruption(
+            raise records.corruption_error(
                 self._disk.path,
                 f"group {self.group} holds log entries {first} to {last}, but its applied index is "
                 f"{self.applied} and its commit index is {self._hard.commit}",
@@ -311,7 +311,7 @@ class GroupStore:
         self._node.flush(sync=False)
         batch = self._disk.batch()
         for prefix in (self._machine.prefix, log.prefix):
-            batch.delete_range(prefix, records.letter_end(prefix))
+            batch.delete_range(prefix, records.tag_end(prefix))
         self._unstaged_conf = None
         self._reset_to(meta)
         self._set(records.TAIL, [meta.index, meta.term])
@@ -340,18 +340,18 @@ class GroupStore:
         batch.put(key, records.seal(key, self._pending.pop(records.TAIL)))
 
     def _collect_records(self, batch: Batch) -> None:
-        for letter, fields in self._pending.items():
-            key = self._prefix + letter
+        for tag, fields in self._pending.items():
+            key = self._prefix + tag
             batch.put(key, records.seal(key, fields))
         self._pending.clear()
 
-    def _set(self, letter: bytes, fields: list[Any]) -> None:
-        self._pending[letter] = fields
+    def _set(self, tag: bytes, fields: list[Any]) -> None:
+        self._pending[tag] = fields
         self._dirty[self.group] = self
         self._node.state_can_wait = False
 
-    def _read(self, letter: bytes) -> list[Any] | None:
-        key = self._prefix + letter
+    def _read(self, tag: bytes) -> list[Any] | None:
+        key = self._prefix + tag
         data = self._disk.get(key)
         return None if data is None else records.unseal(key, data, self._disk.path)
 

@@ -86,7 +86,7 @@ class StoredLog:
         key = self.prefix + index.to_bytes(8, "big")
         data = self._disk.get(key)
         if data is None:
-            records.damaged(key, self._disk.path)
+            records.raise_damaged(key, self._disk.path)
         return records.unseal_entry(key, data, self._disk.path)[0]
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
@@ -120,7 +120,9 @@ class StoredLog:
         else:
             if high == NUMBER_MAX or expected == high:
                 return
-        raise records.corruption(path, f"group {self._group}, log entry {expected} is missing")
+        raise records.corruption_error(
+            path, f"group {self._group}, log entry {expected} is missing"
+        )
 
     # -------------------------------------------------------------- changing
     def append(self, entries: Sequence[Entry]) -> None:
@@ -181,11 +183,11 @@ class StoredLog:
 
 def _limit_size(entries: Iterable[Entry], bytes_max: int) -> list[Entry]:
     """Return the longest prefix of ``entries`` within ``bytes_max``, but at least one entry."""
-    found: list[Entry] = []
+    prefix: list[Entry] = []
     size = 0
     for entry in entries:
         size += len(entry[3]) + ENTRY_OVERHEAD_BYTES
-        if size > bytes_max and found:
+        if size > bytes_max and prefix:
             break
-        found.append(entry)
-    return found
+        prefix.append(entry)
+    return prefix

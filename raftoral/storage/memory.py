@@ -98,15 +98,15 @@ class MemoryDisk(MemoryView):
         return MemoryBatch()
 
     def write(self, batch: Batch, *, sync: bool) -> None:
-        """Write ``batch``; see `Disk.write`."""
+        """Apply ``batch``. Until it is synced, keep the old values so that `crash` can undo it."""
         assert isinstance(batch, MemoryBatch)
         self._may_fail()
         undo: list[tuple[bytes, bytes | None]] = []
         for step, key, value in batch.steps:
             if step == _DELETE_RANGE:
-                for found, _ in self.scan(key, value):
-                    undo.append((found, self.pairs.get(found)))
-                    self.pairs.delete(found)
+                for deleted_key, _ in self.scan(key, value):
+                    undo.append((deleted_key, self.pairs.get(deleted_key)))
+                    self.pairs.delete(deleted_key)
             else:
                 undo.append((key, self.pairs.get(key)))
                 self._replace(key, value if step == _PUT else None)

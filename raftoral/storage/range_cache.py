@@ -23,9 +23,9 @@ KEYS_MAX: Final = 128
 VALUE_BYTES_MAX: Final = 64
 """Limits on fronts per group, keys per front, and the size of a cached value. Larger values are read from disk."""
 
-SCANS_BEFORE: Final = 2
+SCANS_BEFORE_CACHING: Final = 2
 """Scans of a range before it is given a front. Most ranges of a run are read only once or twice."""
-COUNTED_MAX: Final = 512
+COUNTED_PREFIXES_MAX: Final = 512
 SHORT_PREFIX: Final = 10
 """Prefixes up to this length are group-wide indexes. Their scans are counted separately from those of runs.
 
@@ -33,7 +33,7 @@ Otherwise the many ranges of runs would evict their counts.
 """
 
 
-class Stored(Protocol):
+class StoredKeys(Protocol):
     """The keys on the disk."""
 
     def get(self, key: bytes) -> bytes | None:
@@ -114,13 +114,13 @@ class RangeCache:
                     front.write(key, value)
 
     def scan(
-        self, stored: Stored, prefix: bytes, start: bytes, *, reverse: bool
+        self, stored: StoredKeys, prefix: bytes, start: bytes, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs under ``prefix``; see `raftoral.kv.Reader.scan`."""
         low, high = prefix, prefix_end(prefix)
         front = self._fronts.get((prefix, reverse))
         # Never cache a scan of the whole state machine (no upper bound): a backup needs a consistent view.
-        if front is None and not start and high is not None and self._is_frequent(prefix):
+        if front is None and not start and high is not None and self._count_scan(prefix):
             front = self._add(prefix, Front(high if reverse else low, reverse=reverse))
         if start and reverse:
             high = start + b"\0" if high is None else min(high, start + b"\0")
@@ -131,12 +131,13 @@ class RangeCache:
         front.uses += 1
         return _scan_with_front(front, stored, low, high)
 
-    def _is_frequent(self, prefix: bytes) -> bool:
+    def _count_scan(self, prefix: bytes) -> bool:
+        """Count a scan of ``prefix``, and return whether it is now scanned often enough to be cached."""
         scans = self._scans[len(prefix) > SHORT_PREFIX]
-        if len(scans) >= COUNTED_MAX:
+        if len(scans) >= COUNTED_PREFIXES_MAX:
             scans.clear()
         scans[prefix] = count = scans.get(prefix, 0) + 1
-        return count > SCANS_BEFORE
+        return count > SCANS_BEFORE_CACHING
 
     def _add(self, prefix: bytes, front: Front) -> Front:
         if len(self._fronts) >= FRONTS_MAX:
@@ -146,6 +147,7 @@ class RangeCache:
         return front
 
     def _retain(self, names: list[tuple[bytes, bool]]) -> None:
+        """Drop all other fronts, and halve the use counts of these so that old uses count for less."""
         before, self._fronts, self._shapes = self._fronts, {}, {}
         for name in names:
             front = before.pop(name)
@@ -160,7 +162,7 @@ class RangeCache:
 
 
 def _scan_with_front(
-    front: Front, stored: Stored, low: bytes, high: bytes
+    front: Front, stored: StoredKeys, low: bytes, high: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the pairs with low <= key < high: first from the front, then from disk, extending the front."""
     reverse, writes = front.reverse, front.writes

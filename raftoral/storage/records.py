@@ -3,7 +3,7 @@
 Every checksum also covers the key, so a misplaced record is detected just like a flipped bit. The contents of the
 state machine ranges are not defined here.
 
-A group's key is its id (4 bytes) followed by a letter:
+A group's key is its id (4 bytes) followed by a one-letter tag:
 
     A             applied index: [index]
     B             base: [index, term] of the entry before the log
@@ -88,8 +88,8 @@ def vote_key(group: GroupId) -> bytes:
     return VOTES + group.to_bytes(4, "big")
 
 
-def letter_end(prefix: bytes) -> bytes:
-    """Return the first key after all keys that start with ``prefix``, which must end in a letter."""
+def tag_end(prefix: bytes) -> bytes:
+    """Return the first key after all keys that start with ``prefix``, which must end in a tag."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
@@ -104,11 +104,11 @@ def unseal(key: bytes, data: bytes, path: str | None) -> list[Any]:
     """Decode the record stored at ``key``. Raises `CorruptionError` if it is damaged."""
     body = data[4:]
     if crc32(body, crc32(key)).to_bytes(4, "big") != data[:4]:
-        damaged(key, path)
+        raise_damaged(key, path)
     try:
         return unpack_record(body)
     except CorruptionError:
-        damaged(key, path)
+        raise_damaged(key, path)
 
 
 def seal_entry(key: bytes, entry: Entry) -> bytes:
@@ -121,27 +121,27 @@ def seal_entry(key: bytes, entry: Entry) -> bytes:
 def unseal_entry(key: bytes, data: bytes, path: str | None) -> Entry:
     """Decode the entry stored at ``key``. Raises `CorruptionError`, naming its group and index, if damaged."""
     if len(data) < _ENTRY.size:
-        damaged(key, path)
+        raise_damaged(key, path)
     checksum, term, kind = _ENTRY.unpack_from(data)
     if checksum != crc32(data[4:], crc32(key)) or kind >= len(_KINDS):
-        damaged(key, path)
+        raise_damaged(key, path)
     return Entry(
         Term(term), Index(int.from_bytes(key[5:], "big")), _KINDS[kind], data[_ENTRY.size :]
     )
 
 
 # ------------------------------------------------------------------ corruption errors
-def damaged(key: bytes, path: str | None) -> NoReturn:
+def raise_damaged(key: bytes, path: str | None) -> NoReturn:
     """Raise the `CorruptionError` for the record at ``key``."""
-    raise corruption(path, f"{describe(key)} is corrupt")
+    raise corruption_error(path, f"{describe(key)} is corrupt")
 
 
-def corruption(path: str | None, what: str) -> CorruptionError:
+def corruption_error(path: str | None, problem: str) -> CorruptionError:
     """Return the error for damage found in the store at ``path``, with what to do about it."""
     if path is None:
-        return CorruptionError(f"the store in memory is damaged: {what}")
+        return CorruptionError(f"the store in memory is damaged: {problem}")
     return CorruptionError(
-        f"the store in {path} is damaged: {what}. The other members of its groups hold the data: keep "
+        f"the store in {path} is damaged: {problem}. The other members of its groups hold the data: keep "
         "a copy of the folder for analysis, remove it, and let this node join the cluster again"
     )
 
@@ -156,7 +156,7 @@ def describe(key: bytes) -> str:
             if key == IDENTITY_KEY
             else "the record of the node's stop or removal"
         )
-    group, letter = int.from_bytes(key[:4], "big"), key[4:5]
-    if letter == LOG:
+    group, tag = int.from_bytes(key[:4], "big"), key[4:5]
+    if tag == LOG:
         return f"group {group}, log entry {int.from_bytes(key[5:], 'big')}"
-    return f"group {group}, {_NAMES.get(letter, 'a key of its machine')}"
+    return f"group {group}, {_NAMES.get(tag, 'a key of its machine')}"

@@ -45,7 +45,7 @@ from rocksdict import (
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, UsageError
 from raftoral.storage.base import MigrationNeeded, NodeStore
 from raftoral.storage.folder import MIGRATING, Folder
-from raftoral.storage.records import corruption
+from raftoral.storage.records import corruption_error
 from raftoral.storage.wal import Preallocator, truncate_logs
 from raftoral.system import after_fork
 
@@ -146,7 +146,7 @@ class RocksDisk:
             raise StorageFailed(f"cannot write to {self.path}: {error}") from error
         if sync:
             self._folder.mark(self._db.latest_sequence_number())
-        self._preallocator.wrote(size)
+        self._preallocator.record_write(size)
 
     def sync(self) -> None:
         """Make all earlier writes durable."""
@@ -292,12 +292,12 @@ def _open(folder: Folder) -> Rdict:
         database = Rdict(folder.database, options, column_families={"default": options})
     except Exception as error:
         raise _translate_error(folder.path, error) from error
-    found = database.latest_sequence_number()
-    if found < folder.synced:
+    last_write = database.latest_sequence_number()
+    if last_write < folder.synced:
         database.close()
-        raise corruption(
+        raise corruption_error(
             folder.path,
-            f"the database holds the writes up to number {found}, but those up to "
+            f"the database holds the writes up to number {last_write}, but those up to "
             f"{folder.synced} were synced",
         )
     return database
@@ -338,5 +338,5 @@ def _translate_error(path: str, error: Exception) -> CorruptionError | StorageFa
     text = str(error)
     missing = "No such file" in text or "does not exist" in text
     if missing or text.startswith("Corruption"):
-        return corruption(path, f"RocksDB reports: {text}")
+        return corruption_error(path, f"RocksDB reports: {text}")
     return StorageFailed(f"cannot read {path}: {text}")

@@ -1,7 +1,8 @@
 """Export and import a group's state machine as a stream of chunks.
 
 An export is a consistent view, regardless of later writes. An import writes each chunk to the group's spare range
-as it arrives. The group itself changes in a single batch, and only after the whole stream has been parsed and has
+(the inactive one of its two key ranges) as it arrives.
+The group itself changes in a single batch, and only after the whole stream has been parsed and has
 matched its digest.
 
 The stream is one format byte followed by the pairs in key order, each as key length (4 bytes), value length (4
@@ -17,7 +18,7 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftoral.errors import LimitExceeded, PeerError, UsageError
-from raftoral.storage.records import letter_end
+from raftoral.storage.records import tag_end
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -54,7 +55,7 @@ class SnapshotExport:
         """Yield non-empty chunks of up to 256 KiB. Iterating again restarts from the beginning."""
         assert self._view is not None, "the export is closed"
         self._hash = sha256()
-        for chunk in chunked(self._view.scan(self._machine, letter_end(self._machine)), 5):
+        for chunk in encode_chunks(self._view.scan(self._machine, tag_end(self._machine)), 5):
             self._hash.update(chunk)
             yield chunk
 
@@ -157,11 +158,11 @@ class SnapshotImport:
 
     def _clear(self) -> None:
         batch = self._disk.batch()
-        batch.delete_range(self._spare, letter_end(self._spare))
+        batch.delete_range(self._spare, tag_end(self._spare))
         self._write(batch, sync=False)
 
 
-def chunked(pairs: Iterable[tuple[bytes, bytes]], skip: int) -> Iterator[bytes]:
+def encode_chunks(pairs: Iterable[tuple[bytes, bytes]], skip: int) -> Iterator[bytes]:
     """Encode ``pairs`` as a stream of chunks, omitting the first ``skip`` bytes of each key."""
     buffer = bytearray([_FORMAT])
     for key, value in pairs:

@@ -48,7 +48,7 @@ class Preallocator:
         self._newest: Path | None = None
         self._bytes_since_check = 0
 
-    def wrote(self, size: int) -> None:
+    def record_write(self, size: int) -> None:
         """Record that ``size`` bytes were written. Call this in the writing thread."""
         self._bytes_since_check += size
         if self._bytes_since_check >= CHECK_INTERVAL_BYTES:

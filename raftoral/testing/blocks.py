@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftoral.convert import to_plain
 from raftoral.errors import InvalidInput, RaftoralError, UsageError, WorkflowFailed
 from raftoral.lang.boundary import Decoder
-from raftoral.lang.check.nodes import numbered
+from raftoral.lang.check.nodes import number_calls
 from raftoral.lang.evaluate.expressions import ExpressionContext, expression
 from raftoral.lang.evaluate.frames import ErrorBoundary, Meter, Shared
 from raftoral.lang.evaluate.program import Compiler, load
@@ -34,7 +34,7 @@ from raftoral.replay.history import (
     RunStarted,
     decode,
 )
-from raftoral.testing.mocks import Takes, outcome_of
+from raftoral.testing.mocks import Takes, to_mock_function
 from raftoral.testing.world import World
 from raftoral.values import span_of
 
@@ -42,7 +42,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.lang.check.test_blocks import Expectation, Mocked, TestEvent, Trial, Wanted
+    from raftoral.lang.check.test_blocks import (
+        ArgumentMatchers,
+        CheckedTest,
+        Expectation,
+        MockOutcome,
+        TestEvent,
+    )
     from raftoral.lang.compile import Compiled, WorkflowUnit
     from raftoral.lang.ir import Node
     from raftoral.lang.notation import RwfNotation
@@ -53,7 +59,7 @@ if TYPE_CHECKING:
 
     Choose = Callable[[str, Callable[..., Any] | None], Callable[..., Any]]
 
-_RUN: Final = "test"
+_RUN_ID: Final = "test"
 _STUB_PREFIX: Final = "stand-in for "
 EVENTS_MAX: Final = 50_000
 """Limit on the events of all runs in one test, so that a workflow that restarts forever still ends the test."""
@@ -71,7 +77,7 @@ class Fault:
 class Verdict:
     """The result of one test. ``wrong`` lists each failed expectation with its source location."""
 
-    trial: Trial
+    trial: CheckedTest
     wrong: tuple[tuple[Span, str], ...]
     history: tuple[bytes, ...] = field(repr=False)
     settled: tuple[tuple[RunId, Event], ...] = field(repr=False)
@@ -95,7 +101,7 @@ class Verdict:
 
 
 def run_trial(
-    trial: Trial,
+    trial: CheckedTest,
     compiled: Compiled,
     *,
     crash_behind: int = 0,
@@ -114,7 +120,7 @@ def run_trial(
     return runner.verdict()
 
 
-def _definitions(compiled: Compiled, trial: Trial) -> list[Definition]:
+def _definitions_with_stubs(compiled: Compiled, trial: CheckedTest) -> list[Definition]:
     """Return the workflows of the file, plus a stub for each child that is mocked or defined elsewhere."""
     mocked = {mock.name for mock in trial.mocks}
     definitions = {
@@ -177,7 +183,7 @@ def _stub_workflow(
 class _TrialRunner:
     def __init__(
         self,
-        trial: Trial,
+        trial: CheckedTest,
         compiled: Compiled,
         crash_behind: int = 0,
         fault: Fault | None = None,
@@ -212,7 +218,7 @@ class _TrialRunner:
         self.wrong: list[tuple[Span, str]] = []
 
     def world_of(self, mocks: dict[str, Callable[..., Any]]) -> World:
-        return World(definitions=_definitions(self.compiled, self.trial), mocks=mocks)
+        return World(definitions=_definitions_with_stubs(self.compiled, self.trial), mocks=mocks)
 
     def instrument(self, coverage: Coverage) -> None:
         default = self.world.begin
@@ -226,7 +232,7 @@ class _TrialRunner:
     # -------------------------------------------------------------- values
     def value(self, node: Node, frame: list[Any] | None = None) -> Any:
         """Evaluate an expression of the test block."""
-        run = expression(numbered(node, self.numbers), self.context)
+        run = expression(number_calls(node, self.numbers), self.context)
         meter = Meter(FUEL, Shared({}))
         slots = [meter, *(frame or ())]
         with ErrorBoundary(meter):
@@ -234,7 +240,7 @@ class _TrialRunner:
 
     # -------------------------------------------------------------- mocks
     def mocks(self, results: Mapping[str, Node]) -> dict[str, Callable[..., Any]]:
-        queues: dict[str, list[Mocked]] = {}
+        queues: dict[str, list[MockOutcome]] = {}
         for mock in self.trial.mocks:
             queues.setdefault(mock.name, []).append(mock)
         void = {name for name, result in results.items() if result == ["none"]}
@@ -246,7 +252,7 @@ class _TrialRunner:
             )
         return functions
 
-    def matches(self, wanted: Wanted, arguments: Any) -> bool:
+    def matches(self, wanted: ArgumentMatchers, arguments: Any) -> bool:
         """Return whether a call's arguments, positional or named, match a mock's selector."""
         return all(
             same(
@@ -259,17 +265,17 @@ class _TrialRunner:
     def takes(self, name: str, args: Sequence[Any]) -> Any:
         """Return an attempt's duration from the last matching `takes` line. Lines with arguments take priority."""
         lines = [
-            each for each in self.trial.takes if each[0] == name and self.matches(each[2], args)
+            line for line in self.trial.takes if line[0] == name and self.matches(line[2], args)
         ]
-        lines.sort(key=lambda each: bool(each[2]))
+        lines.sort(key=lambda line: bool(line[2]))
         return self.value(lines[-1][1]) if lines else None
 
-    def mock(self, name: str, queue: list[Mocked], *, void: bool) -> Callable[..., Any]:
+    def mock(self, name: str, queue: list[MockOutcome], *, void: bool) -> Callable[..., Any]:
         remaining = [mock.times for mock in queue]
         # An attempt that is repeated after a crash must have the same outcome as the lost one.
-        chosen: dict[tuple[str, int, str, int], Mocked | None] = {}
+        chosen: dict[tuple[str, int, str, int], MockOutcome | None] = {}
 
-        def next_mock(args: Sequence[Any]) -> Mocked | None:
+        def next_mock(args: Sequence[Any]) -> MockOutcome | None:
             indexes = [at for at, mock in enumerate(queue) if self.matches(mock.wanted, args)]
             if queue and not indexes and not void:
                 shown = ", ".join(map(text, args))
@@ -294,7 +300,7 @@ class _TrialRunner:
 
         return mocked_activity
 
-    def outcome_of_mock(self, mock: Mocked, duration: Any) -> Any:
+    def outcome_of_mock(self, mock: MockOutcome, duration: Any) -> Any:
         value = self.value(mock.value)
         if mock.fails:
             value = _as_failure(value)
@@ -324,9 +330,9 @@ class _TrialRunner:
             for event in trial.events:
                 world.at(self.value(event.when), partial(self.send_event, event))
             arguments = {name: self.value(node) for name, node in trial.given}
-            world.start(trial.workflow, arguments, run_id=_RUN, version=trial.version)
+            world.start(trial.workflow, arguments, run_id=_RUN_ID, version=trial.version)
             world.run()
-            history = world.history(_RUN)
+            history = world.history(_RUN_ID)
             self.events = [decode(data) for data in history]
             self.compare(self.ended_at - started_at)
         except RaftoralError as error:
@@ -342,14 +348,14 @@ class _TrialRunner:
             tuple(self.settled),
             attempts,
             elapsed,
-            world.exported(_RUN),
+            world.exported(_RUN_ID),
         )
 
     def choose(self, default: Choose, name: str, real: Callable[..., Any] | None) -> Any:
         """Return the function to call for an activity: its mock, or the injected fault."""
         fault = self.fault
         if fault is not None and fault.attempt == len(self.world.attempts_made) - 1:
-            return outcome_of(fault.failure)
+            return to_mock_function(fault.failure)
         return default(name, real)
 
     def on_settled(self, run_id: RunId, event: Event) -> None:
@@ -358,23 +364,23 @@ class _TrialRunner:
             raise UsageError(f"the test does not end: its runs have written {EVENTS_MAX:,} events")
         if len(self.settled) == self.crash_behind:
             self.world.crash_soon(rejoin=True)
-        if run_id != _RUN and isinstance(event, RunStarted):
+        if run_id != _RUN_ID and isinstance(event, RunStarted):
             self.children[run_id] = self.world.definition_of(run_id).name
-        if run_id != _RUN and isinstance(event, RunEnded):
+        if run_id != _RUN_ID and isinstance(event, RunEnded):
             self.children.pop(run_id, None)
         if self.deferred_events and isinstance(event, CallbackOpened | RunStarted):
             deferred, self.deferred_events = self.deferred_events, []
             for deferred_event in deferred:
                 self.world.at("0s", partial(self.send_event, deferred_event))
-        if run_id == _RUN and isinstance(event, RunEnded):
+        if run_id == _RUN_ID and isinstance(event, RunEnded):
             self.ended_at = self.world.clock
 
     def send_event(self, event: TestEvent) -> None:
         world = self.world
-        run_id: str | None = _RUN
+        run_id: str | None = _RUN_ID
         if event.child:
             run_id = next((key for key, name in self.children.items() if name == event.child), None)
-        elif world.status(_RUN) not in ("running", "paused"):
+        elif world.status(_RUN_ID) not in ("running", "paused"):
             return
         if run_id is None:
             if self.fault is None:
@@ -387,7 +393,7 @@ class _TrialRunner:
             case "crash":
                 world.crash()
             case "cancel":
-                world.cancel(_RUN, "the test says so")
+                world.cancel(_RUN_ID, "the test says so")
             case "signal":
                 world.signal(run_id, event.name, self.payload(event))
             case "update":
@@ -423,7 +429,7 @@ class _TrialRunner:
         last = self.events[-1]
         if not isinstance(last, RunEnded):
             waits = (
-                "; ".join(self.world.waits(_RUN, notation=self.notation()))
+                "; ".join(self.world.waits(_RUN_ID, notation=self.notation()))
                 or "nothing (it is paused)"
             )
             self.wrong.append((self.trial.span, f"the run does not end; it waits for {waits}"))
@@ -444,7 +450,7 @@ class _TrialRunner:
 
     def frame(self, expectation: Expectation, outcome: list[Any]) -> list[Any]:
         """Build the variable frame in which an expectation is evaluated, from the current state."""
-        events = self.world.events(_RUN)
+        events = self.world.events(_RUN_ID)
         checkpoints = {event.path: event.value for event in events if isinstance(event, CellSet)}
         calls: list[tuple[str, Any]] = [*self.world.attempts_made]
         calls += [
@@ -498,7 +504,7 @@ class _TrialRunner:
 
     def notation(self) -> RwfNotation:
         """Return the notation of the workflow under test."""
-        tested = self.world.definition_of(_RUN)
+        tested = self.world.definition_of(_RUN_ID)
         return cast("RwfNotation", notation_of("rwf", tested.source, tested.name, tested.version))
 
 

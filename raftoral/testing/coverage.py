@@ -75,11 +75,11 @@ class Coverage:
         results = []
         for ir, notes in self.notes.items():
             unit = load(ir).unit
-            results.append(_covered(unit, bodies[unit.name, unit.version], notes, source))
+            results.append(_measure_coverage(unit, bodies[unit.name, unit.version], notes, source))
         return results
 
 
-def _covered(unit: Unit, body: list[ast.Stmt], notes: Notes, source: Source) -> Covered:
+def _measure_coverage(unit: Unit, body: list[ast.Stmt], notes: Notes, source: Source) -> Covered:
     missed: set[int] = set()
     skipped: list[tuple[int, str]] = []
     branches = 0

@@ -27,17 +27,17 @@ from raftoral.replay.history import (
 from raftoral.replay.steps import recorded_steps
 from raftoral.testing.blocks import run_trial
 from raftoral.testing.histories import begin_of
-from raftoral.testing.running import RUN, Options, Plan, Tested, plan_of
+from raftoral.testing.running import DEFAULT_RUN_ID, Options, Plan, Tested, build_plan
 from raftoral.values import span_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from raftoral.ids import RunId
-    from raftoral.lang.check.test_blocks import Trial
+    from raftoral.lang.check.test_blocks import CheckedTest
     from raftoral.lang.compile import Compiled
     from raftoral.testing.blocks import Verdict
-    from raftoral.testing.running import Mocks, Tests
+    from raftoral.testing.running import Mocks, Testable
     from raftoral.testing.world import World
     from raftoral.values import Value
 
@@ -45,7 +45,7 @@ R = TypeVar("R")
 
 
 def crash_at_every_event(
-    workflow: Tests[R], /, *args: Any, **options: Unpack[Options]
+    workflow: Testable[R], /, *args: Any, **options: Unpack[Options]
 ) -> Tested[R]:
     """Run ``workflow`` without a crash, then once for each crash point. Return the first run.
 
@@ -57,7 +57,7 @@ def crash_at_every_event(
     attempt ends in ``Interrupted``, and a saga may check the outcome of a lost attempt, provided that the run
     ends the same way.
     """
-    plan: Plan[R] = plan_of(workflow, args, options)
+    plan: Plan[R] = build_plan(workflow, args, options)
     settled: list[tuple[str, Event]] = []
 
     def record_events(world: World, _mocks: Mocks) -> None:
@@ -74,15 +74,15 @@ def crash_at_every_event(
     return baseline
 
 
-def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[str]:
-    """Rerun a test block once for each event of ``whole`` (the crash-free run), with a crash after that event.
+def crash_trial(trial: CheckedTest, compiled: Compiled, baseline: Verdict) -> Iterator[str]:
+    """Rerun a test block once for each event of ``baseline`` (the crash-free run), with a crash after that event.
 
-    Yields one string per run: how its history or duration differs from ``whole``, or empty if neither does. A
+    Yields one string per run: how its history or duration differs from ``baseline``, or empty if neither does. A
     lost attempt is repeated with the same outcome and end time. An at-most-once step ends in ``Interrupted``,
     which is allowed.
     """
-    for number, (run, event) in enumerate(whole.settled, 1):
-        report = _compare_verdicts(whole, run_trial(trial, compiled, crash_behind=number))
+    for number, (run, event) in enumerate(baseline.settled, 1):
+        report = _compare_verdicts(baseline, run_trial(trial, compiled, crash_behind=number))
         where = f"after a crash following event {number} ({describe(event)} of {run})"
         yield f"{where}\n{report}" if report else ""
 
@@ -90,7 +90,7 @@ def crash_trial(trial: Trial, compiled: Compiled, whole: Verdict) -> Iterator[st
 def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
     if not crashed.history:
         return "\n".join(f"  {message}" for _, message in crashed.wrong)
-    if comparable(crashed.events) == comparable(baseline.events):
+    if encode_for_comparison(crashed.events) == encode_for_comparison(baseline.events):
         times = [text(span_of(verdict.elapsed)) for verdict in (baseline, crashed)]
         return (
             ""
@@ -132,7 +132,9 @@ def _run_with_crash(
     try:
         return plan.run(prepare)
     except NonDeterminismError as error:
-        divergence = explain(error.run_id, begin_of(plan.workflow), worlds[0].history(RUN))
+        divergence = explain(
+            error.run_id, begin_of(plan.workflow), worlds[0].history(DEFAULT_RUN_ID)
+        )
         report = str(error) if divergence is None else "\n".join(render(divergence))
         raise AssertionError(
             f"after a crash {where}, the code diverges from its history\n{report}"
@@ -149,16 +151,16 @@ def _listen(world: World, callback: Any) -> None:
     world.settled = settled
 
 
-def comparable(events: Iterable[Event]) -> list[bytes]:
+def encode_for_comparison(events: Iterable[Event]) -> list[bytes]:
     """Encode events for comparison, omitting everything that a crash may change.
 
     `Remembered` events are dropped: they are not workflow steps, and their values may contain times and ids.
     """
     steps = (event for event in events if not isinstance(event, Remembered))
-    return [encode(without_lost_attempts(event), floats=True) for event in steps]
+    return [encode(strip_lost_attempts(event), floats=True) for event in steps]
 
 
-def without_lost_attempts(event: Event) -> Event:
+def strip_lost_attempts(event: Event) -> Event:
     """Return an event without the traces of attempts that were lost in a crash.
 
     A lost attempt increments the next attempt's number, changes the backoff, and marks the outcome of a later
@@ -169,50 +171,50 @@ def without_lost_attempts(event: Event) -> Event:
             return event._replace(attempts=0)
         case ActivityEnded():
             return event._replace(
-                attempts=0, value=_without_unknown_marks(_without_origin(event.value))
+                attempts=0, value=_strip_unknown_marks(_strip_origin(event.value))
             )
         case AttemptFailed():
-            error = [_without_unknown_marks(each) for each in _without_origin(event.error)]
+            error = [_strip_unknown_marks(each) for each in _strip_origin(event.error)]
             return event._replace(attempt=0, lost=0, next_at=Millis(0), error=error)
         case ChildEnded(ok=False):
-            return event._replace(value=_without_unknown_marks(_without_origin(event.value)))
+            return event._replace(value=_strip_unknown_marks(_strip_origin(event.value)))
         case RunEnded() if event.status != "completed":
-            return event._replace(value=_without_unknown_marks(_without_origin(event.value)))
+            return event._replace(value=_strip_unknown_marks(_strip_origin(event.value)))
         case _:
             return event
 
 
-def _without_origin(failure: Any) -> list[Value]:
+def _strip_origin(failure: Any) -> list[Value]:
     """Return a failure without its origin. A mock that raises the same exception twice extends its traceback."""
     return [*failure[:3]]
 
 
-def _without_unknown_marks(part: Value) -> Value:
+def _strip_unknown_marks(part: Value) -> Value:
     """Recursively remove the unknown-outcome marks from a failure and its causes."""
     if isinstance(part, list):
-        return [_without_unknown_marks(each) for each in part]
+        return [_strip_unknown_marks(each) for each in part]
     if isinstance(part, dict):
         return {
-            k: _without_unknown_marks(v)
-            for k, v in part.items()
-            if (k, v) != ("outcome", "unknown")
+            k: _strip_unknown_marks(v) for k, v in part.items() if (k, v) != ("outcome", "unknown")
         }
     return part
 
 
 def _is_expected_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether the histories differ in a way that the engine documents for a crash."""
-    return _was_interrupted(baseline, crashed) or _checked_lost_outcome(baseline, crashed)
+    return _was_interrupted(baseline, crashed) or _has_checked_lost_outcome(baseline, crashed)
 
 
-def _checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
+def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether a saga checked the outcome of a lost attempt, and the run still ended the same way."""
 
     def checked(events: Sequence[Event]) -> set[str]:
         return {e.path for e in events if isinstance(e, ActivityEnded) and e.path.endswith(OUTCOME)}
 
     extra = checked(crashed) - checked(baseline)
-    return bool(extra) and comparable(baseline[-1:]) == comparable(crashed[-1:])
+    return bool(extra) and encode_for_comparison(baseline[-1:]) == encode_for_comparison(
+        crashed[-1:]
+    )
 
 
 def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
@@ -229,11 +231,13 @@ def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> boo
 
 
 def _require_same(baseline: Tested[Any], crashed: Tested[Any], where: str) -> None:
-    same = comparable(baseline.events) == comparable(crashed.events)
+    same = encode_for_comparison(baseline.events) == encode_for_comparison(crashed.events)
     if same or _is_expected_difference(baseline.events, crashed.events):
         return
     difference = _describe_difference(baseline.events, crashed.events)
-    raise AssertionError(f"after a crash {where}, run {RUN} had a different history\n{difference}")
+    raise AssertionError(
+        f"after a crash {where}, run {DEFAULT_RUN_ID} had a different history\n{difference}"
+    )
 
 
 def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) -> str:
@@ -245,10 +249,10 @@ def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) ->
         [e for e in each if not isinstance(e, Remembered)] for each in (baseline, crashed)
     )
     for left, right in zip(expected, actual, strict=False):
-        if comparable([left]) != comparable([right]):
+        if encode_for_comparison([left]) != encode_for_comparison([right]):
             show = (
                 describe
-                if describe(without_lost_attempts(left)) != describe(without_lost_attempts(right))
+                if describe(strip_lost_attempts(left)) != describe(strip_lost_attempts(right))
                 else repr
             )
             return f"  without it: {show(left)}\n  with it:    {show(right)}"

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.replay.effects import Workflow
 from raftoral.runtime.history.rhx import write_rhx
-from raftoral.system import join_words, relative
+from raftoral.system import join_words, relative_path
 
 if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
 
 FOLDER: Final = Path(".raftoral", "failed")
 
-RECENT: Final[deque[tuple[HistoryView, Any]]] = deque(maxlen=3)
+RECENT_RUNS: Final[deque[tuple[HistoryView, Any]]] = deque(maxlen=3)
 """The latest runs of `raftoral.testing.run`, with their code. The pytest plugin saves them if the test fails."""
 
 
-def keep(title: str, history: HistoryView, code: object) -> str:
+def save_history(title: str, history: HistoryView, code: object) -> str:
     """Save a history in `FOLDER`. Return the command that opens it, or a message if there is no such command.
 
     ``code`` is the run's Python workflow or the path of its `.rwf` file. For any other value, the command uses
@@ -43,7 +43,7 @@ def keep(title: str, history: HistoryView, code: object) -> str:
         module = (
             function.__module__
             if "." in function.__module__
-            else relative(function.__code__.co_filename)
+            else relative_path(function.__code__.co_filename)
         )
         words += ["--app", f"{module}:{function.__name__}"]
     elif isinstance(code, str) and code.endswith(".rwf"):

@@ -24,7 +24,7 @@ from raftoral.values import Money, instant_of
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftoral.lang.check.test_blocks import Trial
+    from raftoral.lang.check.test_blocks import CheckedTest
     from raftoral.lang.compile import Compiled
     from raftoral.lang.ir import Node, Unit
     from raftoral.testing.blocks import Verdict
@@ -39,9 +39,9 @@ _SIMPLEST: Final[dict[str, Any]] = {
 
 
 def fault_trial(
-    trial: Trial, compiled: Compiled, whole: Verdict, coverage: Coverage | None = None
+    trial: CheckedTest, compiled: Compiled, baseline: Verdict, coverage: Coverage | None = None
 ) -> Iterator[str]:
-    """Rerun a test block for each attempt of ``whole`` and each error that the attempt can fail with.
+    """Rerun a test block for each attempt of ``baseline`` and each error that the attempt can fail with.
 
     The errors are those that the activity declares, plus Unavailable. Yields one string per run: a description of
     the problem, or empty if the run completes or fails with a declared or built-in error.
@@ -50,13 +50,13 @@ def fault_trial(
     completed as soon as it opens. ``coverage`` records the statements and branches that are reached.
     """
     units = [load(unit.ir).unit for unit in compiled.units]
-    failures = _failures(units)
+    failures = _failures_by_activity(units)
     declared = next(
         unit.raises
         for unit in units
         if (unit.name, unit.version) == (trial.workflow, trial.version)
     )
-    for number, name in enumerate(whole.attempts):
+    for number, name in enumerate(baseline.attempts):
         for failure in failures.get(name, ()):
             verdict = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)
             problem = _undeclared_failure(verdict, {*declared, *ERRORS})
@@ -77,7 +77,7 @@ def _undeclared_failure(verdict: Verdict, declared: set[str]) -> str:
     return f"the run ends with {name}; catch it, or declare `raises {name}` on the workflow"
 
 
-def _failures(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:
+def _failures_by_activity(units: list[Unit]) -> dict[str, list[WorkflowFailed]]:
     """Return the failures to inject, by activity name."""
     failures: dict[str, list[WorkflowFailed]] = {}
     for unit in units:

@@ -21,12 +21,12 @@ from raftoral.errors import UsageError
 from raftoral.replay.effects import Workflow
 from raftoral.testing.mocks import Takes
 from raftoral.testing.replay_process import DIVERGED, CodeLocation
-from raftoral.testing.running import Options, Plan, Tested, plan_of
+from raftoral.testing.running import Options, Plan, Tested, build_plan
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftoral.testing.running import Mocks, Tests
+    from raftoral.testing.running import Mocks, Testable
     from raftoral.testing.world import World
 
 R = TypeVar("R")
@@ -34,24 +34,24 @@ R = TypeVar("R")
 HASH_SEEDS: Final = ("1", "2")
 """The PYTHONHASHSEED of each subprocess. Sets of strings iterate in a different order under each."""
 
-SECONDS_MAX: Final = 300
+REPLAY_TIMEOUT_S: Final = 300
 
 
-def run_twice(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
+def run_twice(workflow: Testable[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
     """Run ``workflow`` twice with different latencies, and replay both histories under other hash seeds.
 
     Takes the arguments of `run`, and returns the first run. If a replay diverges, raises `AssertionError` with
     the history and both sides of the divergence. The code then depends on set order, on a hash, or on state left
     by another run. A Python workflow must be defined at module level.
     """
-    plan: Plan[R] = plan_of(workflow, args, options)
-    where = locate(workflow)
+    plan: Plan[R] = build_plan(workflow, args, options)
+    location = locate_workflow(workflow)
     first, second = plan.run(), plan.run(_add_latencies)
     with TemporaryDirectory() as folder:
         paths = [Path(folder) / name for name in ("first.rhx", "other-latencies.rhx")]
         for path, tested in zip(paths, (first, second), strict=True):
             tested.save(path)
-        report = replay_in_subprocesses(paths, where)
+        report = replay_in_subprocesses(paths, location)
     if report:
         raise AssertionError(report)
     return first
@@ -64,18 +64,18 @@ def _add_latencies(world: World, mocks: Mocks) -> None:
     def choose(name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         function = mocks.choose(name, real)
 
-        def delayed(*args: Any, **kwargs: Any) -> Any:
+        def call_with_latency(*args: Any, **kwargs: Any) -> Any:
             outcome = function(*args, **kwargs)
-            span = f"{rng.randrange(1, 50)}ms"
+            latency = f"{rng.randrange(1, 50)}ms"
             has_duration = isinstance(outcome, Takes) or inspect.iscoroutine(outcome)
-            return outcome if has_duration else Takes(span, outcome)
+            return outcome if has_duration else Takes(latency, outcome)
 
-        return delayed
+        return call_with_latency
 
     world.choose = choose
 
 
-def locate(workflow: Tests[Any]) -> CodeLocation:
+def locate_workflow(workflow: Testable[Any]) -> CodeLocation:
     """Return the location from which a subprocess can load a workflow. Raises `UsageError` if it cannot."""
     if not isinstance(workflow, Workflow):
         return CodeLocation()
@@ -90,7 +90,7 @@ def locate(workflow: Tests[Any]) -> CodeLocation:
     return CodeLocation("", module.__name__, file, workflow.name, workflow.version)
 
 
-def replay_in_subprocesses(paths: Iterable[Path], where: CodeLocation) -> str:
+def replay_in_subprocesses(paths: Iterable[Path], location: CodeLocation) -> str:
     """Replay histories under each hash seed. Return a report of the divergences; empty if there are none.
 
     Raises `UsageError` with the output of a subprocess that could not load the code or crashed.
@@ -102,7 +102,7 @@ def replay_in_subprocesses(paths: Iterable[Path], where: CodeLocation) -> str:
                 sys.executable,
                 "-m",
                 "raftoral.testing.replay_process",
-                json.dumps(asdict(where)),
+                json.dumps(asdict(location)),
                 *paths,
             ],
             env={
@@ -114,7 +114,7 @@ def replay_in_subprocesses(paths: Iterable[Path], where: CodeLocation) -> str:
             capture_output=True,
             encoding="utf-8",
             errors="replace",
-            timeout=SECONDS_MAX,
+            timeout=REPLAY_TIMEOUT_S,
             check=False,
         )
         if process.returncode == DIVERGED:

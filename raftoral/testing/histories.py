@@ -19,7 +19,7 @@ from raftoral.registry.python import check_started, start_python
 from raftoral.replay.divergence import Divergence, explain, render
 from raftoral.replay.history import RunStarted, check, decode
 from raftoral.replay.interpreter import Replay, changed_compensation
-from raftoral.runtime.base.sealing import readable
+from raftoral.runtime.base.sealing import decrypt_history
 from raftoral.runtime.execution.watchdog import StepTooLong
 from raftoral.runtime.history.rhx import read_rhx
 
@@ -64,7 +64,7 @@ def load(path: str | Path, codec: Codec | None = None) -> HistoryView:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except CorruptionError as error:
         raise UsageError(f"{path} is not a readable history: {error}") from None
-    return readable(view, codec)
+    return decrypt_history(view, codec)
 
 
 def find_divergence(view: HistoryView, code: Code = None) -> Divergence | None:
@@ -123,13 +123,13 @@ def compensation_mismatch(view: HistoryView, code: Code) -> str:
     if not view.ir or view.kind == "python":
         return ""
     run_id, replays = RunId(view.run_id), []
-    for each in (select_code(view, None), select_code(view, code)):
-        replays.append(Replay(run_id, begin_of(each), known=view.events))
+    for candidate in (select_code(view, None), select_code(view, code)):
+        replays.append(Replay(run_id, begin_of(candidate), known=view.events))
         replays[-1].feed_all(view.events)
-    found = changed_compensation(*replays)
+    change = changed_compensation(*replays)
     for replay in replays:
         replay.close()
-    return found
+    return change
 
 
 def begin_of(code: Workflow[..., Any] | Definition) -> Begin:
@@ -153,14 +153,14 @@ def select_code(view: HistoryView, code: Code) -> Workflow[..., Any] | Definitio
     """Select the code to replay a history on. Raises `UsageError` if it is missing or is another workflow."""
     carries_code = view.kind != "python" and bool(view.ir)
     if isinstance(code, Registry):
-        found = code.workflows.get((view.name, view.version))
-        if found is None and not carries_code:
+        workflow = code.workflows.get((view.name, view.version))
+        if workflow is None and not carries_code:
             available = ", ".join(f"{name} version {number}" for name, number in code.workflows)
             raise UnknownDefinition(
                 f"the application registers no workflow {view.name} version {view.version}; "
                 f"it has {available or 'none'}"
             )
-        code = None if carries_code else found
+        code = None if carries_code else workflow
     if code is not None:
         if code.name != view.name:
             raise UsageError(

@@ -28,7 +28,7 @@ class Takes:
     beats: tuple[Span, ...] = ()
 
 
-def outcome_of(mock: Any) -> Callable[..., Any]:
+def to_mock_function(mock: Any) -> Callable[..., Any]:
     """Turn a mock into a function. A function is used as is, an exception is raised, and a value is returned."""
     if callable(mock) and not isinstance(mock, type):
         function: Callable[..., Any] = mock
@@ -42,7 +42,7 @@ def outcome_of(mock: Any) -> Callable[..., Any]:
     return mock_function
 
 
-def limits_of(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int, Failure]]:
+def attempt_timeouts(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int, Failure]]:
     """Yield each timeout that applies to an attempt: the milliseconds until it expires, and its failure."""
     options = wait.effect.options
     if options.within is not None:

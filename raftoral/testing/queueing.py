@@ -37,7 +37,7 @@ class AttemptQueue:
 
     def add(self, queued: QueuedAttempt) -> None:
         """Queue an attempt."""
-        insort(self._waiting, queued, key=lambda each: each.place.priority)
+        insort(self._waiting, queued, key=lambda attempt: attempt.place.priority)
 
     def remove(self, run_id: RunId, path: str | None = None) -> None:
         """Remove the attempt of one step, or all attempts of a run."""

@@ -61,12 +61,12 @@ def _load_code(where: CodeLocation) -> Code:
         module = importlib.import_module(where.module)
     except ModuleNotFoundError:
         module = load_file(Path(where.file))
-    for each in vars(module).values():
-        if isinstance(each, Workflow) and (each.name, each.version) == (
+    for value in vars(module).values():
+        if isinstance(value, Workflow) and (value.name, value.version) == (
             where.name,
             where.version,
         ):
-            return each
+            return value
     raise UsageError(
         f"{where.file} has no workflow {where.name} version {where.version} at module level"
     )

@@ -23,11 +23,11 @@ from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
-from raftoral.replay.failures import failure_of, thrown
+from raftoral.replay.failures import as_application_error, failure_of
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
-from raftoral.runtime.history.rhx import exported, write_rhx
-from raftoral.testing.failed import RECENT
-from raftoral.testing.mocks import Takes, outcome_of
+from raftoral.runtime.history.rhx import build_history_view, write_rhx
+from raftoral.testing.failed import RECENT_RUNS
+from raftoral.testing.mocks import Takes, to_mock_function
 from raftoral.testing.world import START_TIME, World
 from raftoral.values import format_span, instant_of, millis_since_epoch
 
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-RUN: Final = "run"
+DEFAULT_RUN_ID: Final = "run"
 """The default id of a run under test."""
 
-Tests: TypeAlias = "Workflow[..., R] | Definition"
+Testable: TypeAlias = "Workflow[..., R] | Definition"
 """A testable workflow: a Python workflow, or a compiled `.rwf` workflow (see `rwf`)."""
 
 
@@ -110,7 +110,7 @@ class Tested(Generic[R]):
             waits = "; ".join(self.waits) or "nothing"
             raise UsageError(f"the run has not ended; it waits for: {waits}")
         if last.status != "completed":
-            raise thrown(last.value)
+            raise as_application_error(last.value)
         result: R = result_as(last.value, self.kind)
         return result
 
@@ -127,7 +127,7 @@ class Tested(Generic[R]):
 
     def save(self, path: str | Path) -> None:
         """Write the history to a new `.rhx` file, for `replay`. An existing file is never overwritten."""
-        view = exported(RUN, self.definition, self.history, self.times)
+        view = build_history_view(DEFAULT_RUN_ID, self.definition, self.history, self.times)
         try:
             with Path(path).open("xb") as file:
                 file.write(write_rhx(view))
@@ -183,19 +183,19 @@ class Options(TypedDict, total=False):
     cancel_after: Span
     clock: datetime
     seed: int
-    children: Iterable[Tests[Any]]
+    children: Iterable[Testable[Any]]
     registry: Registry
 
 
-def run(workflow: Tests[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
+def run(workflow: Testable[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
     """Run ``workflow`` with these arguments until it ends or is blocked, and return the outcome.
 
     The virtual clock jumps to the next event, so waiting takes no real time. See `Options`.
     """
-    return plan_of(workflow, args, options).run()
+    return build_plan(workflow, args, options).run()
 
 
-def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan[R]:
+def build_plan(workflow: Testable[R], args: tuple[Any, ...], options: Options) -> Plan[R]:
     """Build the `Plan` for the arguments of `run`. Raises `UsageError` for invalid options."""
     if args and "input" in options:
         raise UsageError("give the input by position or by name, not both")
@@ -222,16 +222,16 @@ def plan_of(workflow: Tests[R], args: tuple[Any, ...], options: Options) -> Plan
 
 
 def _collect_workflows(
-    workflow: Tests[Any], options: Options
+    workflow: Testable[Any], options: Options
 ) -> tuple[Registry, tuple[Definition, ...]]:
     """Return a registry with all Python workflows of a test, and the test's `.rwf` definitions."""
     tested = [workflow, *options.get("children", ())]
     registry = options.get("registry") or Registry()
-    for each in tested:
-        known = isinstance(each, Workflow) and registry.workflows.get((each.name, each.version))
-        if isinstance(each, Workflow) and known is not each:
-            registry.add_workflow(each)
-    return registry, tuple(each for each in tested if isinstance(each, Definition))
+    for item in tested:
+        known = isinstance(item, Workflow) and registry.workflows.get((item.name, item.version))
+        if isinstance(item, Workflow) and known is not item:
+            registry.add_workflow(item)
+    return registry, tuple(item for item in tested if isinstance(item, Definition))
 
 
 # ------------------------------------------------------------------ repeatable runs
@@ -239,7 +239,7 @@ def _collect_workflows(
 class Plan(Generic[R]):
     """The complete configuration of a test run, which can be run any number of times."""
 
-    workflow: Tests[R]
+    workflow: Testable[R]
     input: object
     mocks: Mapping[Any, Any]
     real: bool
@@ -262,25 +262,27 @@ class Plan(Generic[R]):
         if prepare is not None:
             prepare(world, mocks)
         try:
-            world.start(self.workflow.name, self.input, version=self.workflow.version, run_id=RUN)
+            world.start(
+                self.workflow.name, self.input, version=self.workflow.version, run_id=DEFAULT_RUN_ID
+            )
             self._schedule(world)
             world.run()
             self._report_refused_starts(world)
             return Tested(
-                world.status(RUN),
-                tuple(world.history(RUN)),
-                tuple(world.times(RUN)),
+                world.status(DEFAULT_RUN_ID),
+                tuple(world.history(DEFAULT_RUN_ID)),
+                tuple(world.times(DEFAULT_RUN_ID)),
                 tuple(world.attempts_made),
-                tuple(world.waits(RUN)),
+                tuple(world.waits(DEFAULT_RUN_ID)),
                 instant_of(world.clock),
-                world.definition_of(RUN),
+                world.definition_of(DEFAULT_RUN_ID),
                 self._result_type(),
             )
         except NotMocked as missing:
             raise UsageError(str(missing)) from None
         finally:
-            if (history := world.exported(RUN)) is not None:
-                RECENT.append((history, self.workflow))
+            if (history := world.exported(DEFAULT_RUN_ID)) is not None:
+                RECENT_RUNS.append((history, self.workflow))
             world.close()
 
     def _report_refused_starts(self, world: World) -> None:
@@ -296,22 +298,26 @@ class Plan(Generic[R]):
 
     def _schedule(self, world: World) -> None:
         for signal in self.signals:
-            send = partial(world.signal, RUN, signal.name, signal.payload)
+            send = partial(world.signal, DEFAULT_RUN_ID, signal.name, signal.payload)
             world.at(signal.after, _with_context(f"signal {signal.name}", signal.after, send))
         for request in self.updates:
-            send_update = partial(world.update, RUN, request.name, request.payload)
+            send_update = partial(world.update, DEFAULT_RUN_ID, request.name, request.payload)
             world.at(
                 request.after, _with_context(f"update {request.name}", request.after, send_update)
             )
         if self.cancel_after is not None:
-            cancel = partial(world.cancel, RUN, "the test cancels it")
+            cancel = partial(world.cancel, DEFAULT_RUN_ID, "the test cancels it")
             world.at(self.cancel_after, _with_context("cancellation", self.cancel_after, cancel))
 
     def _callback_hook(self, world: World) -> Callable[[str, Event], None]:
         """Return a `World.settled` hook that completes each callback for which the test gives an outcome."""
 
         def settled(run_id: str, event: Event) -> None:
-            if run_id == RUN and isinstance(event, CallbackOpened) and event.path in self.callbacks:
+            if (
+                run_id == DEFAULT_RUN_ID
+                and isinstance(event, CallbackOpened)
+                and event.path in self.callbacks
+            ):
                 outcome = self.callbacks[event.path]
                 after = outcome.span if isinstance(outcome, Takes) else "0s"
                 value = outcome.result if isinstance(outcome, Takes) else outcome
@@ -320,7 +326,9 @@ class Plan(Generic[R]):
         return settled
 
 
-def _with_context(what: str, after: Span, action: Callable[[], object]) -> Callable[[], object]:
+def _with_context(
+    description: str, after: Span, action: Callable[[], object]
+) -> Callable[[], object]:
     """Wrap ``action`` so that a `UsageError` names the scheduled action and its time."""
 
     def wrapper() -> object:
@@ -328,7 +336,7 @@ def _with_context(what: str, after: Span, action: Callable[[], object]) -> Calla
             return action()
         except UsageError as error:
             at = format_span(as_span(after))
-            raise UsageError(f"the test's {what} at {at}: {error}") from None
+            raise UsageError(f"the test's {description} at {at}: {error}") from None
 
     return wrapper
 
@@ -354,7 +362,7 @@ class Mocks:
     """
 
     def __init__(self, mocks: Mapping[Any, Any], *, real: bool) -> None:
-        self._mocks = {_name(key): mock for key, mock in mocks.items()}
+        self._mocks = {_activity_name(key): mock for key, mock in mocks.items()}
         self._real = real
         self._positions: dict[str, int] = {}
         self._count = 0
@@ -365,7 +373,7 @@ class Mocks:
         self._count += 1
         self.on_attempt(self._count - 1)
         if name in self._mocks:
-            return outcome_of(self._next_outcome(name, self._mocks[name]))
+            return to_mock_function(self._next_outcome(name, self._mocks[name]))
         if self._real and real is not None:
             return real
         raise NotMocked(
@@ -381,6 +389,6 @@ class Mocks:
         return mock.outcomes[min(position, len(mock.outcomes) - 1)]
 
 
-def _name(key: Any) -> str:
+def _activity_name(key: Any) -> str:
     """Return the activity name for a key of ``mocks``: an activity, its function, or its name."""
     return key if isinstance(key, str) else invocation_of(key, (), {}).activity

@@ -75,6 +75,7 @@ class _Watchdog:
         self._thread.join()
 
     def _now(self) -> int:
+        """Return the milliseconds since the call started."""
         return int((time.monotonic() - self._started) * 1_000)
 
     def _beat(self) -> float:
@@ -83,6 +84,7 @@ class _Watchdog:
         return 0.0
 
     def _limit(self) -> float:
+        """Return when the total timeout or the heartbeat timeout expires, whichever is first."""
         return min(self._total, self._beats[-1] + self._heartbeat_timeout)
 
     def has_expired(self) -> bool:
@@ -93,6 +95,7 @@ class _Watchdog:
         return Takes(f"{int(self._limit()) + 1}ms", beats=tuple(f"{at}ms" for at in self._beats))
 
     def _watch(self) -> None:
+        """Wait until the call finishes, and cancel it if a timeout expires first."""
         while not self.has_expired():
             if self._finished.wait(min(60, (self._limit() + 1 - self._now()) / 1_000)):
                 return

@@ -68,7 +68,13 @@ from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
 from raftoral.replay.describe import last_key
 from raftoral.replay.effects import Span, Workflow, as_span
-from raftoral.replay.failures import as_error, failure_of, outcome_unknown, raised, thrown
+from raftoral.replay.failures import (
+    as_application_error,
+    as_error,
+    attempt_failure,
+    failure_of,
+    outcome_unknown,
+)
 from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
@@ -77,8 +83,8 @@ from raftoral.replay.waiting import awaited_of, waits_in_source
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.execution.results import PlainResults
-from raftoral.runtime.history.rhx import exported, with_children
-from raftoral.testing.mocks import Takes, limits_of, outcome_of
+from raftoral.runtime.history.rhx import build_history_view, with_children
+from raftoral.testing.mocks import Takes, attempt_timeouts, to_mock_function
 from raftoral.testing.queueing import AttemptQueue, QueuedAttempt
 from raftoral.testing.timing import with_timeouts
 from raftoral.values import millis_of
@@ -253,8 +259,8 @@ class World:
         versions = self._definitions.get(name, {})
         definition = versions.get(version or max(versions, default=0))
         if definition is None:
-            which = f" version {version}" if version else ""
-            raise UnknownDefinition(f"this world has no workflow {name}{which}")
+            version_text = f" version {version}" if version else ""
+            raise UnknownDefinition(f"this world has no workflow {name}{version_text}")
         return definition
 
     def _start_command(
@@ -288,17 +294,17 @@ class World:
         self._counter += 1
         data = self._payload(run_id, "update", name, payload)
         chosen = update_id or f"update-{self._counter}"
-        sent = mail.payload_digest(pack(EXACT_VALUES.data(payload), floats=True))
+        sent = mail.payload_digest(pack(EXACT_VALUES.encode(payload), floats=True))
         self.propose(commands.Update(RunId(run_id), name, chosen, data, sent=sent))
         return chosen
 
     def _payload(self, run_id: str, kind: str, name: str, payload: object) -> bytes:
         """Encode a payload as a node does. An invalid payload is passed on, for the run to reject."""
-        stored = EXACT_VALUES.data(payload)
+        stored = EXACT_VALUES.encode(payload)
         if (run := runs.find(self._store, RunId(run_id))) is not None:
             definition = self._definition(run.name, run.version)
             if definition.kind == "rwf":
-                stored = PLAIN_VALUES.data(stored)
+                stored = PLAIN_VALUES.encode(stored)
             with suppress(InvalidInput) if kind != "callback" else nullcontext():
                 stored = self._loader.checked_mail(definition, kind, name, stored)
         return pack(stored, floats=True)
@@ -320,7 +326,7 @@ class World:
 
     def complete(self, token: str, value: object = None) -> None:
         """Complete a callback with a value."""
-        data = pack(EXACT_VALUES.data(value), floats=True)
+        data = pack(EXACT_VALUES.encode(value), floats=True)
         with suppress(Refused):  # The state machine rejects an invalid token below.
             opened = token_of(token)
             data = self._payload(opened.run_id, "callback", last_key(opened.path), value)
@@ -375,9 +381,9 @@ class World:
     def is_abandoned(self, token: str) -> bool:
         """Return whether a callback is refused because its branch lost a race, was cancelled or failed."""
         step = callbacks.token_of(token)
-        found = callbacks.find(self._store, step.run_id, step.path)
+        callback = callbacks.find(self._store, step.run_id, step.path)
         is_live = step.run_id in self._live
-        return is_live and found is not None and found.outcome == callbacks.ABANDONED
+        return is_live and callback is not None and callback.outcome == callbacks.ABANDONED
 
     def _is_awaited(self, run_id: RunId, path: str) -> bool:
         live = self._live.get(run_id)
@@ -503,7 +509,7 @@ class World:
         takes = outcome if isinstance(outcome, Takes) else Takes("0s", outcome)
         span = millis_of(as_span(takes.span))
         result = takes.result
-        for limit, failure in limits_of(wait, takes, span):
+        for limit, failure in attempt_timeouts(wait, takes, span):
             if limit < span:
                 span, result = limit, as_error(failure)
         if pulse.details != last_heartbeat:
@@ -552,7 +558,7 @@ class World:
     def _choose(self, name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         """Return the mock of the activity ``name``, or else its real function."""
         if name in self.mocks:
-            return outcome_of(self.mocks[name])
+            return to_mock_function(self.mocks[name])
         if real is None:
             raise WorkflowFailed("UnknownActivity", f"no activity {name!r} here; mock it")
         return real
@@ -569,7 +575,7 @@ class World:
     def _outcome(self, live: LiveRun, path: str, attempt: Attempt) -> AttemptEnded:
         if isinstance(attempt.outcome, BaseException):
             context = attempt.context
-            failure = raised(
+            failure = attempt_failure(
                 attempt.outcome, attempt.effect.call.errors, context.rules, located=False
             )
             failure = for_next_attempt(failure, context.pulse.details, context, attempt.outcome)
@@ -588,7 +594,7 @@ class World:
         """Deliver the oldest outbox message that can be accepted now. Return False if there is none."""
         for number, message in list(outbox.messages(self._store)):
             command = self._as_command(message)
-            low = outbox.low(self._store)
+            low = outbox.oldest_number(self._store)
             result: Result = ["ok"]
             if command is not None:
                 result = self._apply(commands.Delivered(_GROUP, number, low, command))
@@ -762,22 +768,22 @@ class World:
 
     def times(self, run_id: str = "run") -> list[Millis]:
         """Return when each event of a run was settled."""
-        return runs.times(self._store, RunId(run_id))
+        return runs.event_times(self._store, RunId(run_id))
 
     def exported(self, run_id: str = "run") -> HistoryView | None:
         """Return the history of a run with its times, code and children; None if it has not started."""
-        view = self._exported(run_id)
-        return view and with_children(view, self._exported_child)
+        view = self._export_run(run_id)
+        return view and with_children(view, self._export_child)
 
-    def _exported(self, run_id: str) -> HistoryView | None:
+    def _export_run(self, run_id: str) -> HistoryView | None:
         if (run := runs.find(self._store, RunId(run_id))) is None or run.unstarted:
             return None
-        return exported(
+        return build_history_view(
             run_id, self.definition_of(run_id), self.history(run_id), self.times(run_id)
         )
 
-    def _exported_child(self, run_id: str) -> HistoryView | None:
-        view = self._exported(run_id)
+    def _export_child(self, run_id: str) -> HistoryView | None:
+        view = self._export_run(run_id)
         is_mocked = view is not None and view.kind == "rwf" and not view.source
         return None if is_mocked else view
 
@@ -814,5 +820,5 @@ class World:
         if run.live or not isinstance(last, RunEnded):
             raise UsageError(f"run {run_id} has not ended: it is {run.status}")
         if last.status != "completed":
-            raise thrown(last.value)
+            raise as_application_error(last.value)
         return result_as(last.value, returns)

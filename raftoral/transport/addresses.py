@@ -30,12 +30,14 @@ async def resolve_all(address: str) -> list[str]:
     if ip_of(host) is not None:
         return [address]
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        address_infos = await asyncio.get_running_loop().getaddrinfo(
+            host, port, type=socket.SOCK_STREAM
+        )
     except OSError:
         return [address]
     # Use a single address family, so that a dual-stack machine counts once.
-    family = min(each[0] for each in found)
-    hosts = sorted({str(each[4][0]) for each in found if each[0] == family})
+    family = min(each[0] for each in address_infos)
+    hosts = sorted({str(each[4][0]) for each in address_infos if each[0] == family})
     if len(hosts) == 1:
         return [address]
     return [f"{host}/[{ip}]:{port}" if ":" in ip else f"{host}/{ip}:{port}" for ip in hosts]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftoral.system import allow_open_files, open_files_max
+from raftoral.system import open_files_max, raise_open_file_limit
 
 OPEN_FILES_WANTED: Final = 65_536
 """The highest limit to request. Some child programs iterate over every possible descriptor."""
@@ -19,7 +19,7 @@ ACCEPT_BATCH: Final = 32
 
 def raise_limit() -> None:
     """Raise the process's soft limit on open files, as far as the hard limit allows."""
-    allow_open_files(OPEN_FILES_WANTED)
+    raise_open_file_limit(OPEN_FILES_WANTED)
 
 
 def connections_max() -> int:

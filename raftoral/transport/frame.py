@@ -14,7 +14,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from raftoral.codec import UNREADABLE, pack_record, record_reader, unpack_record
+from raftoral.codec import DECODE_ERRORS, pack_record, record_reader, unpack_record
 from raftoral.errors import CorruptionError, LimitExceeded, PeerError
 from raftoral.ids import MANAGEMENT, GroupId
 from raftoral.raft.messages import Message  # noqa: TC001  # read at run time, for its fields
@@ -142,7 +142,7 @@ class Decoder:
             return self._frame(record)
         try:
             frame: Frame = _read_raft(record)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise self._fail(f"a malformed RAFT frame: {error}") from None
         if frame.group != MANAGEMENT:
             raise self._fail("a RAFT frame with a group id in its header")

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 _LISTENING: Final = "0A"
 
 
-def holder_of(port: int) -> str | None:
+def describe_listener(port: int) -> str | None:
     """Return ``process 123 (its command line)`` for the process that listens on TCP ``port``.
 
     Returns None if there is no /proc, no such process, or no permission to inspect it.
@@ -20,7 +20,7 @@ def holder_of(port: int) -> str | None:
     if not sockets:
         return None
     for process in Path("/proc").glob("[0-9]*"):
-        if _holds(process, sockets):
+        if _has_socket(process, sockets):
             return f"process {process.name} ({_command(process)})"
     return None
 
@@ -38,7 +38,7 @@ def _inodes(port: int) -> Iterator[str]:
                 yield fields[9]
 
 
-def _holds(process: Path, sockets: set[str]) -> bool:
+def _has_socket(process: Path, sockets: set[str]) -> bool:
     try:
         return any(str(link.readlink()) in sockets for link in (process / "fd").iterdir())
     except OSError:

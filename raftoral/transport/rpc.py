@@ -218,7 +218,7 @@ def _timeout_error(method: str, timeout: float) -> ProposalUnknown:
 
 
 # ------------------------------------------------------------------ encoding errors
-_BY_CODE: Final = errors.plain_kinds()
+_BY_CODE: Final = errors.message_only_errors()
 
 
 def _error_from_fields(data: bytes) -> RaftoralError:

@@ -29,7 +29,7 @@ from raftoral.transport.connection import HANDSHAKE_TIMEOUT_S, Connection
 from raftoral.transport.descriptors import ACCEPT_BATCH, connections_max
 from raftoral.transport.frame import Frame, Kind, encode
 from raftoral.transport.handshake import STARTING, rejection
-from raftoral.transport.ports import holder_of
+from raftoral.transport.ports import describe_listener
 from raftoral.transport.rpc import Rpc
 from raftoral.transport.users import user_rejection
 
@@ -117,7 +117,7 @@ class TcpTransport:
                 self._new_incoming, host, port, backlog=ACCEPT_BATCH
             )
         except OSError as error:
-            holder = holder_of(port) if error.errno == errno.EADDRINUSE else None
+            holder = describe_listener(port) if error.errno == errno.EADDRINUSE else None
             reason = f"{holder} listens there" if holder else error.strerror or str(error)
             raise UsageError(
                 f"cannot listen on {self._listen} for peers: {reason}; "

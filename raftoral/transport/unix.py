@@ -57,7 +57,7 @@ def nodes_in(folder: Path) -> list[Path]:
     return [path for path in (socket_of(lock.parent) for lock in locks) if is_served(path)]
 
 
-def listener(path: Path) -> socket.socket:
+def open_listener(path: Path) -> socket.socket:
     """Return a listening socket at ``path`` that only this user can connect to.
 
     A stale socket file is replaced. Raises `Unavailable` if another process is listening there, and `UsageError`

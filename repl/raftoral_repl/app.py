@@ -9,7 +9,7 @@ from raftoral_repl import words
 from raftoral_repl.commands import execute
 from raftoral_repl.commands.table import ExpectationFailed
 from raftoral_repl.suggest import is_complete
-from raftoral_repl.words import Line, printable
+from raftoral_repl.words import Line, sanitize_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -66,7 +66,7 @@ def read_commands(lines: Iterable[str]) -> Iterator[tuple[int, str]]:
 
 def write_lines(terminal: Terminal, lines: Iterable[Line | str]) -> None:
     """Write each line as soon as it is produced."""
-    for line in printable(lines):
+    for line in sanitize_lines(lines):
         terminal.write(line)
 
 
@@ -74,7 +74,7 @@ def interact(session: Session, terminal: Terminal, problem: str = "") -> None:
     """Execute commands until the user quits. ``problem`` is the error, if no run could be opened."""
     write_lines(terminal, [Line(f"error: {problem}", "error")] if problem else [])
     if session.opened or (session.sources.draft and not problem):
-        write_lines(terminal, words.opened(session))
+        write_lines(terminal, words.describe_opened(session))
     elif session.sources.draft:
         write_lines(
             terminal, [Line("fix the file and save it; in a pipe, then type `reload`", "note")]
@@ -129,5 +129,5 @@ def run_script(session: Session, lines: Iterable[str]) -> Iterator[CommandResult
             seen[session.run.current] = None
     for history in seen:
         if history.trace.problem and not history.may_diverge:
-            wrong = "\n".join(line.text for line in words.ending(history))
+            wrong = "\n".join(line.text for line in words.describe_ending(history))
             yield CommandResult(0, "", f"replay of {history.name}", [], DIVERGED, wrong)

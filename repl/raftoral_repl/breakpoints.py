@@ -102,23 +102,27 @@ def stops_at(trace: Trace, place: str) -> list[int]:
             at for at, s in stops if s.line == line[1] and s.kind == "statement" and s.file in files
         ]
     pairs = zip(trace.event_stops, trace.events, strict=False)
-    found = [at for at, event in pairs if place in _names(trace, event)]
+    indexes = [at for at, event in pairs if place in _event_locations(trace, event)]
     called: dict[Frame, int] = {}
-    for at, stop in enumerate(trace.stops if not found else ()):
+    for at, stop in enumerate(trace.stops if not indexes else ()):
         if stop.frame.name == f"{place}()":
             called.setdefault(stop.frame, at)
-    found = found or [*called.values()]
-    if not found and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):
+    indexes = indexes or [*called.values()]
+    if not indexes and place not in (*EVENT_KINDS, *trace.code.callables(), *trace.waits):
         raise UsageError(
             f"no step, activity or function `{place}` in this history"
-            f"{did_you_mean(place, [*places(trace), *trace.code.callables()])}"
+            f"{did_you_mean(place, [*known_locations(trace), *trace.code.callables()])}"
         )
-    return found
+    return indexes
 
 
-def places(trace: Trace) -> list[str]:
+def known_locations(trace: Trace) -> list[str]:
     """Return the keys, paths, activities and event kinds that occur in a history."""
-    return [*dict.fromkeys(name for event in trace.events for name in _names(trace, event) if name)]
+    return [
+        *dict.fromkeys(
+            name for event in trace.events for name in _event_locations(trace, event) if name
+        )
+    ]
 
 
 def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
@@ -128,7 +132,8 @@ def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6) -> str:
     )
 
 
-def _names(trace: Trace, event: Event) -> tuple[str, ...]:
+def _event_locations(trace: Trace, event: Event) -> tuple[str, ...]:
+    """Return the locations that match an event: its key, path, step name and ``event:KIND``."""
     path = path_of(event)
     key = path if path.startswith("undo/") else path.rpartition("/")[2]
     return key, path, trace.name_of(path), f"event:{type(event).__name__}"

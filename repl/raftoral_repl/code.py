@@ -106,14 +106,14 @@ class Code(ABC):
 
     @abstractmethod
     def arguments(self, text: str) -> object:
-        """Evaluate the argument list of a call, and return an input for `stored_input`."""
+        """Evaluate the argument list of a call, and return an input for `encode_input`."""
 
     @abstractmethod
-    def stored_input(self, value: object) -> Value:
+    def encode_input(self, value: object) -> Value:
         """Validate an input as a node does, and return its stored form."""
 
     @abstractmethod
-    def checked_start(self, started: RunStarted) -> Value:
+    def validate_start_input(self, started: RunStarted) -> Value:
         """Return the stored input of a run that started on other code. Raises if this code rejects it."""
 
     @abstractmethod
@@ -136,7 +136,7 @@ class Code(ABC):
         """Evaluate an expression as the mocked result of the activity or workflow ``name``."""
 
     @abstractmethod
-    def mocked(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+    def mock_outcome(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
         """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
 
     def accepts(self, wait: Wait, event: Event) -> bool:

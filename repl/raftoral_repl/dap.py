@@ -43,7 +43,7 @@ _MOVES: Final[dict[str, tuple[Move, int]]] = {
 def serve(session: Session, reader: BinaryIO, writer: BinaryIO) -> None:
     """Handle requests until the editor disconnects. Raises `UsageError` for a malformed message."""
     adapter, sent = _Adapter(session), 0
-    for request in _requests(reader):
+    for request in _read_requests(reader):
         for message in adapter.handle(request):
             sent += 1
             data = json.dumps({"seq": sent, **message}).encode()
@@ -53,7 +53,7 @@ def serve(session: Session, reader: BinaryIO, writer: BinaryIO) -> None:
             return
 
 
-def _requests(reader: BinaryIO) -> Iterator[Json]:
+def _read_requests(reader: BinaryIO) -> Iterator[Json]:
     length = 0
     while line := reader.readline(1_000):
         try:
@@ -109,9 +109,9 @@ class _Adapter:
         self._events.append({"type": "event", "event": name, "body": body})
 
     # -------------------------------------------------------------- the session
-    def _first_index(self, what: str) -> int:
+    def _first_index(self, unit: str) -> int:
         """Return whether the editor counts ``lines`` or ``columns`` from 0 or from 1."""
-        return int(self._editor_options.get(f"{what}StartAt1") is not False)
+        return int(self._editor_options.get(f"{unit}StartAt1") is not False)
 
     def _path(self, location: str) -> str:
         """Convert a path or URI from the editor to a file path."""
@@ -153,14 +153,14 @@ class _Adapter:
         self._send_event("terminated")
 
     # -------------------------------------------------------------- breakpoint requests
-    def _replace_breakpoints(self, which: str, new: list[Breakpoint]) -> Json:
+    def _replace_breakpoints(self, group: str, new: list[Breakpoint]) -> Json:
         session, results = self._session, list[Json]()
-        for number in self._breakpoint_sets.pop(which, ()):
+        for number in self._breakpoint_sets.pop(group, ()):
             session.breakpoints.pop(number, None)
-        for each in new:
+        for point in new:
             try:
-                self._breakpoint_sets.setdefault(which, []).append(session.add(each))
-                reason = "" if each.hits(session.trace) else "this run never stops here"
+                self._breakpoint_sets.setdefault(group, []).append(session.add(point))
+                reason = "" if point.hits(session.trace) else "this run never stops here"
             except RaftoralError as error:
                 reason = str(error)
             results.append({"verified": not reason, "message": reason})
@@ -203,18 +203,18 @@ class _Adapter:
             " data", [Breakpoint("watch", b["dataId"]) for b in arguments["breakpoints"]]
         )
 
-    def _move(self, how: Move, direction: int, arguments: Json) -> Json:
+    def _move(self, move: Move, direction: int, arguments: Json) -> Json:
         self._session.focus = self._innermost_stops().get(
             arguments.get("threadId", 0), self._session.at
         )
-        self._session.move(how, direction)
+        self._session.move(move, direction)
         self._send_stopped("breakpoint" if self._session.hit else "step")
         return {"allThreadsContinued": True}
 
     def _send_stopped(self, reason: str) -> None:
         session, self._references = self._session, []
         stop, thread = session.stop, next(iter(self._innermost_stops()))
-        for line in words.ending(session.run.current) if stop.kind == "end" else ():
+        for line in words.describe_ending(session.run.current) if stop.kind == "end" else ():
             self._send_event("output", output=f"{line.text}\n")
         reason = "exception" if stop.error else reason
         self._send_event(

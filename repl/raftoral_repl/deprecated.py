@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import RaftoralError, UsageError
 from raftoral_repl.app import BAD_SCRIPT
 from raftoral_repl.commands import execute
-from raftoral_repl.words import ending, printable
+from raftoral_repl.words import describe_ending, sanitize_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -37,7 +37,7 @@ def run_script(session: Session, lines: Iterable[str], name: str) -> int:
     for number, text in enumerate(lines, 1):
         if not text.strip() or text.lstrip().startswith("#"):
             continue
-        print(*(line.text for line in printable([session.prompt + text.strip()])))
+        print(*(line.text for line in sanitize_lines([session.prompt + text.strip()])))
         try:
             for command in _translate(session, *text.split()):
                 for line in execute(session, command):
@@ -45,12 +45,12 @@ def run_script(session: Session, lines: Iterable[str], name: str) -> int:
         except EOFError:
             break
         except RaftoralError as error:
-            for line in printable([f"{name}:{number}: {error}"]):
+            for line in sanitize_lines([f"{name}:{number}: {error}"]):
                 print(line.text, file=sys.stderr)
             return BAD_SCRIPT
     if not session.trace.problem:
         return 0
-    for line in printable(ending(session.run.current)):
+    for line in sanitize_lines(describe_ending(session.run.current)):
         print(line.text)
     return 1
 

@@ -16,7 +16,7 @@ from raftoral.registry.apps import INSTALLED, load_app
 from raftoral.registry.files import import_loader
 from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.python import Project, PythonCode
-from raftoral_repl.rwf import RwfCode, source_of
+from raftoral_repl.rwf import RwfCode, read_source
 
 if TYPE_CHECKING:
     from raftoral.lang.source import Source
@@ -43,7 +43,7 @@ class Draft:
     @property
     def has_changed(self) -> bool:
         """Whether the file or one of its imports has changed since it was loaded."""
-        return any(_stamp(file) != stamp for file, stamp in self._stamps.items())
+        return any(_file_stamp(file) != stamp for file, stamp in self._stamps.items())
 
     @property
     def code(self) -> Code:
@@ -65,7 +65,7 @@ class Draft:
 
     def load(self) -> None:
         """Reload the file and its imports. An error sets ``problem`` and leaves the code unchanged."""
-        self._stamps = {file: _stamp(file) for file in (self.path, *self._stamps)}
+        self._stamps = {file: _file_stamp(file) for file in (self.path, *self._stamps)}
         try:
             if self.path.endswith(".rwf"):
                 self._load_rwf()
@@ -83,10 +83,10 @@ class Draft:
 
         def read_and_watch(path: str) -> Source | None:
             file = str(Path(self.path).parent / path)
-            self._stamps[file] = _stamp(file)
+            self._stamps[file] = _file_stamp(file)
             return read(path)
 
-        inspector = Inspector(source_of(self.path), read_and_watch)
+        inspector = Inspector(read_source(self.path), read_and_watch)
         family: list[Code] = []
         family += (RwfCode(inspector.of(unit), family) for unit in inspector.units)
         self.codes, self._expression_code = family, family[0] if family else RwfCode(inspector)
@@ -109,7 +109,7 @@ class Draft:
                 del sys.modules[name]
             sys.modules.update(self._modules)
             for file in _files_in_traceback(error.__cause__ or error):
-                self._stamps.setdefault(file, _stamp(file))
+                self._stamps.setdefault(file, _file_stamp(file))
             raise
         finally:
             sys.dont_write_bytecode = old_setting
@@ -118,7 +118,7 @@ class Draft:
             project.lines(
                 module.__file__
             )  # Cache the source now; it may change before it is shown.
-            self._stamps.setdefault(module.__file__, _stamp(module.__file__))
+            self._stamps.setdefault(module.__file__, _file_stamp(module.__file__))
         self.registry, self.codes = registry, codes
         self._expression_code = codes[0] if codes else PythonCode.without_workflow(project)
 
@@ -144,7 +144,8 @@ def _files_in_traceback(error: BaseException) -> list[str]:
     return [str(file) for file in files if _is_user_file(file)]
 
 
-def _stamp(file: str) -> object:
+def _file_stamp(file: str) -> object:
+    """Return a value that changes when the file does; None if the file cannot be examined."""
     with suppress(OSError, ValueError):
         status = os.stat(file)  # noqa: PTH116
         return status.st_mtime_ns, status.st_size, status.st_ino

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.ids import Millis, RunId
-from raftoral.owner.decisions import Begin, SetAside, Settle, attempted, decide
+from raftoral.owner.decisions import Begin, SetAside, Settle, attempt_event, decide
 from raftoral.replay import history as h
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.rules import CURRENT
@@ -158,9 +158,9 @@ class ForkRun:
 
     def close(self) -> None:
         """Close the replays of this run and its descendants."""
-        for each in self.tree():
-            if "replay" in vars(each):
-                each.replay.close()
+        for run in self.tree():
+            if "replay" in vars(run):
+                run.replay.close()
 
     def history(self) -> History:
         """Return the resulting history of this run and its children."""
@@ -202,7 +202,7 @@ class ForkRun:
             case ComputeWait():
                 if isinstance(outcome, BaseException) and not once:
                     self._failing[wait.path] = outcome
-                self.add(attempted(wait, outcome, self))
+                self.add(attempt_event(wait, outcome, self))
             case ChildWait():
                 self._drop_child(wait.path)
                 self.add(h.ChildEnded(wait.path, ok, value))
@@ -302,9 +302,9 @@ class ForkRun:
         if isinstance(decision, Begin) and isinstance(wait, ComputeWait):
             name = wait.effect.call.activity
             if wait.path in self._failing or name in mocks:
-                outcome = self._failing.get(wait.path) or self._code.mocked(wait, mocks[name])
+                outcome = self._failing.get(wait.path) or self._code.mock_outcome(wait, mocks[name])
                 if not (isinstance(outcome, BaseException) and wait.attempt > FAILURES_MAX):
-                    self.add(attempted(wait, outcome, self))
+                    self.add(attempt_event(wait, outcome, self))
                     return True
         if isinstance(wait, ChildWait):
             last = self.children[wait.path]._newest._last if wait.path in self.children else None  # noqa: SLF001
@@ -312,7 +312,7 @@ class ForkRun:
                 self.add(h.ChildEnded(wait.path, last.status == "completed", last.value))
                 return True
             if wait.effect.name in mocks:
-                self.resolve(wait, self._code.mocked(wait, mocks[wait.effect.name]))
+                self.resolve(wait, self._code.mock_outcome(wait, mocks[wait.effect.name]))
                 return True
         return False
 
@@ -379,7 +379,7 @@ class ForkRun:
         if code is None:
             return
         try:
-            input_value = code.stored_input(event.input)
+            input_value = code.encode_input(event.input)
         except RaftoralError as error:
             if wait is not None:
                 self.resolve(wait, error)

@@ -147,12 +147,12 @@ def _cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[H
             fixed[ancestor] = len(ancestor.times)  # An earlier generation.
     target = top.at(route)
 
-    def cut_of(each: History) -> int:
-        if each in fixed:
-            return fixed[each]
-        if each.sequence and target.sequence:
-            return max(1, bisect_right(each.sequence, target.sequence[cut] - 1))
-        return max(1, bisect_right(each.times, clock))
+    def cut_of(history: History) -> int:
+        if history in fixed:
+            return fixed[history]
+        if history.sequence and target.sequence:
+            return max(1, bisect_right(history.sequence, target.sequence[cut] - 1))
+        return max(1, bisect_right(history.times, clock))
 
     return cut_of
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftoral.replay.waits import Wait
     from raftoral_repl.history import History, Route
 
-REPEATED_MAX: Final = 40
+REPEATED_SAMPLE_CHARS_MAX: Final = 40
 """A longer sample value is shown only for `answer`, not again for `mock`."""
 
 
@@ -45,12 +45,15 @@ class PendingStep(NamedTuple):
 
 def pending_steps(history: History, route: Route = ()) -> Iterator[PendingStep]:
     """Yield the pending steps of a run and its descendants."""
-    for child_route, each in history.tree(route):
-        if not each.has_ended:
-            yield from (PendingStep(child_route, each, wait) for wait in each.trace.waits.values())
+    for child_route, descendant in history.tree(route):
+        if not descendant.has_ended:
+            yield from (
+                PendingStep(child_route, descendant, wait)
+                for wait in descendant.trace.waits.values()
+            )
 
 
-def hint(step: PendingStep, *, is_first: bool) -> str:
+def suggest_commands(step: PendingStep, *, is_first: bool) -> str:
     """Return the commands to suggest for a step. ``is_first``: `answer` selects this step without a key.
 
     Each command works as printed. If there is no valid sample value, its type is shown in angle brackets.
@@ -80,7 +83,7 @@ def _result_commands(step: PendingStep, key: str) -> list[str]:
     wait, code = step.wait, step.history.trace.code
     value, selector = code.example(wait) or f"<{code.result_text(wait)}>", key and f" {key}"
     commands = [f"`answer{selector} result = {value}`", f'`answer{selector} fails "reason"`']
-    if not isinstance(wait, CallbackWait) and len(value) <= REPEATED_MAX:
+    if not isinstance(wait, CallbackWait) and len(value) <= REPEATED_SAMPLE_CHARS_MAX:
         commands.append(f"`mock {step.name} returns {value}`")
     if isinstance(wait, ComputeWait) and wait.effect.call.function and not wait.effect.call.unbound:
         commands.append(f"`real{selector}`")

@@ -21,7 +21,7 @@ Route: TypeAlias = "tuple[str, ...]"
 
 NEXT: Final = "(restart)"
 """The key in `History.children` under which the run's next generation is stored."""
-BY_USER: Final = "cancelled in the debugger"
+CANCEL_REASON: Final = "cancelled in the debugger"
 
 
 class RecordedEvent(NamedTuple):
@@ -108,7 +108,7 @@ class History:
             step = self.trace.steps.get(path_of(event))
             when = self.times[number], self.sequence[number] if self.sequence else number
             if isinstance(event, h.CancelRequested):
-                if not self.started.parent or event.reason == BY_USER or not self.sequence:
+                if not self.started.parent or event.reason == CANCEL_REASON or not self.sequence:
                     yield RecordedEvent(*when, event, None)
             elif isinstance(event, h.KeptInLocalFork):
                 yield RecordedEvent(*when, event, None)
@@ -124,6 +124,6 @@ class History:
         return child is not None and child.started.generation == 0 and not child.trace.problem
 
 
-def without_restarts(route: Route) -> Route:
+def strip_restarts(route: Route) -> Route:
     """Return a route without its `NEXT` entries."""
     return tuple(path for path in route if path != NEXT)

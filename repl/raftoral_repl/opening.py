@@ -19,12 +19,12 @@ from raftoral.lang.render import render_all
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_app, load_workflows
 from raftoral.registry.files import import_loader
-from raftoral.runtime.base.sealing import readable
+from raftoral.runtime.base.sealing import decrypt_history
 from raftoral.testing import run_trial
 from raftoral.testing.histories import load
 from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.python import Project
-from raftoral_repl.rwf import RwfCode, source_of
+from raftoral_repl.rwf import RwfCode, read_source
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,7 +55,7 @@ class Cluster:
 
     def history(self, run: str, generation: int | None = None) -> HistoryView:
         """Return the history of a run."""
-        return readable(self._client.history(run, generation=generation))
+        return decrypt_history(self._client.history(run, generation=generation))
 
     def show(self, run: str) -> RunView:
         """Return the state of a run."""
@@ -106,7 +106,7 @@ class Sources:
             if (code.definition.name, code.definition.version) == (name, version):
                 return code
         if on is not None and on.endswith(".rwf"):
-            return RwfCode(Inspector(source_of(on), import_loader(Path(on)), name, version))
+            return RwfCode(Inspector(read_source(on), import_loader(Path(on)), name, version))
         if on is not None and not (on[:1] == "v" and on[1:].isdecimal()):
             return _python_code(_load_workflows(on), name, version, exact=False)
         version = version if on is None else int(on[1:])
@@ -152,25 +152,25 @@ def is_file(target: str) -> bool:
     )
 
 
-def verdicts(path: str) -> list[Verdict]:
+def run_tests(path: str) -> list[Verdict]:
     """Run the tests of a `.rwf` file."""
-    compiled = compile_source(source_of(path), import_loader(Path(path)))
+    compiled = compile_source(read_source(path), import_loader(Path(path)))
     if compiled.has_errors:
         raise UsageError(
             f"{path} does not compile\n{render_all(compiled.diagnostics, compiled.source).rstrip()}"
         )
-    return [run_trial(trial, compiled) for trial in compiled.trials]
+    return [run_trial(trial, compiled) for trial in compiled.tests]
 
 
 def run_of_test(path: str, title: str | None = None) -> HistoryView:
     """Return the history of the test with this title. The default is the first failing test, else the first."""
-    results = verdicts(path)
-    titles = [each.trial.title for each in results]
+    results = run_tests(path)
+    titles = [result.trial.title for result in results]
     if title is not None and title not in titles:
         raise UsageError(
             f"{path} has no test `{title}`{did_you_mean(title, titles) or '; `tests` lists them'}"
         )
-    for verdict in sorted(results, key=lambda each: (each.trial.title != title, each.passed)):
+    for verdict in sorted(results, key=lambda result: (result.trial.title != title, result.passed)):
         if verdict.exported is not None:
             return verdict.exported
     raise UsageError(
@@ -188,12 +188,17 @@ def _python_code(
     workflows: list[Workflow[Any, Any]], name: str, version: int, *, exact: bool
 ) -> Code:
     matches = [
-        each for each in workflows if each.name == name and (each.version == version or not exact)
+        workflow
+        for workflow in workflows
+        if workflow.name == name and (workflow.version == version or not exact)
     ]
     if not matches:
-        available = ", ".join(f"{each.name} version {each.version}" for each in workflows) or "none"
+        available = (
+            ", ".join(f"{workflow.name} version {workflow.version}" for workflow in workflows)
+            or "none"
+        )
         raise UnknownDefinition(
             f"the application has no workflow {name} version {version}; it has {available}"
         )
-    chosen = max(matches, key=lambda each: (each.version == version, each.version))
+    chosen = max(matches, key=lambda workflow: (workflow.version == version, workflow.version))
     return Project(workflows, chosen.function.__globals__).code(chosen)

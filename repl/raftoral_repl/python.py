@@ -18,7 +18,7 @@ from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftoral.convert import EXACT_VALUES, fits, flow_result, shape, to_plain
+from raftoral.convert import EXACT_VALUES, describe_type, find_mismatch, flow_result, to_plain
 from raftoral.convert.hints import hints_of, type_text
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.inspecting import Typed
@@ -102,10 +102,13 @@ class PythonCode(Code):
         return cls(workflow("no.workflow", version=1)(_empty_workflow), project)
 
     def begin(self, listener: Listener | None = None) -> Begin:
+        """Return the function that starts a run. Its statements are reported only inside `tracing`."""
         return begin_of(self.workflow)
 
     @contextmanager
     def tracing(self, listener: Listener) -> Iterator[None]:
+        """Return a context manager within which running code reports to ``listener``."""
+
         def on_call(frame: FrameType, _event: str, _arg: object) -> Any:
             if listener.running is None or (starts := self._statements(frame)) is None:
                 return None
@@ -135,6 +138,7 @@ class PythonCode(Code):
         return self._project.lines(file)
 
     def sibling(self, name: str, version: int) -> Code | None:
+        """Return another workflow of the same file or application, or None. Version 0 means the newest."""
         in_module = (
             each
             for each in self.workflow.function.__globals__.values()
@@ -149,36 +153,45 @@ class PythonCode(Code):
 
     # -------------------------------------------------------------- inputs, signals and results
     def inputs(self) -> dict[str, str]:
+        """Return the names and types of the workflow's parameters."""
         kinds = hints_of(self.workflow.function)
-        return {name: shape(kinds.get(name, Any)) for name in self.workflow.signature.parameters}
+        return {
+            name: describe_type(kinds.get(name, Any)) for name in self.workflow.signature.parameters
+        }
 
     def arguments(self, text: str) -> object:
-        args, named = self.evaluate(f"(lambda *a, **k: (a, k))({text})", self.empty_scope()).value
+        """Evaluate the argument list of a call, and return an input for `encode_input`."""
+        args, kwargs = self.evaluate(f"(lambda *a, **k: (a, k))({text})", self.empty_scope()).value
         try:
-            return dict(self.workflow.signature.bind(*args, **named).arguments)
+            return dict(self.workflow.signature.bind(*args, **kwargs).arguments)
         except TypeError as error:
             usage = self.call_text(self.workflow.name, self.inputs())
             raise UsageError(f"{error}; expected {usage}") from None
 
-    def stored_input(self, value: object) -> Value:
+    def encode_input(self, value: object) -> Value:
+        """Validate an input as a node does, and return its stored form."""
         return caller_input(self.workflow, value)
 
-    def checked_start(self, started: RunStarted) -> Value:
+    def validate_start_input(self, started: RunStarted) -> Value:
+        """Return the stored input of a run that started on other code. Raises if this code rejects it."""
         check_started(self.workflow, started)
         return started.input
 
     def message_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+        """Return the field names and types of a signal or update. A single value has the empty name."""
         kind = wait.effect.kind
-        has_fields = "(" in shape(kind) and not issubclass(kind, Enum)
+        has_fields = "(" in describe_type(kind) and not issubclass(kind, Enum)
         if has_fields:
             return {name: type_text(hint) for name, hint in hints_of(kind).items()}
-        return {} if kind is Any else {"": shape(kind)}
+        return {} if kind is Any else {"": describe_type(kind)}
 
     def result_text(self, wait: Wait) -> str:
+        """Return the name of a step's result type."""
         kind = _result_type(wait)
-        return "VALUE" if kind is Any else shape(kind)
+        return "VALUE" if kind is Any else describe_type(kind)
 
     def example(self, wait: Wait) -> str | None:
+        """Return sample source for a step's result, or for the arguments of its signal or update."""
         scope, names = self.empty_scope(), _BUILTIN_NAMES | self.workflow.function.__globals__
         try:
             if isinstance(wait, SignalWait | UpdateWait):
@@ -189,25 +202,29 @@ class PythonCode(Code):
                 kind = _result_type(wait)
                 text = sample_of_python(kind, names)
                 stored = self.evaluate_result(text, scope, wait)
-            return None if fits(kind, stored) else text
+            return None if find_mismatch(kind, stored) else text
         except Exception:  # The application's own validators may raise anything.
             return None
 
     def mock(self, name: str, text: str, scope: Any) -> object:
+        """Evaluate an expression as the mocked result of the activity or workflow ``name``."""
         return self.evaluate(text, scope).value
 
-    def mocked(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+    def mock_outcome(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+        """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
         if isinstance(mock, BaseException):
             return mock
         if isinstance(wait, ComputeWait):
             return pack_result(wait.effect, mock, wait.rules)
-        return EXACT_VALUES.data(mock)
+        return EXACT_VALUES.encode(mock)
 
     # -------------------------------------------------------------- expressions
     def empty_scope(self) -> Any:
+        """Return a scope without variables, for use when no run is open."""
         return SimpleNamespace(f_globals=self._project.names, f_locals={})
 
     def callables(self) -> list[str]:
+        """Return the functions, activities and workflows that a breakpoint can name even if no run calls them."""
         functions = (
             name
             for name, each in self._names().items()
@@ -217,6 +234,7 @@ class PythonCode(Code):
         return [*functions, *self.mockable()]
 
     def mockable(self) -> list[str]:
+        """Return the activities and workflows that this workflow may call."""
         declared = (
             each.name for each in self._names().values() if isinstance(each, Activity | Workflow)
         )
@@ -227,9 +245,11 @@ class PythonCode(Code):
         return {**self._project.names, **self.workflow.function.__globals__}
 
     def variables(self, scope: FrameType) -> dict[str, Typed]:
+        """Return the variables in scope. A checkpoint is represented by its value."""
         return {name: Typed(_unwrap_checkpoint(value)) for name, value in scope.f_locals.items()}
 
     def evaluate(self, text: str, scope: FrameType) -> Typed:
+        """Return the value of an expression."""
         code = _compile(text)
         names = _BUILTIN_NAMES | self.workflow.function.__globals__ | scope.f_globals
         names.update(scope.f_locals)
@@ -248,19 +268,22 @@ class PythonCode(Code):
             raise UsageError(f"{type(error).__name__}: {error}") from None
 
     def evaluate_result(self, text: str, scope: FrameType, wait: Wait) -> Value:
+        """Evaluate an expression as the result of a step, check its type, and return its stored form."""
         value = self.evaluate(text, scope).value
         if isinstance(wait, ComputeWait):
             return pack_result(wait.effect, value, wait.rules)
         plain = cast("Value", to_plain(value))
-        if isinstance(wait, SignalWait) and (mismatch := fits(wait.effect.kind, plain)):
+        if isinstance(wait, SignalWait) and (mismatch := find_mismatch(wait.effect.kind, plain)):
             raise UsageError(mismatch)
         return plain
 
     def payload(self, name: str, arguments: str, scope: FrameType, noun: str = "signal") -> Value:
+        """Return the stored payload of the signal or update ``name(arguments)``."""
         text = f"(lambda one=None, /, **named: named or one)({arguments})"
         return cast("Value", to_plain(self.evaluate(text, scope).value))
 
     def names(self) -> list[str]:
+        """Return the names other than variables that expressions can use."""
         names = ["len", "sum", "min", "max", "sorted", "any", "all"]
         for name, value in self._names().items():
             is_enum = isinstance(value, type) and issubclass(value, Enum)
@@ -269,15 +292,19 @@ class PythonCode(Code):
 
     # -------------------------------------------------------------- values
     def parts(self, typed: Typed) -> Iterator[tuple[str, Typed]]:
+        """Yield the fields or items of a value."""
         return ((name, Typed(part)) for name, part in _parts(typed.value) or ())
 
     def fragments(self, typed: Typed) -> Iterator[str]:
+        """Format a value lazily, yielding fragments of its text."""
         return _fragments(typed.value, DEPTH_MAX)
 
     def type_of(self, typed: Typed) -> str:
+        """Return the name of a value's type."""
         return type(typed.value).__qualname__
 
     def is_mutable(self, value: object) -> bool:
+        """Return whether a value may be mutated in place."""
         return type(value) not in _IMMUTABLE
 
 

@@ -28,12 +28,12 @@ from raftoral.replay.failures import as_error
 from raftoral.replay.waits import ChildWait, ComputeWait
 from raftoral.testing import InTurn, Request, Signal, Takes, run_trial
 from raftoral.testing.coverage import Coverage
-from raftoral.testing.running import plan_of
+from raftoral.testing.running import build_plan
 from raftoral.testing.world import START_TIME
 from raftoral.values import format_span, instant_of, span_of
-from raftoral_repl.history import BY_USER, without_restarts
+from raftoral_repl.history import CANCEL_REASON, strip_restarts
 from raftoral_repl.python import PythonCode, define_workflow
-from raftoral_repl.rwf import RwfCode, source_of
+from raftoral_repl.rwf import RwfCode, read_source
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -87,7 +87,7 @@ SettledEvents: TypeAlias = "Sequence[tuple[str, h.Event]]"
 """The events of a tree of runs, each with the id of its run."""
 
 
-def test_of(history: History, title: str, file: Path | None) -> str:
+def generate_test(history: History, title: str, file: Path | None) -> str:
     """Return the source of a passing test, to append to ``file``.
 
     Raises `UsageError` if the run has not ended or mocks cannot reproduce it.
@@ -126,7 +126,7 @@ def test_of(history: History, title: str, file: Path | None) -> str:
             if calls == before:
                 break
     raise UsageError(
-        writer.obstacle()
+        writer.find_obstacle()
         or "mocks cannot reproduce this run: it depends on its id, the clock, random numbers, or the timing of "
         "individual calls. Save it with `export FILE.rhx`, and test that file with `raftoral replay` or "
         "`raftoral.testing.replay`"
@@ -135,9 +135,9 @@ def test_of(history: History, title: str, file: Path | None) -> str:
 
 def untested_branches(file: str) -> list[str]:
     """Return the branches of a `.rwf` file that none of its tests takes."""
-    compiled = compile_source(source_of(file), import_loader(Path(file)))
+    compiled = compile_source(read_source(file), import_loader(Path(file)))
     coverage = Coverage(compiled)
-    for trial in compiled.trials:
+    for trial in compiled.tests:
         run_trial(trial, compiled, coverage=coverage)
     return [
         describe_branch(word, line) for each in coverage.covered() for line, word in each.skipped
@@ -163,7 +163,7 @@ class _Tree:
             )  # Just before its second event.
             for time, number, event in zip(each.times, sequence, each.trace.events, strict=True):
                 timed_event = TimedEvent(
-                    time - top.times[0], event, each, bool(without_restarts(route))
+                    time - top.times[0], event, each, bool(strip_restarts(route))
                 )
                 ordered.append((number, timed_event))
         self._in_order = [
@@ -216,7 +216,7 @@ class _Tree:
                 _outcome(event), "name", ""
             ) in ("Timeout", "HeartbeatTimeout")
             is_cancel = isinstance(event, h.CancelRequested) and (
-                not each.child or event.reason == BY_USER
+                not each.child or event.reason == CANCEL_REASON
             )
             is_message = isinstance(event, h.MailReceived | h.CallbackEnded)
             if is_cancel or (is_message and not is_timeout):
@@ -256,11 +256,11 @@ class _TestBlockWriter:
         if file is not None:
             name, version = code.definition.name, code.definition.version
             self._code = RwfCode(
-                Inspector(source_of(str(file)), import_loader(file), name, version)
+                Inspector(read_source(str(file)), import_loader(file), name, version)
             )
         self._inspector = self._code.inspector
 
-    def obstacle(self) -> str:
+    def find_obstacle(self) -> str:
         """Explain how the target file differs from the run's code; empty if it does not."""
         recorded, in_file = self._recorded.definition, self._code.definition
         if recorded.meaning_hash == in_file.meaning_hash:
@@ -296,10 +296,10 @@ class _TestBlockWriter:
         for diagnostic in compiled.diagnostics:
             if diagnostic.severity == "error":
                 raise UsageError(
-                    self.obstacle()
+                    self.find_obstacle()
                     or f"the test would not compile in {source.path}: {diagnostic.message}"
                 )
-        verdict = run_trial(compiled.trials[-1], compiled)
+        verdict = run_trial(compiled.tests[-1], compiled)
         return text * verdict.passed, verdict.settled
 
     def _text(self, value: Typed) -> str:
@@ -326,7 +326,9 @@ class _TestBlockWriter:
         mocked_steps, heads = self._tree.mocked_steps, dict[str, list[Call]]()
         for plain, calls in mocks.items():
             is_activity = isinstance(mocked_steps[calls[0].step].wait, ComputeWait)
-            name = self._inspector.named("activities" if is_activity else "children", plain)
+            name = self._inspector.qualified_name(
+                "activities" if is_activity else "children", plain
+            )
             for call in calls:
                 heads.setdefault(
                     name + (_arguments(mocked_steps[call.step]) if by_arguments else ""), []
@@ -425,7 +427,7 @@ class _PytestWriter:
         stubs = (define_workflow(text, name) for name, text in self._stubs.items())
         self._real_children, self._children = [*workflows.values()], [*workflows.values(), *stubs]
 
-    def obstacle(self) -> str:
+    def find_obstacle(self) -> str:
         """Explain why the run's children prevent a test; empty if they do not."""
         if any(each.child for each in self._tree.external_events(spread=False)):
             return "`raftoral.testing.run` sends signals only to the top-level run; use a `World`, or `export` this run"
@@ -450,7 +452,7 @@ class _PytestWriter:
             world.settled = record
 
         try:
-            tested = plan_of(self._code.workflow, (), cast("Options", options)).run(listen)
+            tested = build_plan(self._code.workflow, (), cast("Options", options)).run(listen)
         except Exception:
             return "", ()  # For example a workflow bug on a path that the history did not take.
         last: Any = tested.events[-1]
@@ -512,7 +514,7 @@ class _PytestWriter:
     def _with_imports(self, head: str, body: str) -> str:
         """Return the test function, preceded by the imports and stubs that the file lacks."""
         file = self._file or Path("test.py")
-        existing = source_of(str(file)).text if self._file and file.exists() else ""
+        existing = read_source(str(file)).text if self._file and file.exists() else ""
         if head in existing:
             raise UsageError(f"{file} already has a test with this name; choose another title")
         workflow_imports = [
@@ -554,7 +556,7 @@ def _stub_workflows(tree: _Tree) -> Iterator[tuple[str, str]]:
 def _import_of(function: Any, file: Path) -> str:
     """Return the line that imports a workflow function into a test file; empty if it is defined there."""
     source_file, name = (
-        Path(system.relative(function.__code__.co_filename, file.parent)),
+        Path(system.relative_path(function.__code__.co_filename, file.parent)),
         function.__name__,
     )
     is_importable = all(part.isidentifier() for part in function.__module__.split("."))

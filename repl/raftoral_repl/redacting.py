@@ -42,7 +42,7 @@ SUBSTRING_MIN: Final = 4
 """Secrets at least this long are also replaced inside other strings. Shorter ones would match by accident."""
 
 
-def redacted(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
+def redact_run(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
     """Return the id and events of a run, with the fields, inputs and steps in ``names`` redacted.
 
     Raises `UsageError` if a name does not occur, or if the code diverges on the dummy values.
@@ -130,7 +130,7 @@ class _Masker:
             case str() if secret:
                 return self._masks.setdefault(value, _mask(value, len(self._masks)))
             case str() if self._substrings is not None:
-                return self._substrings.sub(lambda found: self._masks[found[0]], value)
+                return self._substrings.sub(lambda match: self._masks[match[0]], value)
             case _:
                 return _dummy_value(value) if secret else value
 

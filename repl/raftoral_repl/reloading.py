@@ -36,7 +36,7 @@ def reload(session: Session) -> Iterator[Line | str]:
         return
     if session.opened is None:
         session.open_draft()
-        yield from words.opened(session)
+        yield from words.describe_opened(session)
         return
     run, old = session.run, session.run.root
     try:
@@ -61,14 +61,14 @@ def reload(session: Session) -> Iterator[Line | str]:
         new.name, new.parent, new.change = run.next_name, old, "reload"
     else:
         if difference is not None:
-            kept = replace(old, name=run.next_name, parent=old, change="before a reload")
-            run.histories.append(kept)
-            summary += f"; the old run is {kept.name}"
+            backup = replace(old, name=run.next_name, parent=old, change="before a reload")
+            run.histories.append(backup)
+            summary += f"; the old run is {backup.name}"
         for name, (history, mark_route, mark_at) in [*run.marks.items()]:
             if history is old and (
-                found := _matching_stop(old, new, mark_route, mark_at, map_line)
+                new_stop := _matching_stop(old, new, mark_route, mark_at, map_line)
             ):
-                run.marks[name] = old, *found
+                run.marks[name] = old, *new_stop
             elif history is old:
                 del run.marks[name]
         new.name, new.parent, new.change = old.name, old.parent, old.change
@@ -76,11 +76,11 @@ def reload(session: Session) -> Iterator[Line | str]:
         new = old
     session.switch(new, at, route)
     yield Line(f"{draft.path} reloaded: {summary}", "note")
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)
 
 
 def _rerun(old: History, code: Code) -> History:
-    started = old.started._replace(input=code.checked_start(old.started))
+    started = old.started._replace(input=code.validate_start_input(old.started))
     with closing(ForkBuilder(initial_history(code, old.trace.run_id, started, old), 1)) as builder:
         new = builder.finish("", "")
     is_waiting = not new.newest.has_ended and not any(each.unused_events for _, each in new.tree())
@@ -151,7 +151,9 @@ def _matching_stop(
 
 
 def _matching_event(before: Trace, after: Trace, number: int) -> int | None:
-    def similar(trace: Trace) -> list[int]:
+    """Map the nth event of a type and path in ``before`` to the nth such event in ``after``, if any."""
+
+    def similar_events(trace: Trace) -> list[int]:
         return [
             n
             for n, each in enumerate(trace.events[: len(trace.event_stops)])
@@ -159,8 +161,8 @@ def _matching_event(before: Trace, after: Trace, number: int) -> int | None:
         ]
 
     event = before.events[number]
-    occurrence, found = similar(before).index(number), similar(after)
-    return found[occurrence] if occurrence < len(found) else None
+    occurrence, candidates = similar_events(before).index(number), similar_events(after)
+    return candidates[occurrence] if occurrence < len(candidates) else None
 
 
 def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:

@@ -12,7 +12,7 @@ from raftoral.lang import boundary, types
 from raftoral.lang.evaluate.notes import Notes
 from raftoral.lang.evaluate.program import Program
 from raftoral.lang.evaluate.run import begin
-from raftoral.lang.imports import bundled
+from raftoral.lang.imports import join_files
 from raftoral.lang.inspecting import InFunction, Typed
 from raftoral.lang.notation import RwfNotation
 from raftoral.lang.source import Source
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _TOKEN = re.compile(r""""(?:\\.|[^"\\])*"|[^"]""", re.DOTALL)
 
 
-def source_of(path: str) -> Source:
+def read_source(path: str) -> Source:
     """Read a source file. Raises `UsageError` if it cannot be read."""
     try:
         return Source.from_bytes(path, read_file(Path(path)))
@@ -61,7 +61,7 @@ class RwfCode(Code):
         self.inspector = inspector
         self.notation = RwfNotation(lambda: inspector)
         unit, source = inspector.unit, inspector.source
-        bundle = bundled(source, inspector.imported)
+        bundle = join_files(source, inspector.imported)
         self.definition = Definition(
             unit.name, unit.version, "rwf", unit.meaning_hash(), "", bundle, unit.encode()
         )
@@ -80,6 +80,7 @@ class RwfCode(Code):
         return self.file if is_own else str(Path(self.file).parent / source.path)
 
     def begin(self, listener: Listener | None = None) -> Begin:
+        """Return the function that starts a run. Its statements are reported only inside `tracing`."""
         if listener is None:
             program = self._untraced_program = self._untraced_program or Program(
                 self.inspector.unit
@@ -89,13 +90,15 @@ class RwfCode(Code):
         return lambda started: begin(program, started.input, started)
 
     def lines(self, file: str) -> Sequence[str]:
+        """Return the source lines of a file; empty if it cannot be read."""
         return self._lines.get(file, ())
 
     def sibling(self, name: str, version: int) -> Code | None:
+        """Return another workflow of the same file or application, or None. Version 0 means the newest."""
         units = [u for u in self.inspector.units if u.name == name and version in (0, u.version)]
         if not units:
             return None
-        unit = max(units, key=lambda each: each.version)
+        unit = max(units, key=lambda candidate: candidate.version)
         for code in self._family:
             if (code.definition.name, code.definition.version) == (name, unit.version):
                 return code
@@ -104,9 +107,11 @@ class RwfCode(Code):
 
     # -------------------------------------------------------------- inputs, signals and results
     def inputs(self) -> dict[str, str]:
+        """Return the names and types of the workflow's parameters."""
         return {name: types.show(f.type) for name, f in self.inspector.workflow.inputs.items()}
 
     def arguments(self, text: str) -> object:
+        """Evaluate the argument list of a call, and return an input for `encode_input`."""
         return self._evaluate_arguments(text, self.inspector.workflow.inputs, self.empty_scope())
 
     def _evaluate_arguments(
@@ -115,10 +120,12 @@ class RwfCode(Code):
         """Evaluate an argument list against the types of ``fields``, and return the values by name."""
         values: dict[str, Value] = {}
         for position, argument in enumerate(_split_arguments(text)):
-            named = re.fullmatch(r"(\w+)\s*[:=](?!=)(.*)", argument, re.DOTALL)
-            if not named and position >= len(fields):
+            keyword_match = re.fullmatch(r"(\w+)\s*[:=](?!=)(.*)", argument, re.DOTALL)
+            if not keyword_match and position >= len(fields):
                 raise UsageError(f"too many arguments; expected ({', '.join(fields)})")
-            name, value = named.groups() if named else ([*fields][position], argument)
+            name, value = (
+                keyword_match.groups() if keyword_match else ([*fields][position], argument)
+            )
             if name in values:
                 raise UsageError(f"`{name}` is given twice")
             kind = fields[name].type if name in fields else None
@@ -128,20 +135,25 @@ class RwfCode(Code):
                 raise UsageError(f"{name}: {error}") from None
         return values
 
-    def stored_input(self, value: object) -> Value:
-        return dict(boundary.decode_input(self.inspector.unit, PLAIN_VALUES.data(value)))
+    def encode_input(self, value: object) -> Value:
+        """Validate an input as a node does, and return its stored form."""
+        return dict(boundary.decode_input(self.inspector.unit, PLAIN_VALUES.encode(value)))
 
-    def checked_start(self, started: RunStarted) -> Value:
-        return self.stored_input(started.input)
+    def validate_start_input(self, started: RunStarted) -> Value:
+        """Return the stored input of a run that started on other code. Raises if this code rejects it."""
+        return self.encode_input(started.input)
 
     def message_fields(self, wait: SignalWait | UpdateWait) -> dict[str, str]:
+        """Return the field names and types of a signal or update. A single value has the empty name."""
         shape = self.inspector.workflow.shape(self.result_type(wait))
         return {name: types.show(f.type) for name, f in shape.fields.items()} if shape else {}
 
     def result_text(self, wait: Wait) -> str:
+        """Return the name of a step's result type."""
         return types.show(self.result_type(wait))
 
     def example(self, wait: Wait) -> str | None:
+        """Return sample source for a step's result, or for the arguments of its signal or update."""
         kind = self.result_type(wait)
         sample = Typed(sample_of_rwf(kind, self.inspector.workflow), kind)
         text = "".join(self.inspector.literal(sample))
@@ -156,12 +168,14 @@ class RwfCode(Code):
         return text
 
     def mock(self, name: str, text: str, scope: Any) -> object:
+        """Evaluate an expression as the mocked result of the activity or workflow ``name``."""
         workflow = self.inspector.workflow
         results = {child: each.result for (child, _), each in workflow.children.items()}
         results |= {activity: each.result for activity, each in workflow.activities.items()}
         return self.inspector.evaluate(text, scope, results[name]).value
 
-    def mocked(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+    def mock_outcome(self, wait: ComputeWait | ChildWait, mock: Any) -> Value | BaseException:
+        """Return the outcome of a mocked step. ``mock`` is a result of the method `mock`, or an error."""
         if isinstance(wait, ComputeWait) and not isinstance(mock, BaseException):
             try:
                 return boundary.decode_result(self.inspector.unit, wait.effect.call.activity, mock)
@@ -171,6 +185,7 @@ class RwfCode(Code):
         return outcome
 
     def accepts(self, wait: Wait, event: Event) -> bool:
+        """Return whether a recorded result or payload has the type that this code declares."""
         unit = self.inspector.unit
         try:
             if isinstance(event, ActivityEnded) and isinstance(wait, ComputeWait):
@@ -185,22 +200,28 @@ class RwfCode(Code):
 
     # -------------------------------------------------------------- expressions
     def empty_scope(self) -> Any:
+        """Return a scope without variables, for use when no run is open."""
         return self.inspector.outside()
 
     def callables(self) -> list[str]:
+        """Return the functions, activities and workflows that a breakpoint can name even if no run calls them."""
         return [*(each.function.name.text for each, _ in self.functions), *self.mockable()]
 
     def mockable(self) -> list[str]:
+        """Return the activities and workflows that this workflow may call."""
         workflow = self.inspector.workflow
         return [*workflow.activities, *(name for name, _ in workflow.children)]
 
     def variables(self, scope: Any) -> dict[str, Typed]:
+        """Return the variables in scope. A checkpoint is represented by its value."""
         return self.inspector.variables(scope)
 
     def evaluate(self, text: str, scope: Any) -> Typed:
+        """Return the value of an expression."""
         return self.inspector.evaluate(text, scope)
 
     def evaluate_result(self, text: str, scope: Any, wait: Wait) -> Value:
+        """Evaluate an expression as the result of a step, check its type, and return its stored form."""
         if isinstance(wait, SignalWait):
             return self.payload(wait.effect.name, text.removeprefix("(").removesuffix(")"), scope)
         value: Value = self.inspector.evaluate(text, scope, self.result_type(wait)).value
@@ -227,20 +248,25 @@ class RwfCode(Code):
                 raise UsageError(f"`{wait.path}` has no result")
 
     def payload(self, name: str, arguments: str, scope: Any, noun: str = "signal") -> Value:
+        """Return the stored payload of the signal or update ``name(arguments)``."""
         shape = self.inspector.workflow.shapes.get(f"{noun} {name}")
         values = self._evaluate_arguments(arguments, shape.fields, scope) if shape else {}
         return boundary.decode_mail(self.inspector.unit, noun, name, values)
 
     def names(self) -> list[str]:
+        """Return the names other than variables that expressions can use."""
         return self.inspector.names()
 
     def parts(self, typed: Typed) -> Iterator[tuple[str, Typed]]:
+        """Yield the fields or items of a value."""
         return self.inspector.parts(typed)
 
     def fragments(self, typed: Typed) -> Iterator[str]:
+        """Format a value lazily, yielding fragments of its text."""
         return self.inspector.literal(typed, for_display=True)
 
     def type_of(self, typed: Typed) -> str:
+        """Return the name of a value's type."""
         return types.show(typed.type)
 
 

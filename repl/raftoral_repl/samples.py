@@ -10,7 +10,7 @@ from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Union, get_args, get_origin
 from uuid import UUID
 
-from raftoral.convert.hints import bare, has_fields, hints_of
+from raftoral.convert.hints import has_fields, hints_of, underlying_type
 from raftoral.lang import types
 from raftoral.testing.world import START_TIME
 from raftoral.values import Money, instant_of
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 DEPTH_MAX: Final = 3
 """At this depth lists are empty and optional values are none, so that recursive types end."""
 
-_RWF: Final[dict[str, object]] = {
+_RWF_SAMPLES: Final[dict[str, object]] = {
     "bool": True,
     "bytes": b"",
     "decimal": Decimal(1),
@@ -31,7 +31,7 @@ _RWF: Final[dict[str, object]] = {
     "string": "text",
     "timestamp": instant_of(START_TIME),
 }
-_PYTHON: Final[dict[Any, str]] = {
+_PYTHON_SAMPLES: Final[dict[Any, str]] = {
     bool: "True",
     bytes: 'b""',
     float: "1.0",
@@ -54,7 +54,7 @@ def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
 
     match kind:
         case types.Simple(name):
-            return _RWF.get(name)
+            return _RWF_SAMPLES.get(name)
         case types.MoneyType(currency):
             return Money(Decimal(1), currency or "EUR")
         case types.ListType(item):
@@ -65,7 +65,7 @@ def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
             return sample_of_rwf(item, workflow, depth + 1)
         case types.EnumType(name) if depth <= 2 * DEPTH_MAX:
             cases = workflow.definitions.known.enums[name].cases
-            case_name = min(cases, key=lambda each: bool(cases[each].fields))
+            case_name = min(cases, key=lambda variant: bool(cases[variant].fields))
             return [case_name, fields] if (fields := fields_of(cases[case_name])) else case_name
         case types.RecordType() if shape := workflow.shape(kind):
             return fields_of(shape)
@@ -75,7 +75,7 @@ def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
 
 def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str:
     """Return Python source for a value of a type. A class that is not in ``names`` is written as plain data."""
-    kind = bare(kind)
+    kind = underlying_type(kind)
     origin, arguments = get_origin(kind) or kind, get_args(kind)
 
     def inner(item: Any) -> str:
@@ -88,8 +88,8 @@ def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str
         return "None" if is_omitted else inner(next(a for a in arguments if a is not NoneType))
     if not isinstance(origin, type):
         return "None"
-    if origin in _PYTHON:
-        return _PYTHON[origin]
+    if origin in _PYTHON_SAMPLES:
+        return _PYTHON_SAMPLES[origin]
     is_named = names.get(origin.__name__) is origin
     if issubclass(origin, Enum):
         member = next(iter(origin))
@@ -116,7 +116,7 @@ def sample_arguments(kind: Any, names: Mapping[str, Any]) -> str:
 
 
 def _fields(kind: Any) -> dict[str, Any]:
-    if kind in _PYTHON or not (isinstance(kind, type) and (has_fields(kind))):
+    if kind in _PYTHON_SAMPLES or not (isinstance(kind, type) and (has_fields(kind))):
         return {}
     return {
         name: hint

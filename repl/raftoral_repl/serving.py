@@ -22,14 +22,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack_record, record_reader
 from raftoral.errors import UsageError
-from raftoral.lang.graph.flow import brief, flow_of, heading
+from raftoral.lang.graph.flow import flow_of, heading, simplify
 from raftoral.lang.graph.python import python_flow
-from raftoral.lang.graph.svg import Canvas, painted
+from raftoral.lang.graph.svg import Canvas, paint_diagram
 from raftoral.lang.inspecting import Inspector
 from raftoral.lang.source import Source
 from raftoral.lang.verify import decode
 from raftoral.registry.apps import load_file
-from raftoral.registry.definition import Definition, changes, declared_errors
+from raftoral.registry.definition import Definition, declared_errors, describe_changes
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.workers import LENGTH, MAIN
 from raftoral.runtime.views import WorkflowView
@@ -68,7 +68,7 @@ class DeployedVersion:
             code = PythonCode(reduce(getattr, self.qualname.split("."), self._import_module()))
         except (Exception, SystemExit) as error:  # Importing runs application code.
             return f"The workflow's code cannot be loaded: {error}"
-        changed = changes(definition, code.definition)
+        changed = describe_changes(definition, code.definition)
         return f"The workflow's file has changed: {changed}" if changed else code
 
     def _import_module(self) -> Any:
@@ -91,11 +91,11 @@ class DeployedVersion:
         with suppress(UsageError, SyntaxError, RecursionError):
             if definition.kind == "python":
                 flow, inputs = python_flow(source, self.first_line)
-                picture = painted(canvas, brief(flow), str(definition), inputs)
+                picture = paint_diagram(canvas, simplify(flow), str(definition), inputs)
             elif isinstance(self.code, RwfCode):
                 tree, text = self.code.inspector.workflow.node, self.code.inspector.source
                 source, file = text.text, text.path
-                picture = painted(canvas, brief(flow_of(tree, text)), *heading(tree, text))
+                picture = paint_diagram(canvas, simplify(flow_of(tree, text)), *heading(tree, text))
         head = (
             definition.name,
             definition.version,

@@ -14,9 +14,9 @@ from raftoral.errors import CorruptionError, RaftoralError, UsageError
 from raftoral.ids import RunId
 from raftoral.replay.history import ChildEnded, ChildRequested, RunEnded, RunStarted, is_kind
 from raftoral.replay.text import visible
-from raftoral.runtime.base.sealing import readable
+from raftoral.runtime.base.sealing import decrypt_history
 from raftoral_repl.drafts import Draft
-from raftoral_repl.history import History, without_restarts
+from raftoral_repl.history import History, strip_restarts
 from raftoral_repl.opening import is_file, run_of_test
 from raftoral_repl.trace import Trace
 from raftoral_repl.walking import walk
@@ -142,9 +142,7 @@ class Session:
             return "raftoral> "
         run = self.run
         name = run.root.name if run.root.parent or run.root.is_local else run.view.run_id
-        name = "/".join(
-            [name if len(name) <= 24 else name[:22] + "..", *without_restarts(run.route)]
-        )
+        name = "/".join([name if len(name) <= 24 else name[:22] + "..", *strip_restarts(run.route)])
         return f"{visible(name if len(name) <= 48 else '..' + name[-46:])}:{self.stop.position}> "
 
     # -------------------------------------------------------------- histories
@@ -156,8 +154,8 @@ class Session:
         """
         sources, before = self.sources, self.sources.draft
         is_source = _is_source(target)
-        named = [target if is_source else None, on, sources.app]
-        spec = next((each for each in named if each and _is_source(each)), None)
+        code_paths = [target if is_source else None, on, sources.app]
+        spec = next((each for each in code_paths if each and _is_source(each)), None)
         sources.draft = draft = None if spec is None else Draft(spec)
         try:
             if is_source and draft and draft.problem:
@@ -204,7 +202,7 @@ class Session:
     def _build_child(
         self, parent: History, view: HistoryView, descendants: Mapping[str, HistoryView]
     ) -> History:
-        view = readable(view)
+        view = decrypt_history(view)
         code = parent.trace.code.sibling(view.name, view.version) or self.sources.code(view)
         return self._build_tree(view, code, descendants)
 
@@ -314,7 +312,7 @@ class Session:
                     return self.child(route, path)
             return history.children.get(path) if active else None
 
-        is_goal, level = self._goal_test(how, direction, line), without_restarts(start)
+        is_goal, level = self._goal_test(how, direction, line), strip_restarts(start)
         target, current, hits = (start, self.at), None, {}
         waits_here = stop.kind == "end" and not self.run.current.has_ended and direction > 0
         stops = (
@@ -324,7 +322,7 @@ class Session:
         )
         for route, history, at in stops:
             if history is not current:
-                current, steps = history, without_restarts(route)
+                current, steps = history, strip_restarts(route)
                 hits = {n: each.hits(history.trace) for n, each in active.items()}
                 is_ancestor = steps == level[: len(steps)]
             stop = history.trace.stops[at]
@@ -358,20 +356,20 @@ class Session:
             if each.once:
                 del self.breakpoints[number]
 
-    def _goal_test(self, how: Move, direction: int, line: int) -> Callable[[Stop], bool]:
+    def _goal_test(self, move: Move, direction: int, line: int) -> Callable[[Stop], bool]:
         here = self.trace.stops[self.focus]
         outer = {*here.frame.chain()} - {here.frame}
 
         def is_goal(stop: Stop) -> bool:
-            if how in ("event", "continue"):
-                return stop.kind == how
+            if move in ("event", "continue"):
+                return stop.kind == move
             if stop.kind == "event":
                 return False
-            if how == "step" or stop.frame in outer:
+            if move == "step" or stop.frame in outer:
                 return True
-            if how == "finish" or stop.frame is not here.frame:
+            if move == "finish" or stop.frame is not here.frame:
                 return False
-            return how == "next" or (stop.line - (line or here.line + direction)) * direction >= 0
+            return move == "next" or (stop.line - (line or here.line + direction)) * direction >= 0
 
         return is_goal
 
@@ -403,7 +401,7 @@ class Session:
         self.breakpoints[self._last_breakpoint] = new
         return self._last_breakpoint
 
-    def displayed(self) -> dict[str, str]:
+    def evaluate_displays(self) -> dict[str, str]:
         """Return the values of the `display` expressions that are defined at the selected stop."""
         values = {}
         for expression in self.displays:
@@ -422,11 +420,11 @@ def _initial_stop(trace: Trace) -> int:
     return trace.cause or (len(trace.stops) - 1 if trace.waits or trace.problem else 1)
 
 
-def _is_goal_in_other_run(how: Move, stop: Stop, *, is_ancestor: bool) -> bool:
+def _is_goal_in_other_run(move: Move, stop: Stop, *, is_ancestor: bool) -> bool:
     """Return whether a move ends at a stop of another run: an ancestor, or a child that it steps into."""
-    if how in ("event", "continue"):
-        return is_ancestor and stop.kind == how
-    return stop.kind != "event" and (is_ancestor or how == "step")
+    if move in ("event", "continue"):
+        return is_ancestor and stop.kind == move
+    return stop.kind != "event" and (is_ancestor or move == "step")
 
 
 def _recorded_history(view: HistoryView, code: Code) -> History:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.errors import RaftoralError
 from raftoral.replay.waits import SignalWait, UpdateWait
-from raftoral_repl.breakpoints import places
+from raftoral_repl.breakpoints import known_locations
 from raftoral_repl.commands import find_commands
 from raftoral_repl.commands.table import COMMANDS
 from raftoral_repl.hints import pending_steps
@@ -64,7 +64,7 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
         trace, steps = session.trace, [*pending_steps(session.run.root)]
         waits = [*(each.wait.path for each in steps), *(each.name for each in steps)]
-        words = [*waits, *places(trace), *words, *trace.code.callables()]
+        words = [*waits, *known_locations(trace), *words, *trace.code.callables()]
     if "MARK" in usage:
         words += [f"'{name}" for name in session.run.marks]
     if "BRANCH" in usage:
@@ -77,7 +77,9 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
 def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tuple[str, str, str]]:
     """Yield the names that `new`, `signal` or `update` accepts or, after a name, its remaining fields."""
     if command == "new":
-        calls = {each.definition.name: (each, each.inputs()) for each in session.draft.codes}
+        calls = {
+            callee.definition.name: (callee, callee.inputs()) for callee in session.draft.codes
+        }
     else:
         kind = SignalWait if command == "signal" else UpdateWait
         waits = [(s.history.trace, s.wait) for s in pending_steps(session.run.root)]
@@ -89,9 +91,9 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
         }
     name, bracket, arguments = rest.partition("(")
     if not bracket:
-        for each, (code, fields) in calls.items():
+        for callee, (code, fields) in calls.items():
             first = next((key and key + code.name_separator for key in fields), ")")
-            yield name, f"{each}({first}", code.call_text(each, fields)
+            yield name, f"{callee}({first}", code.call_text(callee, fields)
     elif name in calls and (prefix := re.search(r"(?:^|,)\s*(\w*)$", arguments)):
         code, fields = calls[name]
         for key, kind_text in fields.items():

@@ -57,7 +57,7 @@ class Timeline:
             workflow.first_line, workflow.first_line + workflow.source.count("\n") + 1
         )
         self._events: list[Any] = [*map(h.decode, history)]
-        self._marks = [*map(_mark, self._events)]
+        self._marks = [*map(_event_mark, self._events)]
         self._trace, self._fault, self._problem = self._build_trace(code, history)
         self._reached: dict[str, int] = {}
         self._steps = {
@@ -91,7 +91,7 @@ class Timeline:
     def _index(self, trace: Trace) -> None:
         for at, stop in enumerate(trace.stops):
             if stop.kind in ("statement", "raise"):
-                place = self._place(trace, at) + "!" * (stop.kind == "raise")
+                place = self._source_location(trace, at) + "!" * (stop.kind == "raise")
                 self._reached.setdefault(place, bisect_right(trace.event_stops, at))
         has_ended = isinstance(self._events[-1], h.RunEnded)
         if has_ended and self._events[-1].status == "completed":
@@ -100,12 +100,12 @@ class Timeline:
             kind, name = kind_of(wait)
             if kind == "sleep" and self._notation.is_timeout(path):
                 name = TIMEOUT
-            self._steps[path] = kind, name, self._place(trace, at)
+            self._steps[path] = kind, name, self._source_location(trace, at)
             until = trace.finished_at.get(path, len(self._events) + (not has_ended))
             if at >= 0 and self._steps[path][0] != "update":
                 self._pending.append((trace.requested_at[path], until, at, path))
 
-    def _place(self, trace: Trace, at: int) -> str:
+    def _source_location(self, trace: Trace, at: int) -> str:
         """Return a stop's location in the workflow's own source. For a stop in a helper, return the call site."""
         for stop in map(trace.stops.__getitem__, trace.stack(at) if at >= 0 else ()):
             if stop.file == trace.code.file and stop.line in self._lines:
@@ -120,6 +120,7 @@ class Timeline:
 
     # -------------------------------------------------------------- lanes
     def _all_lanes(self) -> Iterator[LaneView]:
+        """Yield a lane (a row of the timeline) for each step, checkpoints first. Fills ``_outcome_positions``."""
         numbers: dict[tuple[str, str, str], list[int]] = defaultdict(list)
         for number, event in enumerate(self._events):
             if path_of(event) and not isinstance(event, h.WithoutLane):
@@ -145,6 +146,7 @@ class Timeline:
         columns = ["."] * min(total, COLUMNS)
         for number in numbers:
             at = number * len(columns) // total
+            # A column can hold several events. The most severe one wins, since "." < "b" < "o" < "r" < "x".
             ok_letter = "o" if isinstance(self._events[number], h.WaitResolved | h.CellSet) else "b"
             letter = {"": ok_letter, "retry": "r", "failed": "x"}[self._marks[number]]
             columns[at] = max(columns[at], letter)
@@ -242,7 +244,9 @@ class Timeline:
             )
             waiting_for = " ".join(self._steps[path][:2]) if path else ""
             branches.append(
-                BranchView(stop.frame.name, self._place(trace, at), waiting_for, values, changed)
+                BranchView(
+                    stop.frame.name, self._source_location(trace, at), waiting_for, values, changed
+                )
             )
         return branches
 
@@ -259,7 +263,8 @@ def _full_values(trace: Trace, scope: Any) -> dict[str, str]:
     return {name: trace.code.text(one) for name, one in trace.code.variables(scope).items()}
 
 
-def _mark(event: h.Event) -> str:
+def _event_mark(event: h.Event) -> str:
+    """Return "retry" for a failed attempt, "failed" for another failure, and otherwise ""."""
     if isinstance(event, h.AttemptFailed):
         return "retry"
     has_failed = not getattr(event, "ok", True) or getattr(event, "status", "") == "failed"

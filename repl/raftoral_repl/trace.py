@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, UsageError
 from raftoral.replay.describe import describe, error_line
 from raftoral.replay.divergence import explain, render
-from raftoral.replay.failures import as_error, recorded
-from raftoral.replay.history import ChildRequested, RunEnded, take
+from raftoral.replay.failures import as_error, to_stored_failure
+from raftoral.replay.history import ChildRequested, RunEnded, decode_untrusted
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.waiting import Awaited, awaited_of
 from raftoral.replay.waits import ChildWait, ComputeWait, SignalWait, UpdateWait
@@ -82,7 +82,7 @@ class Trace:
     ) -> None:
         self.value_width = value_width
         self.code, self.run_id, self.history = code, run_id, history
-        self.events = [take(data) for data in history]
+        self.events = [decode_untrusted(data) for data in history]
         self.stops: list[Stop] = []
         self.event_stops: list[int] = []
         self.threads: list[Thread] = []
@@ -293,7 +293,7 @@ class _Recorder(Replay):
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
         at = self._current_statement(self._branch) if frame is None else frame.last
         if id(error) not in self._errors and at >= 0 and isinstance(error, Exception | Cancelled):
-            stops, failure = self._trace.stops, as_error(recorded(error))
+            stops, failure = self._trace.stops, as_error(to_stored_failure(error))
             self._errors[id(error)] = len(stops), error
             stops.append(
                 stops[at]._replace(

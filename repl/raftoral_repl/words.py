@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.registry import definition
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import ContinuedAsNew, RunEnded
-from raftoral.replay.rewording import reworded
+from raftoral.replay.rewording import reword
 from raftoral.replay.text import text_of, visible
 from raftoral.replay.waiting import waits_in_source
 from raftoral.values import format_span, instant_of, span_of
-from raftoral_repl.hints import hint, pending_steps
-from raftoral_repl.history import NEXT, without_restarts
+from raftoral_repl.hints import pending_steps, suggest_commands
+from raftoral_repl.history import NEXT, strip_restarts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -30,45 +30,45 @@ if TYPE_CHECKING:
 
 
 class Line(NamedTuple):
-    """A line of output. ``style`` is empty, ``place``, ``source``, ``note``, ``changed`` or ``error``."""
+    """A line of output. ``style`` is empty, "place", "source", "note", "changed" or "error"."""
 
     text: str
     style: str = ""
 
 
-def printable(lines: Iterable[Line | str]) -> Iterator[Line]:
+def sanitize_lines(lines: Iterable[Line | str]) -> Iterator[Line]:
     """Split output into single lines and escape control characters, so a history cannot control the terminal."""
-    for each in lines:
-        text, style = (each, "") if isinstance(each, str) else each
+    for item in lines:
+        text, style = (item, "") if isinstance(item, str) else item
         yield from (Line(visible(part.expandtabs(4)).rstrip(), style) for part in text.split("\n"))
 
 
-def place(stop: Stop) -> str:
+def format_location(stop: Stop) -> str:
     """Format a stop's location, such as ``order.rwf:12 in pages[3]``."""
     return f"{Path(stop.file).name}:{stop.line} in {stop.frame.name}"
 
 
-def statement(trace: Trace, stop: Stop) -> str:
+def format_statement(trace: Trace, stop: Stop) -> str:
     """Return the source line of a stop."""
     return "".join(trace.code.lines(stop.file)[stop.line - 1 : stop.line]).strip()
 
 
-def instant(millis: int) -> str:
+def format_timestamp(millis: int) -> str:
     """Format a timestamp in UTC."""
     return text_of(instant_of(millis))
 
 
-def since_start(history: History, millis: int) -> str:
+def format_elapsed(history: History, millis: int) -> str:
     """Format a timestamp relative to the start of the run, such as ``+1h4m``."""
     return f"+{format_span(span_of(millis - history.times[0]))}"
 
 
-def event(history: History, number: int) -> str:
+def format_event(history: History, number: int) -> str:
     """Format an event with its number and time."""
-    return f"{number:>3} {since_start(history, history.times[number]):>9}  {history.trace.describe(number)}"
+    return f"{number:>3} {format_elapsed(history, history.times[number]):>9}  {history.trace.describe(number)}"
 
 
-def changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Line]:
+def describe_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[Line]:
     """Yield a line for each variable that is new or has changed."""
     for name, text in after.items():
         if before.get(name) != text:
@@ -83,10 +83,10 @@ def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
         return True
     if not (code.kind == view.kind == "python" and view.ir):
         return False
-    return not definition.changes(replace(code, source=view.source, ir=view.ir), code)
+    return not definition.describe_changes(replace(code, source=view.source, ir=view.ir), code)
 
 
-def overview(draft: Draft) -> Iterator[Line | str]:
+def describe_draft(draft: Draft) -> Iterator[Line | str]:
     """Yield a summary of a draft's workflows, and a hint on starting a run."""
     calls = [each.call_text(each.definition.name, each.inputs()) for each in draft.codes]
     yield f"{draft.path}: {', '.join(dict.fromkeys(calls)) or 'no workflow yet'}"
@@ -94,51 +94,51 @@ def overview(draft: Draft) -> Iterator[Line | str]:
     yield Line(f"{starts}any other line is an expression; `help` lists the commands", "note")
 
 
-def opened(session: Session) -> Iterator[Line | str]:
+def describe_opened(session: Session) -> Iterator[Line | str]:
     """Yield a summary of the opened run or draft, and the current position."""
     if session.opened is None:
-        yield from overview(session.draft)
+        yield from describe_draft(session.draft)
         return
     view = session.run.view
     yield f"run {view.run_id} of {view.name} version {view.version}, {len(view.events):,} events"
     if not _is_recorded_code(session.trace.code.definition, view):
         yield Line("this code differs from the code that the run was recorded with", "note")
-    yield from stopped(session)
+    yield from describe_stop(session)
 
 
-def stopped(session: Session, before: Stop | None = None) -> Iterator[Line | str]:
+def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line | str]:
     """Yield the current position, the reason for stopping, and the variables changed since ``before``."""
     trace, stop = session.trace, session.trace.stops[session.focus]
-    for number, each in session.hit if session.focus == session.at else ():
-        message = each.hits(trace)[session.at]
-        yield Line(f"{each.kind} {number}, {each}{message and ': '}{message}", "note")
+    for number, point in session.hit if session.focus == session.at else ():
+        message = point.hits(trace)[session.at]
+        yield Line(f"{point.kind} {number}, {point}{message and ': '}{message}", "note")
     child, generation = (
-        "/".join(without_restarts(session.run.route)),
+        "/".join(strip_restarts(session.run.route)),
         session.run.current.started.generation,
     )
     labels = [f"child {child}"] * bool(child) + [f"generation {generation}"] * (
         NEXT in session.run.route and generation > 0
     )
-    yield Line(f"> {place(stop)}" + f" ({', '.join(labels)})" * bool(labels), "place")
-    yield Line(f"  {statement(trace, stop)}", "source")
+    yield Line(f"> {format_location(stop)}" + f" ({', '.join(labels)})" * bool(labels), "place")
+    yield Line(f"  {format_statement(trace, stop)}", "source")
     if before is not None:
-        yield from changes(before.variables, stop.variables)
-    yield from (f"  {name}: {text}" for name, text in session.displayed().items())
+        yield from describe_changes(before.variables, stop.variables)
+    yield from (f"  {name}: {text}" for name, text in session.evaluate_displays().items())
     if stop.kind == "event":
         yield f"  event {stop.position}: {trace.describe(stop.position)}"
     elif stop.kind == "raise":
         yield Line(f"  raises {stop.error}", "error")
-        yield from _traceback(stop.traceback)
+        yield from _format_traceback(stop.traceback)
         if failed := session.failed_child():
             yield Line(
                 f"  the error comes from the child `{failed}`; type `goto cause` or `open {failed}` to go there",
                 "note",
             )
     elif stop.kind == "end":
-        yield from ending(session.run.current)
+        yield from describe_ending(session.run.current)
 
 
-def ending(history: History) -> Iterator[Line]:
+def describe_ending(history: History) -> Iterator[Line]:
     """Yield the final state of a history: its divergence, its pending steps with hints, or its outcome."""
     trace = history.trace
     if trace.problem:
@@ -147,23 +147,25 @@ def ending(history: History) -> Iterator[Line]:
         )
         yield from (Line(f"  {line}") for line in trace.problem)
         return
-    for route, each in history.tree():
+    for route, descendant in history.tree():
         yield from (
-            Line(f"{_run_label(route)} is parked by a bug: {reworded(bug)}", "error")
-            for bug in each.trace.bugs
+            Line(f"{_run_label(route)} is parked by a bug: {reword(bug)}", "error")
+            for bug in descendant.trace.bugs
         )
-    yield from _waits(history)
+    yield from _describe_waits(history)
     trace = history.newest.trace
     if not trace.waits and not trace.bugs:
-        elapsed = f" after {since_start(history, history.newest.times[-1])[1:]}" * history.is_local
+        elapsed = (
+            f" after {format_elapsed(history, history.newest.times[-1])[1:]}" * history.is_local
+        )
         yield Line(f"the end{elapsed}: {trace.describe(-1)}", "note")
         if isinstance(trace.events[-1], ContinuedAsNew) and history.is_local:
             yield Line("the debugger has reached its limit on generations", "note")
         if isinstance(last := trace.events[-1], RunEnded) and last.status != "completed":
-            yield from _traceback(as_error(last.value).traceback)
+            yield from _format_traceback(as_error(last.value).traceback)
 
 
-def _waits(history: History) -> Iterator[Line]:
+def _describe_waits(history: History) -> Iterator[Line]:
     """Yield what a run and its descendants wait for, with the commands that end each wait."""
     steps, hinted = [*pending_steps(history)], set()
     first = next((each for each in steps if each.needs_result), None)
@@ -180,7 +182,7 @@ def _waits(history: History) -> Iterator[Line]:
         yield Line(text, "note")
         for step in members[:10]:
             name = step.name or step.wait.path
-            if name not in hinted and (advice := hint(step, is_first=step is first)):
+            if name not in hinted and (advice := suggest_commands(step, is_first=step is first)):
                 hinted.add(name)
                 yield Line(f"  {advice}")
     if len(waits) > 10:
@@ -188,10 +190,8 @@ def _waits(history: History) -> Iterator[Line]:
 
 
 def _run_label(route: tuple[str, ...]) -> str:
-    return (
-        f"the child {'/'.join(without_restarts(route))}" if without_restarts(route) else "the run"
-    )
+    return f"the child {'/'.join(strip_restarts(route))}" if strip_restarts(route) else "the run"
 
 
-def _traceback(text: str) -> Iterator[Line]:
+def _format_traceback(text: str) -> Iterator[Line]:
     return (Line(f"    {line}", "note") for line in text.splitlines() if line)

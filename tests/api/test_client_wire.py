@@ -11,7 +11,7 @@ import pytest
 
 from raftoral import AsyncClient, BlockingNode, Client, Flow, Registry, RunParked, workflow
 from raftoral.client import clients, connection
-from raftoral.client.wire import each
+from raftoral.client.wire import iter_blocking
 from raftoral.errors import Forbidden, LimitExceeded, Unavailable, UsageError
 from raftoral.storage.backup import BackupWriter, Head
 from tests.api.paths import idle, mirror
@@ -35,7 +35,7 @@ def test_only_cr_and_lf_end_a_line_of_a_stream(end, size):
         for at in range(0, len(data), size):
             yield data[at : at + size]
 
-    assert [*each(connection._lines(parts()))] == LINES
+    assert [*iter_blocking(connection._iter_lines(parts()))] == LINES
 
 
 @pytest.mark.parametrize(

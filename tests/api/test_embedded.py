@@ -28,7 +28,7 @@ from raftoral import (
     workflow,
 )
 from raftoral.api.app import application
-from raftoral.api.server import listener_at, serve
+from raftoral.api.server import listen_at, serve
 from raftoral.cli import main
 from tests.api.fakes import FakeNode
 from tests.api.requests import problem
@@ -135,11 +135,11 @@ def test_a_unix_socket_is_for_its_user_and_goes_with_its_server(tmp_path: Path) 
     url = f"unix:{path}"
 
     async def served() -> None:
-        async with serve(FakeNode(), sock=listener_at(url)) as shown:
+        async with serve(FakeNode(), sock=listen_at(url)) as shown:
             assert shown == url
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
             with pytest.raises(errors.Unavailable, match="another process listens at"):
-                listener_at(url)
+                listen_at(url)
             async with AsyncClient(url) as client:
                 assert (await client.nodes())[0].this
             with Client(url) as blocking:
@@ -147,7 +147,7 @@ def test_a_unix_socket_is_for_its_user_and_goes_with_its_server(tmp_path: Path) 
 
     asyncio.run(served())
     assert not path.exists()
-    listener_at(url).close()
+    listen_at(url).close()
     assert path.exists()
     asyncio.run(served())
 

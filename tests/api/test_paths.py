@@ -13,7 +13,7 @@ from raftoral import errors
 from raftoral.api.app import ENDPOINTS, application
 from raftoral.api.failures import status_of
 from raftoral.api.server import serve
-from raftoral.client.clients import Client, changes, follow_json
+from raftoral.client.clients import Client, follow_json, watch_changes
 from raftoral.codec import unpack
 from raftoral.replay.effects import Queue
 from tests.api.fakes import QUEUE, SCHEDULE, FakeNode
@@ -318,7 +318,7 @@ def test_a_run_is_watched_until_the_time_is_up() -> None:
     def use(client: Client) -> None:
         client.start_run("slow", id="s")
         client.start_run("order", id="o")
-        assert [(v.status, v.reason) for v in changes(client, "s", 0.2)] == [
+        assert [(v.status, v.reason) for v in watch_changes(client, "s", 0.2)] == [
             ("running", ""),
             ("paused", "lunch"),
         ]

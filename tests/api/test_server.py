@@ -10,11 +10,11 @@ import time
 import pytest
 
 from raftoral import errors
-from raftoral.api.server import listener, serve
+from raftoral.api.server import open_listener, serve
 from raftoral.client.clients import Client
 from raftoral.client.failures import error_of
 from raftoral.runtime.history.rhx import read_rhx, write_rhx
-from raftoral.transport.ports import holder_of
+from raftoral.transport.ports import describe_listener
 from tests.api.fakes import FakeNode
 from tests.api.servers import with_client
 
@@ -92,7 +92,7 @@ def test_client_asks_the_next_node_if_one_is_away_or_cannot_serve() -> None:
     lost = FakeNode(failing=errors.Unavailable("this node has left the cluster"))
 
     async def run() -> None:
-        with listener("127.0.0.1", 0) as sock:
+        with open_listener("127.0.0.1", 0) as sock:
             nobody = f"http://127.0.0.1:{sock.getsockname()[1]}"
         async with (
             serve(lost, port=0, trust="user") as first,
@@ -142,7 +142,7 @@ def test_error_of_rebuilds_every_kind(error: errors.RaftoralError) -> None:
 
 def test_no_node_says_how_to_start_one() -> None:
     """A client without a node says where it looked and what to do."""
-    with listener("127.0.0.1", 0) as sock:
+    with open_listener("127.0.0.1", 0) as sock:
         port = sock.getsockname()[1]
     with (
         Client(f"http://127.0.0.1:{port}") as client,
@@ -180,19 +180,19 @@ def test_urls_that_name_no_node(url: str) -> None:
 
 def test_taken_port_names_its_holder() -> None:
     """A port in use says which process has it, and what to do."""
-    with listener("127.0.0.1", 0) as sock:
+    with open_listener("127.0.0.1", 0) as sock:
         port = sock.getsockname()[1]
-        assert f"process {os.getpid()} " in (holder_of(port) or "")
+        assert f"process {os.getpid()} " in (describe_listener(port) or "")
         with pytest.raises(errors.Unavailable, match=rf"in use by process {os.getpid()} .*--http"):
-            listener("127.0.0.1", port)
-    assert holder_of(port) is None
+            open_listener("127.0.0.1", port)
+    assert describe_listener(port) is None
 
 
 def test_beyond_loopback_is_refused() -> None:
     """The API is not opened to other machines by accident."""
     with pytest.raises(errors.UsageError, match="--insecure"):
-        listener("0.0.0.0", 0)
-    listener("0.0.0.0", 0, insecure=True).close()
+        open_listener("0.0.0.0", 0)
+    open_listener("0.0.0.0", 0, insecure=True).close()
 
 
 def test_stop_is_quick_with_a_request_in_flight() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftoral._assets import asset
-from raftoral.cli.cache import Folder
+from raftoral.cli.cache import FolderCache
 from raftoral.lang import tables, verify
 from raftoral.lang.compile import compile_source, decode_input, start
 from raftoral.lang.diagnostics import Diagnostics
@@ -93,7 +93,7 @@ def built() -> object:
 def at_the_shell() -> tuple[float, float]:
     """Return the seconds to a parser from kept tables, and those of a whole `raftoral check`."""
     with tempfile.TemporaryDirectory() as place:
-        folder = Folder(Path(place) / "raftoral")
+        folder = FolderCache(Path(place) / "raftoral")
         tables.tables(grammar_text(), STARTS, folder)
 
         def started() -> object:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftoral import Node
-from raftoral.runtime.execution.executor import GENERATORS_MAX
+from raftoral.runtime.execution.executor import CACHED_RUNS_MAX
 from tests.bench.app import doze, registry
 from tests.bench.processes import free_port
 
@@ -96,9 +96,9 @@ def _part(name: str, folder: str) -> dict[str, Any]:
 async def fill(folder: str, _begun: float) -> dict[str, float]:
     """Start the runs; return how fast, what they take, and how soon the oldest wakes."""
     async with _node(folder) as node:
-        await _fall_asleep(node, 2 * GENERATORS_MAX)  # the memory that the first ones take once
+        await _fall_asleep(node, 2 * CACHED_RUNS_MAX)  # the memory that the first ones take once
         early = await node.start_run(doze, ["20s"], id="early")
-        count, before, began = 2 * GENERATORS_MAX + 1, _resident(), time.perf_counter()
+        count, before, began = 2 * CACHED_RUNS_MAX + 1, _resident(), time.perf_counter()
         left = RUNS + 1 - count  # and the early one ends
         await _fall_asleep(node, left)
         took = time.perf_counter() - began
@@ -125,7 +125,7 @@ async def trace(folder: str, _begun: float) -> dict[str, float]:
     async with _node(folder) as node:
         tracemalloc.start()
         # As many as have a generator, and the entries that the log keeps in memory, first.
-        await _fall_asleep(node, 2 * GENERATORS_MAX + TRACED // 2)
+        await _fall_asleep(node, 2 * CACHED_RUNS_MAX + TRACED // 2)
         before = tracemalloc.get_traced_memory()[0]
         await _fall_asleep(node, TRACED)
         return {"traced": (tracemalloc.get_traced_memory()[0] - before) / TRACED}

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import httpx
 
 from raftoral.client.clients import Client
-from raftoral.client.wire import finished
+from raftoral.client.wire import run_blocking
 from raftoral.convert import to_plain
 from raftoral.errors import RaftoralError, RunEnded, Unavailable, UnknownRun
 from raftoral.machines import planner
@@ -120,11 +120,13 @@ class Visitor(Caller):
         answer: httpx.Response | None = None
         try:
             if method == "GET":
-                body = finished(
+                body = run_blocking(
                     client.node.http.request("GET", url, more.get("params"), exact=False)
                 )
             else:
-                body = finished(client.node.http.request(method, url, None, to_plain(more["json"])))
+                body = run_blocking(
+                    client.node.http.request(method, url, None, to_plain(more["json"]))
+                )
             answer = httpx.Response(200, json=body)
         except (UnknownRun, RunEnded) as error:
             answer = httpx.Response(404, json={"error": {"code": error.code}})

@@ -16,7 +16,7 @@ import pytest
 import typer
 
 from raftoral import errors
-from raftoral.api.server import listener
+from raftoral.api.server import open_listener
 from raftoral.cli import main, root
 from raftoral.runtime.history.rhx import read_rhx
 from raftoral.runtime.views import GroupView, NodeView, WarningView
@@ -220,7 +220,7 @@ def test_optimized_python_is_refused() -> None:
 
 def test_taken_http_port_is_told() -> None:
     """Starting on a taken port exits with 5 and names who has it."""
-    with listener("127.0.0.1", 0) as sock:
+    with open_listener("127.0.0.1", 0) as sock:
         port = sock.getsockname()[1]
         done = raftoral("start", "--http", f"127.0.0.1:{port}")
     assert done.returncode == 5

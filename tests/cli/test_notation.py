@@ -28,7 +28,7 @@ from raftoral.registry.notation import notation_of
 from raftoral.replay.describe import describe
 from raftoral.replay.history import CellSet
 from raftoral.replay.notation import PYTHON
-from raftoral.replay.rewording import reworded
+from raftoral.replay.rewording import reword
 from raftoral.runtime.explanations import waits_for, why
 from raftoral.runtime.operations.arguments import FILTER
 from raftoral.runtime.views import RunView, StandingView
@@ -99,7 +99,7 @@ def compiled():
 
 def test_a_history_has_the_literals_of_its_source(compiled):
     """Each kind of event has typed values, while the stored notation is unchanged."""
-    events = run_trial(compiled.trials[0], compiled).events
+    events = run_trial(compiled.tests[0], compiled).events
     shown = "\n".join(describe(event, RWF) for event in events)
     for text in (
         'RunStarted claim v1 (claim: Claim(id: "c", amount: 250.00EUR))',
@@ -118,7 +118,7 @@ def test_a_history_has_the_literals_of_its_source(compiled):
 
 def test_failed_tests_use_the_terms_of_the_source(compiled):
     """Operands, error fields and waits read as they are written."""
-    assert [run_trial(each, compiled).wrong[0][1] for each in compiled.trials] == [
+    assert [run_trial(each, compiled).wrong[0][1] for each in compiled.tests] == [
         f"left is {PAID}, right is Decision.Open",
         'the run ends with TooHigh (claim: Claim(id: "c", amount: 2000.00EUR))',
         "the run does not end; it waits for signal withdrawn (line 31)",
@@ -281,7 +281,7 @@ def test_stored_messages_are_reworded_only_for_display(make, stored, shown):
     assert str(raised.value) == stored
     parked = replace(RUNNING, status="parked", reason=f"UsageError: {stored} at app.py:3")
     assert why(parked, 0).detail == f"UsageError: {shown} at app.py:3"
-    assert reworded(f"Declined: {stored}") == f"Declined: {stored}"
+    assert reword(f"Declined: {stored}") == f"Declined: {stored}"
 
 
 def test_a_filter_on_checkpoints_is_sent_in_the_form_that_every_release_reads():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftoral.api.server import listener
+from raftoral.api.server import open_listener
 from raftoral.client.clients import Client
 from tests.cli.processes import free_address, started
 
@@ -211,7 +211,7 @@ def test_a_folder_in_use_is_told(tmp_path: Path) -> None:
 
 def test_a_taken_peer_port_is_told(tmp_path: Path) -> None:
     """A port for peers that somebody has is one message that names it."""
-    with listener("127.0.0.1", 0) as sock:
+    with open_listener("127.0.0.1", 0) as sock:
         taken = f"127.0.0.1:{sock.getsockname()[1]}"
         with started("start", "--listen", taken, "--http", free_address()) as refused:
             _, err = refused.process.communicate(timeout=20)

@@ -12,7 +12,7 @@ import pytest
 
 from raftoral import settings, textfiles
 from raftoral.cli import main
-from raftoral.cli.candidates import text_of
+from raftoral.cli.candidates import read_source
 from raftoral.cli.options import read_json
 from raftoral.convert import from_json
 from raftoral.runtime.execution import attempts
@@ -62,7 +62,7 @@ def test_workflows_and_their_imports(save, capsys):
     path = save("greet.rwf", GREETING)
     assert main(["test", str(path)]) == 0
     assert "grüßt" in capsys.readouterr().out
-    assert text_of(path).startswith("# Grüße")
+    assert read_source(path).startswith("# Grüße")
 
 
 def test_json_and_settings(save, monkeypatch):

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from raftoral import AsyncClient, Client, UsageError
-from raftoral.client.wire import each, finished
+from raftoral.client.wire import iter_blocking, run_blocking
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 forks = pytest.mark.skipif(
@@ -85,18 +85,18 @@ def in_child(work):
 def test_a_forked_process_opens_and_keeps_its_own_connection(server):
     """The parent's connection stays usable, even if the child closes the client."""
     with Client(server.url) as client:
-        ours = finished(port(client.node.http))
-        first, second = in_child(lambda: [finished(port(client.node.http)) for _ in range(2)])
+        ours = run_blocking(port(client.node.http))
+        first, second = in_child(lambda: [run_blocking(port(client.node.http)) for _ in range(2)])
         assert first == second != ours
         assert in_child(client.close) is None
-        assert finished(port(client.node.http)) == ours
+        assert run_blocking(port(client.node.http)) == ours
 
 
 @forks
 def test_a_stream_reconnects_in_a_forked_process(server):
     """It does not read the parent's socket."""
     with Client(server.url) as client:
-        events = each(client.node.http.stream("/stream"))
+        events = iter_blocking(client.node.http.stream("/stream"))
         ours = next(events)["port"]
         theirs = in_child(lambda: next(events)["port"])
         events.close()
@@ -116,9 +116,9 @@ def test_forked_processes_generate_different_request_ids():
 def test_a_supplied_transport_is_refused_after_a_fork_only_if_it_was_used(server):
     """The client cannot create another one."""
     with Client(server.url, transport=httpx.HTTPTransport()) as client:
-        assert isinstance(in_child(lambda: finished(port(client.node.http))), int)
-        finished(port(client.node.http))
-        assert "before a fork" in in_child(lambda: finished(port(client.node.http)))
+        assert isinstance(in_child(lambda: run_blocking(port(client.node.http))), int)
+        run_blocking(port(client.node.http))
+        assert "before a fork" in in_child(lambda: run_blocking(port(client.node.http)))
 
 
 @forks

@@ -13,7 +13,7 @@ from raftoral.registry.definition import Definition
 from raftoral.replay.effects import Activity, Workflow
 from raftoral.replay.history import CallbackOpened, decode
 from raftoral.testing import World
-from raftoral.testing.crashing import comparable
+from raftoral.testing.crashing import encode_for_comparison
 from raftoral.testing.histories import begin_of
 from tests.conformance.mapping import difference, name_of, seen
 
@@ -105,7 +105,9 @@ def verdict(one: Requirement, make: Callable[[], Case]) -> str:
         return why
     for crash in range(1, len(ran.history) + 1):
         again = run(one, make(), crash_after=crash)
-        if comparable(map(decode, again.history)) != comparable(map(decode, ran.history)):
+        if encode_for_comparison(map(decode, again.history)) != encode_for_comparison(
+            map(decode, ran.history)
+        ):
             return f"another history with a crash after event {crash}"
     return ""
 

@@ -202,7 +202,7 @@ def test_nothing_is_inline_and_nothing_from_a_run_is_markup(day: Shop) -> None:
             "'none'",
             "'self'",
         }
-    assert sum(map(len, render.assets().values())) < 60_000
+    assert sum(map(len, render.load_assets().values())) < 60_000
 
 
 def test_an_action_is_done_once_and_has_a_name(day: Shop) -> None:
@@ -296,7 +296,7 @@ def test_a_replay_that_diverges_says_what_the_page_lacks(day: Shop, end: str) ->
         common = {"base": "", "query": {}, "now": 0, "nodes": [], "live": True}
         reader = Caller("test", ("read", "values"))
         variables = await pages.run(read, "o-7712", {})
-        return await render.html("run", {**common, **variables, "reader": reader})
+        return await render.render_page("run", {**common, **variables, "reader": reader})
 
     expected = "would set <code>stage</code> next. Some source lines and values cannot be shown."
     assert expected in asyncio.run(rendered())

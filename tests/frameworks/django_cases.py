@@ -280,12 +280,12 @@ def test_the_start_of_a_node_during_setup(monkeypatch, words, child, expected):
 
     def setup():
         monkeypatch.setattr(apps, "ready", False)
-        sys.exit(roles.startup())
+        sys.exit(roles.choose_startup())
 
-    assert roles.startup() == roles.Startup()
+    assert roles.choose_startup() == roles.Startup()
     monkeypatch.setenv("RUN_MAIN", "true" if child else "")
     monkeypatch.setattr(django, "setup", setup)
     with pytest.raises(SystemExit) as raised:
         ManagementUtility(["manage.py", *words.split()]).execute()
     assert tuple(raised.value.code[:2]) == expected
-    assert roles.startup() == roles.Startup()
+    assert roles.choose_startup() == roles.Startup()

@@ -302,7 +302,7 @@ def test_500_orders_are_paid_once_whatever_happens(site, postgres):
 def test_without_the_key_a_kill_pays_twice(site, postgres):
     """The control of the test above: each attempt gets a random key."""
     no_key = (
-        "from raftoral import transactions\ntransactions.key_of = lambda *_: os.urandom(16).hex()"
+        "from raftoral import transactions\ntransactions.row_key = lambda *_: os.urandom(16).hex()"
     )
     shop = Shop(site, postgres, no_key)
     shop.place(40, shop.kill)

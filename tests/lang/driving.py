@@ -101,7 +101,7 @@ class Drive:
 
     def path(self, key: str | None, kind: str) -> str:
         """Return the path of a step."""
-        return self.scopes.unnamed(kind) if key is None else self.scopes.path(key)
+        return self.scopes.next_unnamed_path(kind) if key is None else self.scopes.path(key)
 
 
 def value_of(expression: str, kind: str, **inputs: tuple[str, Any]) -> Any:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftoral._assets import asset
 from raftoral.lang.fixing import apply_fixes
-from raftoral.lang.read import checked, read
+from raftoral.lang.read import parse_and_check, read
 from raftoral.lang.render import render_all
 from raftoral.lang.source import Source
 from raftoral.registry.files import import_loader
@@ -52,7 +52,9 @@ class Score:
             return ""
         line, report = source.place(at.start())[0], render_all(errors, source)
         for fix in errors[0].fixes if len(errors) == 1 else ():
-            assert checked(Source("", apply_fixes(source.text, [fix])[0]), None).file, report
+            assert parse_and_check(Source("", apply_fixes(source.text, [fix])[0]), None).file, (
+                report
+            )
         is_near = any(
             abs(source.place(one.span.start)[0] - line) <= 1
             for one in (errors[0], *errors[0].labels)

@@ -58,7 +58,7 @@ def programs(chance: Random) -> None:
     """Spoil a stored program and run one of its tests."""
     path = chance.choice(PAGES)
     name = str(path.relative_to(asset("workflows")))
-    trials = test_ir.sample(name).trials
+    trials = test_ir.sample(name).tests
     if trials:
         unit = chance.choice(test_ir.sample(name).units)
         test_ir.run_instead(name, test_ir.spoilt(unit.ir, chance), chance)

@@ -12,7 +12,7 @@ from raftoral.lang.render import render_all
 from raftoral.replay.describe import describe
 from raftoral.replay.history import CallbackOpened, RunStarted
 from raftoral.testing import Takes, World
-from raftoral.testing.crashing import without_lost_attempts
+from raftoral.testing.crashing import strip_lost_attempts
 from tests.lang.pairs import bad
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def history(prepared: World, *, crash: int | None = None) -> list[str]:
         e._replace(meaning_hash="") if isinstance(e, RunStarted) else e for e in prepared.events()
     ]
     prepared.close()
-    return [describe(event if crash is None else without_lost_attempts(event)) for event in events]
+    return [describe(event if crash is None else strip_lost_attempts(event)) for event in events]
 
 
 def send(made: World, x: int) -> None:

@@ -43,10 +43,10 @@ def errors(program):
 def passes(program):
     """Assert that a program compiles and that its test holds, also with a crash behind each event."""
     assert not program.has_errors, render_all(program.diagnostics, program.source)
-    whole = run_trial(program.trials[0], program)
+    whole = run_trial(program.tests[0], program)
     assert whole.wrong == ()
     for event in range(1, len(whole.settled)):
-        assert run_trial(program.trials[0], program, crash_behind=event).wrong == ()
+        assert run_trial(program.tests[0], program, crash_behind=event).wrong == ()
 
 
 @pytest.mark.parametrize(
@@ -144,6 +144,6 @@ def test_a_certain_failure_is_reported(line):
     """And it does fail."""
     program = compiled(f"{line}\nreturn 0", "mock van.load returns 1")
     (warning,) = program.diagnostics
-    ((_, why),) = run_trial(program.trials[0], program).wrong
+    ((_, why),) = run_trial(program.tests[0], program).wrong
     assert warning.code == "RWF0508"
     assert warning.message.split()[-1] in why

@@ -116,7 +116,7 @@ test "sold out" for order {
 def test_a_test_can_expect_fields(fields, holds):
     """Its report shows all of them."""
     compiled = compile_source(Source("order.rwf", ORDER % fields))
-    wrong = run_trial(compiled.trials[0], compiled).wrong
+    wrong = run_trial(compiled.tests[0], compiled).wrong
     assert ["'sku': 'lamp'" in words for _, words in wrong] == ([] if holds else [True])
 
 

@@ -66,7 +66,7 @@ def test_it_runs(body: str, test: str) -> None:
     source = Source("w.rwf", f'{HEAD}{body} }} test "t" for w {{ {test} }}')
     compiled = compile_source(Source("w.rwf", format_source(source, Diagnostics()) or source.text))
     assert not compiled.has_errors, render_all(compiled.diagnostics, compiled.source)
-    assert run_trial(compiled.trials[0], compiled).wrong == ()
+    assert run_trial(compiled.tests[0], compiled).wrong == ()
 
 
 @pytest.mark.parametrize(

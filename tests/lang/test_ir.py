@@ -155,7 +155,7 @@ class Harmless(_TrialRunner):
 def run_instead(name: str, data: bytes, chance: Random) -> None:
     """Run a test block of a sample on other bytes; only errors of the library may come out."""
     compiled = sample(name)
-    trial = chance.choice(compiled.trials)
+    trial = chance.choice(compiled.tests)
     units = tuple(
         replace(one, ir=data) if (one.name, one.version) == (trial.workflow, trial.version) else one
         for one in compiled.units

@@ -16,14 +16,14 @@ from raftoral.lang.compile import Compiled, Source, compile_source
 from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Workflow
 from raftoral.replay.history import RunEnded, RunStarted
-from raftoral.tagged import flat
-from raftoral.testing.blocks import _definitions, _TrialRunner
+from raftoral.tagged import flatten
+from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
 
 if TYPE_CHECKING:
     from types import ModuleType
 
-    from raftoral.lang.check.test_blocks import Trial
+    from raftoral.lang.check.test_blocks import CheckedTest
     from raftoral.replay.history import Event
 
 TWINS = Path(__file__).parent / "twins"
@@ -61,12 +61,16 @@ class Python(_TrialRunner):
         )
         workflows = [one for one in vars(module).values() if isinstance(one, Workflow)]
         own = [one for one in workflows if one.version == trial.version]
-        children = [one for one in _definitions(self.compiled, trial) if one.name != trial.workflow]
+        children = [
+            one
+            for one in _definitions_with_stubs(self.compiled, trial)
+            if one.name != trial.workflow
+        ]
         return World(Registry(workflows=own), definitions=children, mocks=mocks)
 
     def frame(self, one: Any, outcome: list[Any]) -> list[Any]:
         """Return what the expectations see: plain data, as the language has it."""
-        return [*map(flat, super().frame(one, outcome))]
+        return [*map(flatten, super().frame(one, outcome))]
 
 
 def told(events: tuple[Event, ...]) -> list[object]:
@@ -77,11 +81,11 @@ def told(events: tuple[Event, ...]) -> list[object]:
     return [e._replace(meaning_hash="") if isinstance(e, RunStarted) else e for e in events]
 
 
-CASES = [(name, trial) for name in SAMPLES for trial in compiled(name).trials]
+CASES = [(name, trial) for name in SAMPLES for trial in compiled(name).tests]
 
 
 @pytest.mark.parametrize(("name", "trial"), CASES, ids=[f"{n}-{t.title[:40]}" for n, t in CASES])
-def test_a_program_and_its_twin_have_one_history(name: str, trial: Trial) -> None:
+def test_a_program_and_its_twin_have_one_history(name: str, trial: CheckedTest) -> None:
     """Event by event, calls, policies and failures included, on every way that the tests take."""
     mine = _TrialRunner(trial, compiled(name)).verdict()
     theirs = Python(trial, compiled(name)).verdict()

@@ -25,9 +25,11 @@ if TYPE_CHECKING:
 
 def most_events(unit: WorkflowUnit) -> int:
     """Return how long the history can be, if a list whose length the text does not say has three."""
-    known = size._length
-    with patch.object(size, "_length", lambda node: 3 if known(node) is None else known(node)):
-        found = size.largest(verify.decode(unit.ir).body)
+    known = size._constant_length
+    with patch.object(
+        size, "_constant_length", lambda node: 3 if known(node) is None else known(node)
+    ):
+        found = size.max_history_size(verify.decode(unit.ir).body)
     assert not found.turns
     return found.events
 

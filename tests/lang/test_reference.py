@@ -29,7 +29,7 @@ def test_every_example_of_the_reference_compiles(text: str) -> None:
     """What the reference shows is accepted, without even a warning, and its tests hold."""
     compiled = compile_source(Source("README.rwf", text))
     assert render_all(compiled.diagnostics, compiled.source) == ""
-    for trial in compiled.trials:
+    for trial in compiled.tests:
         assert run_trial(trial, compiled).wrong == (), trial.title
 
 
@@ -44,7 +44,7 @@ def test_every_example_workflow_compiles(path: Path) -> None:
 def test_every_example_passes_its_own_tests(path: Path) -> None:
     """The test blocks of the examples hold, in runs on the engine's own rules."""
     compiled = compile_source(Source(path.name, path.read_text()), import_loader(path))
-    for trial in compiled.trials:
+    for trial in compiled.tests:
         assert run_trial(trial, compiled).wrong == (), trial.title
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftoral._assets import asset
 from raftoral.lang.editor.completion import Document
-from raftoral.lang.editor.semantic_tokens import KINDS, MARKS, classify_tokens
+from raftoral.lang.editor.semantic_tokens import KINDS, MODIFIERS, classify_tokens
 from raftoral.registry.files import import_loader
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def test_pieces_are_in_order_and_names_are_among_them(path: Path) -> None:
         assert one.end <= following.start
     for one in found:
         assert one.kind in KINDS
-        assert set(one.marks) <= set(MARKS)
+        assert set(one.marks) <= set(MODIFIERS)
         assert "\n" not in text[one.start : one.end]
         assert one.end > one.start
     assert document.index is not None

@@ -19,7 +19,7 @@ CHILD = "workflow child version 1 (n: int) -> int { sleep 1h return n }\n"
 
 def largest(text: str) -> str:
     """Return what is said of the workflow `w` of a text."""
-    return str(size.largest(verify.decode(unit(HEAD + text, "w").ir).body))
+    return str(size.max_history_size(verify.decode(unit(HEAD + text, "w").ir).body))
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_loops_are_identified_by_line() -> None:
     }"""
     (compiled,) = compile_source(Source("w.rwf", text)).units
     program = verify.decode(compiled.ir)
-    found = size.largest(program.body, program.spans)
+    found = size.max_history_size(program.body, program.spans)
     assert str(found) == (
         "13 events, plus 2 per iteration of the loop in line 5, plus 1 per iteration of the loop in line 8, "
         "plus 1 per iteration of the loop in line 13 or 15"

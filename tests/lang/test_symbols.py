@@ -40,7 +40,7 @@ def test_renaming_everywhere_changes_nothing(name: str) -> None:
         fresh = f"zz.fresh_{number}" if "." in one.name else f"zz_fresh_{number}"
         fresh = f"_{fresh}" if one.name[0] == "_" else fresh
         fresh = f"ZZ_FRESH_{number}" if one.name[0].isupper() else fresh
-        uses = document.index.renamed(one, fresh).items()
+        uses = document.index.rename_edits(one, fresh).items()
         text, _ = apply_fixes(document.source.text, [Fix("", tuple(Edit(*u) for u in uses))])
         after = read(Source("x.rwf", text).clean()).diagnostics.all()
         assert [d.code for d in after] == before, (one.kind, one.name, [d.message for d in after])

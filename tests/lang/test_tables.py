@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftoral._assets import asset
-from raftoral.cli.cache import Folder
+from raftoral.cli.cache import FolderCache
 from raftoral.lang import grammar, tables
 from raftoral.lang.grammar import STARTS, grammar_text
 
@@ -96,13 +96,13 @@ def test_another_grammar_has_its_own_tables() -> None:
 
 def test_a_folder_keeps_bytes(tmp_path: Path) -> None:
     """What is written is read, whole; a folder that cannot be made is done without."""
-    folder = Folder(tmp_path / "a" / "b")
+    folder = FolderCache(tmp_path / "a" / "b")
     assert folder.read("x") is None
     folder.write("x", b"1")
     folder.write("x", b"22")
     assert folder.read("x") == b"22"
     assert [path.name for path in (tmp_path / "a" / "b").iterdir()] == ["x"]
     (tmp_path / "file").write_text("")
-    nowhere = Folder(tmp_path / "file" / "b")
+    nowhere = FolderCache(tmp_path / "file" / "b")
     nowhere.write("x", b"1")
     assert nowhere.read("x") is None

@@ -44,7 +44,7 @@ def wrong(lines):
     """Return what that test finds wrong."""
     compiled = compiled_with(lines)
     assert not compiled.has_errors, render_all(compiled.diagnostics, compiled.source)
-    return [why for _, why in run_trial(compiled.trials[0], compiled).wrong]
+    return [why for _, why in run_trial(compiled.tests[0], compiled).wrong]
 
 
 @pytest.mark.parametrize(

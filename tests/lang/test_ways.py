@@ -41,7 +41,7 @@ def test_what_runs_take_is_listed(path: Path) -> None:
     source = Source(path.name, path.read_text())
     compiled = compile_source(source, import_loader(path))
     coverage = Coverage(compiled)
-    for trial in compiled.trials:
+    for trial in compiled.tests:
         assert run_trial(trial, compiled, coverage=coverage).passed
     for unit, body, covered in zip(
         compiled.units, bodies(compiled.source.text), coverage.covered(), strict=True

@@ -102,7 +102,7 @@ def test_any_function_can_be_read(name: str) -> None:
         checker._pending.append((function, True, ()))
     checker._drain()
     assert len(checker._read) >= len(module.functions)
-    assert checker.checked().has_errors
+    assert checker.build_result().has_errors
 
 
 def test_a_module_that_imports_itself_is_read(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import raftoral
-from raftoral.lint.normal import normal, normal_workflow
+from raftoral.lint.normal import normalize, normalize_workflow
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,7 +24,7 @@ FILES = sorted((LIBRARY / "registry").glob("*.py")) + sorted((LIBRARY / "lang").
 
 def line(text: str) -> str:
     """Return the line of a text."""
-    return normal(*ast.parse(text).body)
+    return normalize(*ast.parse(text).body)
 
 
 SAME = [
@@ -106,7 +106,7 @@ def test_the_types_of_a_workflows_parameters_count() -> None:
     def workflow(text: str) -> str:
         (node,) = ast.parse(text).body
         assert isinstance(node, ast.FunctionDef)
-        return normal_workflow(node, [])
+        return normalize_workflow(node, [])
 
     one = workflow("def f(a: list[int]) -> Flow[int]: yield a")
     assert one == workflow("def g(a: 'list[int]'): yield a")
@@ -168,7 +168,7 @@ def test_digests_stay_as_they_are() -> None:
     kinds = {kind for base in (ast.stmt, ast.expr, ast.pattern) for kind in base.__subclasses__()}
     left_out = kinds - {type(node) for node in ast.walk(tree)}
     assert {kind.__name__ for kind in left_out} <= {"TypeAlias", "TemplateStr", "Interpolation"}
-    digests = {one.name: sha256(normal(one).encode()).hexdigest()[:16] for one in tree.body}
+    digests = {one.name: sha256(normalize(one).encode()).hexdigest()[:16] for one in tree.body}
     assert digests == {
         "Order": "2bd4018782060a81",
         "total": "5c3da3638490540a",
@@ -210,11 +210,11 @@ def test_no_local_variables_name_shows() -> None:
             table = isinstance(node, ast.FunctionDef) and tables.get((node.name, node.lineno))
             if not table:
                 continue
-            before = normal(node)
+            before = normalize(node)
             for name in _locals(table):
                 _rename(node, name, f"{name}_too")
                 renamed += 1
-            assert normal(node) == before, (path, node.name)
+            assert normalize(node) == before, (path, node.name)
     assert renamed > 200
 
 

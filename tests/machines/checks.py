@@ -63,7 +63,9 @@ def check_indexes(state: MemoryKeyValue) -> None:
             assert not list(state.scan(keyspace.run_prefix(run.id) + b"t/"))
             assert not children.open_children(state, run.id)
     stored = {key for key, _ in state.scan(b"") if key[:2] in INDEXES}
-    dues = {(n, each): due for due, n, each in runs.removable(state) if is_past(state, n, each)}
+    dues = {
+        (n, each): due for due, n, each in runs.expiring_histories(state) if is_past(state, n, each)
+    }
     assert dues.keys() == past, "each earlier history goes some day"
     stored -= {keyspace.removable_key(due, *which) for which, due in dues.items()}
     assert stored == expected

@@ -95,7 +95,7 @@ def plausible(chance: Random, reader: Reader) -> bytes:
             if chance.random() < 0.7:
                 return commands.Forget(10_000).encode()
             if chance.random() < 0.5:
-                low = max(0, outbox.low(reader) - chance.randrange(3))
+                low = max(0, outbox.oldest_number(reader) - chance.randrange(3))
                 return commands.Passed(1, low).encode()
             return commands.OwnSlots(b"\xff" * (SLOTS // 8)).encode()
 
@@ -267,7 +267,7 @@ def callback(chance: Random, reader: Reader, run_id: RunId) -> bytes:
 
 def delivery(chance: Random, reader: Reader) -> bytes:
     """Return a message of the group's own outbox, or one that was in it long ago."""
-    low = outbox.low(reader)
+    low = outbox.oldest_number(reader)
     waiting = list(outbox.messages(reader))
     if waiting and chance.random() < 0.8:
         number, message = chance.choice(waiting)

@@ -110,7 +110,7 @@ class Pair:
             return
         number, message = self.chance.choice(waiting)
         to = self.home(message.run_id if isinstance(message, Begin) else message.to)
-        low = outbox.low(side.state)
+        low = outbox.oldest_number(side.state)
         packet = commands.Delivered(side.number, number, low, command_of(message))
         self.packets.append((to, number, packet))
 
@@ -143,7 +143,7 @@ class Pair:
     def pass_on(self, side: Side) -> None:
         """Tell both groups what a group has dealt with; it may be old by the time it comes."""
         for other in self.sides:
-            self.apply(other, commands.Passed(side.number, outbox.low(side.state)))
+            self.apply(other, commands.Passed(side.number, outbox.oldest_number(side.state)))
 
     # ------------------------------------------------------------------ owners and users
     def start(self, run_id: str) -> None:

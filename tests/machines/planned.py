@@ -27,9 +27,9 @@ class Planned(Zero):
         """Have all groups tell that they are as they are meant to be, and nodes close what they left."""
         for group, members in management.groups(self.state).items():
             self.place(group, self.index, *members)
-            told = management.placed(self.state, group)
+            told = management.last_placement(self.state, group)
             assert told is not None
-            for node in management.moved_out(self.state, group):
+            for node in management.moved_out_nodes(self.state, group):
                 self.apply(commands.Closed(group, node, told[0]))
 
     def settle(self, heard: Collection[int] | None = None) -> int:

@@ -70,7 +70,9 @@ class Runs(Queues):
         """Carry all messages, and those that come of them."""
         while waiting := self.waiting():
             for number, message in waiting.items():
-                self.apply(Delivered(1, number, outbox.low(self.state), command_of(message)))
+                self.apply(
+                    Delivered(1, number, outbox.oldest_number(self.state), command_of(message))
+                )
                 self.apply(OutboxDone([number]))
 
     def statuses(self) -> list[str]:

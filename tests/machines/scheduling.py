@@ -53,6 +53,6 @@ def carry(group: Group) -> None:
     """Carry all messages, until none is left."""
     while group.waiting():
         for number, message in group.waiting().items():
-            low = outbox.low(group.state)
+            low = outbox.oldest_number(group.state)
             group.apply(commands.Delivered(1, number, low, command_of(message)))
             group.apply(commands.OutboxDone([number]))

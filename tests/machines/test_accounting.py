@@ -48,7 +48,7 @@ def settlement(group, *events, **fields):
 
 def unread(group):
     """Return the run's unread messages."""
-    return mail.unread(group.state, group.run())
+    return mail.describe_unread(group.state, group.run())
 
 
 @pytest.mark.parametrize("end", [DONE, RunEnded("failed", FAILED)])

@@ -9,7 +9,7 @@ import pytest
 from raftoral.ids import Index, Millis
 from raftoral.kv import MemoryKeyValue
 from raftoral.machines.context import CommandContext
-from raftoral.machines.rebootstrap import GAP, reconcile
+from raftoral.machines.rebootstrap import COUNTER_GAP, reconcile
 from tests.machines.pair import Pair
 
 
@@ -60,7 +60,7 @@ def test_groups_of_different_moments_go_on_together(seed: int) -> None:
     pair.packets.clear()
     pair.acknowledged.clear()
     for side in pair.sides:
-        side.index += GAP
+        side.index += COUNTER_GAP
         reconcile(CommandContext(side.state, Index(side.index), Millis(pair.now)))
     pair.calm()
     pair.finish()

@@ -27,7 +27,7 @@ DONE = RunEnded("completed", "fine")
 def deliver(group: Group, number: int, *, low: int | None = None, done: bool = True) -> Any:
     """Carry a message to the group itself, and tell that it came."""
     command = command_of(group.waiting()[number])
-    first = outbox.low(group.state) if low is None else low
+    first = outbox.oldest_number(group.state) if low is None else low
     result = group.apply(commands.Delivered(1, number, first, command))
     if done:
         group.apply(commands.OutboxDone([number]))
@@ -119,7 +119,7 @@ def test_a_failed_child_tells_its_failure() -> None:
 def test_a_child_is_kept_until_its_end_is_told() -> None:
     """Retention leaves a child whose end is in the outbox, and takes it after."""
     group = parent_and_child()
-    group.apply(commands.Passed(1, outbox.low(group.state)))
+    group.apply(commands.Passed(1, outbox.oldest_number(group.state)))
     group.settle(DONE, run_id=KID)
     assert len(group.forget()) == 0
     deliver(group, 2)
@@ -319,11 +319,11 @@ def test_messages_are_numbered_on_and_done_once() -> None:
     group.start()
     for path in ("a", "b", "c"):
         group.ask(path)
-    assert outbox.low(group.state) == 1
+    assert outbox.oldest_number(group.state) == 1
     assert group.apply(commands.OutboxDone([1, 2, 2, 9])) == ["ok", 2]
-    assert outbox.low(group.state) == 3
+    assert outbox.oldest_number(group.state) == 3
     assert group.apply(commands.OutboxDone([3])) == ["ok", 1]
-    assert outbox.low(group.state) == 4
+    assert outbox.oldest_number(group.state) == 4
     group.ask("d")
     assert sorted(group.waiting()) == [4]
 

@@ -20,7 +20,7 @@ class Keyed(Zero):
     def report(self, node: int, ids: str, source: str = encryption_keys.FILE) -> str:
         """Report the keys of a node, and return the active ones."""
         assert self.apply(ReportKeys(NodeId(node), source, [*map(str.encode, ids)])) == ["ok"]
-        return b"".join(encryption_keys.active(self.state)).decode()
+        return b"".join(encryption_keys.active_ids(self.state)).decode()
 
 
 def test_a_key_is_active_once_all_nodes_with_a_file_have_it() -> None:

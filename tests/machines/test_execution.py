@@ -28,7 +28,7 @@ from raftoral.machines import (
     starting,
 )
 from raftoral.machines.execution import Execution
-from raftoral.machines.placement import home_of, slot_of
+from raftoral.machines.placement import preferred_owner, slot_of
 from raftoral.machines.retry import reuse
 from raftoral.replay import history
 from raftoral.replay.history import (
@@ -140,12 +140,14 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
         assert generations(state, run_id) == sorted([*theirs.past, theirs.generation])
         assert (run.status, run.owner, run.epoch) == (theirs.status, theirs.owner, theirs.epoch)
         assert (run.generation, run.cancel_asked) == (theirs.generation, theirs.cancelled)
-        assert reuse.new_keys(state, run) == theirs.renewed
+        assert reuse.has_new_keys(state, run) == theirs.renewed
         assert (run.untold, run.origin) == (theirs.untold, theirs.origin)
         assert run.refused == tuple(theirs.refused)
         assert run.behind == theirs.behind
-        assert runs.beside(state, run) == [e for _, es in sorted(theirs.beside.items()) for e in es]
-        assert not run.live or owners.losses(state, run) == tuple(theirs.losses[-16:])
+        assert runs.events_outside_history(state, run) == [
+            e for _, es in sorted(theirs.beside.items()) for e in es
+        ]
+        assert not run.live or owners.owner_loss_times(state, run) == tuple(theirs.losses[-16:])
         assert run.started_at == theirs.started
         assert run.ended_at == (theirs.ended or 0)
         for name in SIGNALS:
@@ -198,7 +200,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
     due = sorted((s.next, s.id) for s in model.schedules.values() if s.next and not s.paused)
     assert list(schedules.by_due(state)) == due
     assert dict(outbox.messages(state)) == model.outbox
-    assert outbox.low(state) == min(model.outbox, default=model.posted + 1)
+    assert outbox.oldest_number(state) == min(model.outbox, default=model.posted + 1)
 
 
 # ------------------------------------------------------------------ starting
@@ -387,7 +389,7 @@ def test_a_settlement_extends_exactly_the_history_that_it_was_worked_out_for() -
     group.start()
     run = group.run()
     first, second = encode(CellSet("a", 1)), encode(ActivityEnded("b", b"\x90", True, 1, 1))
-    chain = history.chained(run.chain, [first])
+    chain = history.extend_chain(run.chain, [first])
     group.apply(commands.Cancel(R, "enough"))
     assert (
         group.apply(commands.Settle(R, run.epoch, run.length, run.chain, [first]))[0] == "refused"
@@ -492,7 +494,7 @@ def test_take_over_spreads_the_runs_of_the_lost_only() -> None:
     for run_id in ids:
         run = group.run(run_id)
         if run_id in moved:
-            assert run.owner == home_of(RunId(run_id), [NodeId(1), NodeId(3)])
+            assert run.owner == preferred_owner(RunId(run_id), [NodeId(1), NodeId(3)])
             assert run.epoch == group.index
         else:
             assert run == before[run_id]

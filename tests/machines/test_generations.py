@@ -209,10 +209,11 @@ def test_what_was_compensated_is_not_taken_for_done() -> None:
     assert group.kinds() == ["RunStarted"]
     run = group.run()
     keys = {
-        path: reuse.keys_of(group.state, run, path, b"call") for path in ("a", "undo/a", "b", "c")
+        path: reuse.key_generation(group.state, run, path, b"call")
+        for path in ("a", "undo/a", "b", "c")
     }
     assert keys == {"a": 1, "undo/a": 1, "b": 0, "c": 0}
-    assert reuse.keys_of(group.state, run, "b", b"another") == 1
+    assert reuse.key_generation(group.state, run, "b", b"another") == 1
     known = {path: reuse.answer_of(group.state, run, path, b"call") for path in "abc"}
     assert known == {"a": b"", "b": b"", "c": history.encode(other)}
     assert reuse.answer_of(group.state, run, "c", b"another") == b""

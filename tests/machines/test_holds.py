@@ -47,7 +47,7 @@ class Holds(Runs):
     def carry_one(self, number: int) -> None:
         """Carry one message."""
         command = self.convert(self.waiting()[number].command)
-        self.apply(Delivered(1, number, outbox.low(self.state), command))
+        self.apply(Delivered(1, number, outbox.oldest_number(self.state), command))
         self.apply(OutboxDone([number]))
 
     def do(self, *commands) -> None:
@@ -182,6 +182,6 @@ def test_only_a_resume_that_is_meant_for_the_mark_clears_it() -> None:
         group.apply(hold)
         assert group.apply(Resume(R)) == ["ok", "running"]
         assert group.run().restored
-    group.apply(replace(park, reason=restored_runs.reason("pay", "pay")))
+    group.apply(replace(park, reason=restored_runs.park_reason("pay", "pay")))
     assert group.apply(Resume(R)) == ["ok", "running"]
     assert not group.run().restored

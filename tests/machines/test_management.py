@@ -15,7 +15,7 @@ from raftoral.machines.management import (
     NodeForgotten,
     TopologyChanged,
 )
-from raftoral.machines.placement import home_of, slot_of
+from raftoral.machines.placement import preferred_owner, slot_of
 from raftoral.registry import catalog
 from tests.machines.group_zero import Zero
 from tests.machines.hostile import topology
@@ -40,10 +40,10 @@ def test_a_node_that_lost_its_disk_takes_name_and_places_of_the_old_one() -> Non
     again = commands.AddNode("new", "a", "a:2", "", NodeId(1))
     assert zero.apply(again) == zero.apply(again) == ["ok", 5]
     assert management.groups(zero.state) == {1: [5, 2, 3], 2: [5, 2, 3]}
-    assert management.leaving(zero.state) == [1]
+    assert management.leaving_nodes(zero.state) == [1]
     nameless = commands.AddNode("newer", "", "a:2", "", NodeId(5))
     assert zero.apply(nameless) == ["ok", 6]
-    assert management.leaving(zero.state) == [1, 5]
+    assert management.leaving_nodes(zero.state) == [1, 5]
     found = management.node(zero.state, NodeId(6))
     assert found is not None
     assert found.name == "a"
@@ -189,7 +189,7 @@ def test_a_node_restarted_without_its_disk_option_does_not_take_its_own_place() 
     assert zero.add("n3", in_memory=True) == ["ok", 3]
     assert zero.apply(commands.AddNode("again", "", "a:1", "", NodeId(3))) == ["ok", 4]
     assert management.groups(zero.state) == {1: [1, 2, 4]}
-    assert (management.leaving(zero.state), management.learners(zero.state)) == ([3], {})
+    assert (management.leaving_nodes(zero.state), management.learners(zero.state)) == ([3], {})
 
 
 # ------------------------------------------------------------------ leaving
@@ -202,7 +202,7 @@ def test_a_spare_node_takes_the_places_of_one_that_is_to_leave() -> None:
     assert isinstance(zero.events[0], TopologyChanged)
     assert management.groups(zero.state) == {1: [1, 3, 4], 2: [1, 3, 5]}
     assert management.management_voters(zero.state) == [1, 3, 4, 5]
-    assert (zero.ids(), management.leaving(zero.state)) == ([1, 2, 3, 4, 5], [2])
+    assert (zero.ids(), management.leaving_nodes(zero.state)) == ([1, 2, 3, 4, 5], [2])
     assert zero.remove(2, 4) == ["ok", "leaving"]
     assert not zero.events
     assert management.groups(zero.state) == {1: [1, 3, 4], 2: [1, 3, 5]}
@@ -242,7 +242,7 @@ def test_a_node_is_forgotten_once_no_group_has_it() -> None:
     assert (zero.forget(3), list(zero.events)) == (["ok"], [])
     assert zero.remove(3, 1) == ["ok", "gone"]
     assert zero.ids() == [1, 2]
-    assert management.gone(zero.state)[NodeId(3)].name == "node-3"
+    assert management.departed_nodes(zero.state)[NodeId(3)].name == "node-3"
     assert zero.forget(9)[:2] == stale
 
 
@@ -250,11 +250,11 @@ def test_what_a_group_told_earlier_does_not_undo_what_it_told_later() -> None:
     """Of two tales of a group's members the one of the later index holds, whatever comes last."""
     zero = Zero(groups=1)
     zero.add("n1")
-    assert management.placed(zero.state, GroupId(1)) is None
+    assert management.last_placement(zero.state, GroupId(1)) is None
     assert zero.place(1, 20, 3, 1, 1) == ["ok"]
     assert zero.place(1, 20, 1)[:2] == ["refused", "stale"]
     assert zero.place(1, 4, 1)[:2] == ["refused", "stale"]
-    assert management.placed(zero.state, GroupId(1)) == (20, [1, 3])
+    assert management.last_placement(zero.state, GroupId(1)) == (20, [1, 3])
     assert zero.place(2, 4, 1)[:2] == ["refused", "usage"]
 
 
@@ -298,10 +298,10 @@ def test_whoever_comes_and_goes_the_topology_makes_sense(seed: int) -> None:
         assert not (after - before) & given
         given |= after
         assert given == set(range(1, len(given) + 1))
-        assert given - after == set(management.gone(state))
-        stay = management.staying(state)
+        assert given - after == set(management.departed_nodes(state))
+        stay = management.staying_nodes(state)
         assert bool(stay) == bool(given)
-        assert {*stay, *management.leaving(state)} == after
+        assert {*stay, *management.leaving_nodes(state)} == after
         learning = {each.id for each in management.nodes(state) if each.learns}
         voters = sorted({*stay} - learning)
         assert bool(voters) == bool(stay)
@@ -397,12 +397,12 @@ def test_a_home_moves_only_when_its_node_leaves() -> None:
     """Of many runs, only those of the node that left find another home."""
     nodes = [NodeId(n) for n in range(1, 6)]
     ids = [RunId(f"r{n}") for n in range(500)]
-    before = {run_id: home_of(run_id, nodes) for run_id in ids}
+    before = {run_id: preferred_owner(run_id, nodes) for run_id in ids}
     assert set(before.values()) == set(nodes)
     for run_id in ids:
-        after = home_of(run_id, [n for n in reversed(nodes) if n != 3])
+        after = preferred_owner(run_id, [n for n in reversed(nodes) if n != 3])
         assert after == before[run_id] or before[run_id] == 3
-    assert home_of(RunId("r"), []) == 0
+    assert preferred_owner(RunId("r"), []) == 0
 
 
 def test_slots_are_spread() -> None:

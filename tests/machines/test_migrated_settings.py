@@ -57,5 +57,5 @@ def test_a_run_with_a_shorter_retention_still_outlives_its_earlier_generations()
     group.settle(ContinuedAsNew({}))
     migrate(group, [], 1, 1)
     group.settle(RunEnded("completed", None))
-    assert [generation for _, generation, _ in runs.removable(group.state)] == [0, 1]
+    assert [generation for _, generation, _ in runs.expiring_histories(group.state)] == [0, 1]
     assert group.forget() == ["r"]

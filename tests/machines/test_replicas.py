@@ -24,7 +24,7 @@ class Resized(Planned):
         """Report the members, and that all of them vote."""
         super().told()
         for group in management.groups(self.state):
-            self.apply(Promoted(group, management.incoming(self.state, group)))
+            self.apply(Promoted(group, management.incoming_node(self.state, group)))
 
     def sizes(self):
         """Return the sizes that groups have."""

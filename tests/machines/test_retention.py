@@ -136,14 +136,14 @@ def test_only_what_is_removed_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
         start(group, f"r{number}", retention=Millis((1 + number // 10) * MINUTE))
         group.settle(DONE, run_id=f"r{number}")
     seen: list[str] = []
-    real = runs.removable
+    real = runs.expiring_histories
 
     def counted(reader: Reader) -> Iterator[tuple[Millis, int, RunId]]:
         for each in real(reader):
             seen.append(each[2])
             yield each
 
-    monkeypatch.setattr(runs, "removable", counted)
+    monkeypatch.setattr(runs, "expiring_histories", counted)
     for left in (10, 0):
         seen.clear()
         group.now += MINUTE

@@ -101,5 +101,5 @@ def test_a_dropped_schedule_leaves_no_record():
     """Its runs continue."""
     group = backfilled("skip")
     group.apply(commands.DropSchedule("nightly"))
-    assert not scheduled_runs.first(group.state, "nightly")
+    assert not scheduled_runs.oldest_id(group.state, "nightly")
     end(group, PAST[0])

@@ -24,9 +24,9 @@ def migrated(log, monkeypatch, every=20):
     """Apply a log of a8fbda7 here, and compare with the conversion of what it stored there."""
     monkeypatch.setattr(entries, "EVENTS_MAX", log["events_max"])
     monkeypatch.setattr(history, "HISTORY_EVENTS_MAX", log["events_max"])
-    machine, convert = Execution(), state.converted
+    machine, convert = Execution(), state.convert_execution
     if log["management"]:
-        machine, convert = Management(), state.converted_management
+        machine, convert = Management(), state.convert_management
     old = MemoryKeyValue()
     new = MemoryKeyValue(dict(convert(old)))
     for index, (at, command, writes) in enumerate(log["entries"], 1):

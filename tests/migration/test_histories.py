@@ -22,14 +22,14 @@ def test_failed_compensations_replay_as_they_were_recorded(name, lockstep):
     """On a node and in the debugger."""
     for events in HISTORIES[name]:
         replay = Replay("f", begin_of(FLOWS[name]), lockstep=lockstep)
-        replay.feed_all(map(legacy.upgraded, events))
+        replay.feed_all(map(legacy.upgrade_event, events))
         assert (replay.position, replay.ended, replay.outbox) == (len(events), True, [])
         replay.close()
 
 
 def test_a_retry_compensates_what_is_left_and_says_so():
     """The run does not end with the failure that no longer holds."""
-    *events, end = map(legacy.upgraded, HISTORIES["nested"][0])
+    *events, end = map(legacy.upgrade_event, HISTORIES["nested"][0])
     assert history.decode(end).value[0] == "CompensationFailed"
     events.append(history.encode(history.CompensationsRetried()))
     begin = begin_of(FLOWS["nested"])

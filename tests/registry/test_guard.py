@@ -18,11 +18,11 @@ from raftoral.errors import NotRepeatable
 from raftoral.ids import Millis
 from raftoral.lint import rules
 from raftoral.registry import refusals
-from raftoral.registry.guard import guarded
+from raftoral.registry.guard import guard_function
 from raftoral.registry.python import start_python
 from raftoral.replay.effects import Compute
 from raftoral.replay.history import RunStarted
-from tests.registry import guarded as sample
+from tests.registry import guard_function as sample
 
 if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
@@ -112,18 +112,18 @@ def test_nothing_outside_of_the_copy_changes() -> None:
 def test_the_copy_follows_the_module(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a test puts into the module is what the next run sees; a run under way keeps its own."""
     function = sample.fine.function
-    first = guarded(function)
-    assert guarded(function) is first
+    first = guard_function(function)
+    assert guard_function(function) is first
     monkeypatch.setattr(sample, "RATE", 4)
-    assert guarded(function).__globals__["RATE"] == 4
+    assert guard_function(function).__globals__["RATE"] == 4
     assert first.__globals__["RATE"] == 3
     monkeypatch.setattr(builtins, "ascii", repr)
-    assert guarded(function).__globals__["__builtins__"]["ascii"] is repr
+    assert guard_function(function).__globals__["__builtins__"]["ascii"] is repr
 
 
 def test_refused_names_pickle_as_what_they_stand_for() -> None:
     """A refused function that is written somewhere comes back as the function."""
-    names = guarded(sample.uses.function).__globals__
+    names = guard_function(sample.uses.function).__globals__
     assert pickle.loads(pickle.dumps(names["monotonic"])) is time.monotonic
     assert repr(names["Path"]) == repr(Path)
     assert isinstance(Path(), names["Path"])

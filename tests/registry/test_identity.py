@@ -11,7 +11,7 @@ import pytest
 from raftoral.errors import UsageError
 from raftoral.registry.app import Registry
 from raftoral.registry.apps import load_file
-from raftoral.registry.definition import Interface, changes, python_definition
+from raftoral.registry.definition import Interface, describe_changes, python_definition
 from raftoral.replay.effects import workflow
 
 if TYPE_CHECKING:
@@ -154,7 +154,7 @@ def test_the_piece_that_differs_is_named(
 ) -> None:
     """All that a workflow reaches is part of it: helpers, methods, decorators, constants, classes."""
     before, changed = define(), define((old, new))
-    assert changes(before, changed) == f"`{piece}`"
+    assert describe_changes(before, changed) == f"`{piece}`"
     assert before.meaning_hash != changed.meaning_hash
 
 
@@ -166,8 +166,8 @@ def test_a_release_that_follows_one_function_more_runs_what_is_deployed(
     known = Interface.of(here)
     fewer = known._replace(pieces=known.pieces[:3]).encode()
     deployed = replace(here, meaning_hash="", ir=fewer, reach=b"")
-    assert changes(deployed, here) == ""
-    assert changes(here, deployed) != ""
+    assert describe_changes(deployed, here) == ""
+    assert describe_changes(here, deployed) != ""
 
 
 def test_the_digests_of_code_stay_as_they_are(define: Callable[..., Definition]) -> None:

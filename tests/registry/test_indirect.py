@@ -11,7 +11,7 @@ from raftoral import BlockingNode, DefinitionRefused
 from raftoral.lint.check import check_paths
 from raftoral.machines import management
 from raftoral.registry.apps import load_file
-from raftoral.registry.definition import Definition, Interface, changes, python_definition
+from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
 
 FLOW = """
 import operator
@@ -176,7 +176,7 @@ def define(tmp_path):
 def test_an_edit_of_code_that_is_reached_indirectly_is_named(expression, mark, piece, define):
     """It changes the hash too, so `amend` takes it."""
     before, after = define(expression), define(expression, f"<{mark}>", "edited")
-    assert changes(before, after) == f"`shop.{piece}`"
+    assert describe_changes(before, after) == f"`shop.{piece}`"
     assert before.meaning_hash != after.meaning_hash
 
 
@@ -190,7 +190,7 @@ def test_an_edit_of_code_that_is_reached_indirectly_is_named(expression, mark, p
 def test_a_new_override_or_special_method_is_a_change(place, method, piece, define):
     """It takes the place of what ran before, though no line of that is edited."""
     expression = "order and shop.total(order.lines)"
-    assert changes(define(expression), define(expression, place, method)) == f"`{piece}`"
+    assert describe_changes(define(expression), define(expression, place, method)) == f"`{piece}`"
 
 
 def test_what_the_workflow_cannot_run_stays_free(define):
@@ -203,7 +203,9 @@ def test_what_the_workflow_cannot_run_stays_free(define):
     edits += [("# more of Line", "def other(self): pass"), ("# more of Order", "more: int = 0")]
     for old, new in edits:
         after = define(expression, old, new)
-        assert (changes(before, after), after.meaning_hash) == ("", before.meaning_hash), old
+        assert (describe_changes(before, after), after.meaning_hash) == ("", before.meaning_hash), (
+            old
+        )
 
 
 def test_a_long_chain_of_classes_is_followed_to_its_end(define):
@@ -213,7 +215,7 @@ def test_a_long_chain_of_classes_is_followed_to_its_end(define):
     before, after = (
         define("order.x.last()", "    # more of Order", shop.format(n)) for n in (1, 2)
     )
-    assert changes(before, after) == "`shop.C1500.last`"
+    assert describe_changes(before, after) == "`shop.C1500.last`"
 
 
 def test_indirect_code_adds_no_lint_errors(define, tmp_path):
@@ -232,8 +234,11 @@ def test_a_version_of_release_0_3_keeps_running_and_gains_the_pieces_by_amend(de
     assert (stored.reach, stored.ir) == (b"", here.ir)
     assert "shop.Priced.cost" not in dict(Interface.of(stored).pieces)
     assert stored.meaning_hash == edited.in_format(2).meaning_hash != here.meaning_hash
-    assert changes(stored, here) == changes(stored, edited) == ""
-    assert changes(replace(here, amends=(stored.meaning_hash,)), edited) == "`shop.Priced.cost`"
+    assert describe_changes(stored, here) == describe_changes(stored, edited) == ""
+    assert (
+        describe_changes(replace(here, amends=(stored.meaning_hash,)), edited)
+        == "`shop.Priced.cost`"
+    )
 
 
 def test_a_cluster_stores_the_pieces_only_after_its_upgrade(define, monkeypatch):
@@ -261,4 +266,4 @@ def test_a_type_statement_is_followed(define, monkeypatch):
     """Like an alias that is assigned."""
     monkeypatch.setitem(globals(), "SHOP", SHOP.replace("Payment =", "type Payment ="))
     before, after = (define("order.payment.fee()", "<fee>", each) for each in "ab")
-    assert changes(before, after) == "`shop.Card.fee`"
+    assert describe_changes(before, after) == "`shop.Card.fee`"

@@ -13,7 +13,7 @@ import pytest
 from raftoral.cli import main
 from raftoral.runtime.history.rhx import write_rhx
 from raftoral.testing import Signal, Takes, run
-from raftoral.testing.failed import RECENT
+from raftoral.testing.failed import RECENT_RUNS
 from raftoral_repl.opening import DEMO
 from tests.repl import shop
 
@@ -39,7 +39,7 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     )
     with pytest.raises(KeyError):
         run(shop.order, shop.Order("bo@example.com", ["lamp", "sofa"]), **options)
-    Path("parked.rhx").write_bytes(write_rhx(RECENT.pop()[0]))
+    Path("parked.rhx").write_bytes(write_rhx(RECENT_RUNS.pop()[0]))
     Path("cut.rhx").write_bytes(Path("paid.rhx").read_bytes()[:200])
     Path("flipped.rhx").write_bytes(Path("paid.rhx").read_bytes().replace(b"r-lamp", b"r-lump"))
     Path("foreign.rhx").write_text('{"events": []}')

@@ -105,8 +105,8 @@ def test_no_command_breaks_the_session_or_changes_the_record(seed: int) -> None:
 def test_the_runs_of_the_examples_can_be_kept_as_tests(file: Path) -> None:
     """Races, sagas, imports, children and enums are all written so that they compile and pass."""
     made = compile_source(Source(file.name, file.read_text()), import_loader(file))
-    for trial in made.trials:
+    for trial in made.tests:
         Path("w.rhx").write_bytes(write_rhx(run_trial(trial, made).exported))
-        text = recording.test_of(opened("w.rhx").run.current, "again", file)
+        text = recording.generate_test(opened("w.rhx").run.current, "again", file)
         again = compile_source(Source(file.name, file.read_text() + text), import_loader(file))
-        assert run_trial(again.trials[-1], again).passed
+        assert run_trial(again.tests[-1], again).passed

@@ -17,7 +17,7 @@ from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral_repl.app import Pipe, interact
 from raftoral_repl.commands import execute
 from raftoral_repl.hints import pending_steps
-from raftoral_repl.opening import Cluster, Sources, verdicts
+from raftoral_repl.opening import Cluster, Sources, run_tests
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
 from tests.bench.processes import Cluster as Nodes
@@ -85,7 +85,7 @@ def test_the_sample(file, capsys, rewrite):
     if file == "order.py":
         runpy.run_path("test_order.py")["test_a_large_order_is_approved"]()
     else:
-        assert [each.passed for each in verdicts(file)] == [True]
+        assert [each.passed for each in run_tests(file)] == [True]
         assert shown in (ROOT / "docs" / "tutorial.md").read_text()
 
 
@@ -93,7 +93,7 @@ def test_the_sample(file, capsys, rewrite):
 def test_each_pattern_is_driven_from_new_to_its_end(file):
     """Answers are those that the tests of the `.rwf` twin give."""
     twin = shutil.copy(file.with_suffix(".rwf"), ".")
-    tests, is_rwf = verdicts(twin), file.suffix == ".rwf"
+    tests, is_rwf = run_tests(twin), file.suffix == ".rwf"
     session = opened(shutil.copy(file, "."))
     given = tests[0].settled[0][1]
     Path("input.json").write_bytes(to_json(OTHER_INPUT.get(file.name, given.input)))
@@ -147,7 +147,7 @@ def test_each_pattern_is_driven_from_new_to_its_end(file):
         session, f'record-test "driven" {twin if is_rwf else "test_it.py"}'
     )
     if is_rwf:
-        assert verdicts(twin)[-1].passed
+        assert run_tests(twin)[-1].passed
     else:
         runpy.run_path("test_it.py")["test_driven"]()
 

@@ -10,7 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.ids import Millis, RunId
-from raftoral.owner.decisions import Begin, Later, Settle, Stop, attempted, cancelled, decide
+from raftoral.owner.decisions import (
+    Begin,
+    Later,
+    Settle,
+    Stop,
+    attempt_event,
+    cancelled_event,
+    decide,
+)
 from raftoral.replay.effects import (
     RESULT,
     Callback,
@@ -392,16 +400,16 @@ class Gambler:
     def attempt(self, wait: ComputeWait) -> Event:
         """Run an activity as its owner does."""
         if wait.cancelling and self.chooser.random() < 0.5:
-            return cancelled(wait)
+            return cancelled_event(wait)
         call = wait.effect.call
         assert call.function is not None
         if call.function is balky and self.chooser.random() < 0.7:
-            return attempted(wait, ConnectionError("refused"), self)
+            return attempt_event(wait, ConnectionError("refused"), self)
         try:
             result = call.function(*call.args, **dict(call.kwargs))
-            return attempted(wait, pack_result(wait.effect, result), self)
+            return attempt_event(wait, pack_result(wait.effect, result), self)
         except Exception as error:
-            return attempted(wait, error, self)
+            return attempt_event(wait, error, self)
 
     # -------------------------------------------------------------- what the owner sees
     def now(self) -> Millis:

@@ -13,7 +13,7 @@ import pytest
 
 from raftoral import Compute, WorkflowFailed, activity, workflow
 from raftoral.codec import pack_value
-from raftoral.replay.failures import as_error, ended_by, raised, recorded
+from raftoral.replay.failures import as_error, attempt_failure, run_failure, to_stored_failure
 from raftoral.replay.rules import EARLIER
 from raftoral.testing import crash_at_every_event
 
@@ -35,7 +35,7 @@ def failure_of_call(act: Any) -> Any:
         act()
     trace = caught.value.__traceback__
     assert trace is not None
-    return raised(caught.value.with_traceback(trace.tb_next))
+    return attempt_failure(caught.value.with_traceback(trace.tb_next))
 
 
 @pytest.mark.parametrize(
@@ -78,8 +78,8 @@ def test_a_line_survives_the_workflow_and_is_none_of_its_fields() -> None:
     failure: Any = ["KeyError", "'id'", {"n": 1}, "shop.py:41 in charge"]
     error = as_error(failure)
     assert (str(error), error.details) == ("KeyError: 'id'", {"n": 1})
-    assert recorded(error) == failure
-    assert recorded(WorkflowFailed("Declined")) == ["Declined", "", {}]
+    assert to_stored_failure(error) == failure
+    assert to_stored_failure(WorkflowFailed("Declined")) == ["Declined", "", {}]
 
 
 class Throttled(Exception):
@@ -96,7 +96,7 @@ def test_each_declared_field_that_can_be_stored_is_kept() -> None:
     """The message names the others, and nothing undeclared is kept."""
     error = Throttled("slow down")
     vars(error).update(code=429, retry_after=1.5, response=object(), body=bytes(300_000), pin="1")
-    failure = as_error(raised(error))
+    failure = as_error(attempt_failure(error))
     assert failure.details == {"code": 429, "retry_after": 1.5}
     assert failure.message.startswith("slow down (field `response` is left out")
     assert "field `body` is left out" in failure.message
@@ -120,7 +120,7 @@ def thrown(depth: int, cause: BaseException | None = None) -> BaseException:
 def test_a_traceback_has_causes_members_and_frames_but_no_source() -> None:
     """It reads as Python's does, first cause first."""
     group = ExceptionGroup("both", [PermissionError("read only"), thrown(0)])
-    text = as_error(raised(thrown(1, group))).traceback
+    text = as_error(attempt_failure(thrown(1, group))).traceback
     lines = [line.rpartition(", in ")[2] for line in text.splitlines() if line]
     start, member = "Traceback (most recent call last):", lines[1]
     assert lines == [
@@ -139,7 +139,7 @@ def test_a_traceback_is_bounded_and_keeps_the_first_cause() -> None:
     for _ in range(50):
         error = thrown(100, error)
     first.__cause__ = error
-    failure = raised(error)
+    failure = attempt_failure(error)
     text = as_error(failure).traceback
     assert (text.count('  File "'), text.splitlines()[0]) == (20, "PermissionError: read only")
     assert len(pack_value(failure)) < 5_000
@@ -147,9 +147,9 @@ def test_a_traceback_is_bounded_and_keeps_the_first_cause() -> None:
 
 def test_earlier_runs_record_what_earlier_releases_can_read() -> None:
     """Name, message, fields and line."""
-    error = as_error(raised(thrown(0)))
-    assert recorded(error, explained=False) == ["KeyError", "7", {}, error.where]
-    assert ended_by(thrown(0), EARLIER) == ["KeyError", "7", {}]
+    error = as_error(attempt_failure(thrown(0)))
+    assert to_stored_failure(error, explained=False) == ["KeyError", "7", {}, error.where]
+    assert run_failure(thrown(0), EARLIER) == ["KeyError", "7", {}]
 
 
 def test_a_workflows_own_error_keeps_the_activitys_as_its_cause() -> None:

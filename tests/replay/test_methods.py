@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from raftoral import Compute, Flow, Registry, UsageError, WorkflowFailed, activity, workflow
-from raftoral.registry.definition import changes, python_definition
+from raftoral.registry.definition import describe_changes, python_definition
 from raftoral.testing import run
 from raftoral.testing.world import World
 
@@ -142,4 +142,4 @@ def test_the_object_of_an_activity_is_no_part_of_a_workflows_version(tmp_path, m
         (tmp_path / f"methods_{at}.py").write_text(APP.replace(*edit))
         importlib.invalidate_caches()
         found.append(python_definition(importlib.import_module(f"methods_{at}").quote))
-    assert [bool(changes(found[0], each)) for each in found] == [False, False, False, True]
+    assert [bool(describe_changes(found[0], each)) for each in found] == [False, False, False, True]

@@ -42,7 +42,7 @@ def general_take(data):
         patch.object(codec, "_unpack_flat", lambda _data: None),
         patch.object(history, "split_result", lambda _data: None),
     ):
-        return history.take(data)
+        return history.decode_untrusted(data)
 
 
 @given(MAPS)
@@ -52,11 +52,11 @@ def general_take(data):
 def test_a_flat_map_is_stored_as_any_other(value):
     """Its type says whether its keys were sorted."""
     if (short := codec.pack_flat(value)) is not None:
-        stored = EXACT_VALUES.result(value, dict)
+        stored = EXACT_VALUES.encode_result(value, dict)
         assert (type(short[0]), repr(short[0])) == (type(stored), repr(stored))
         assert short[1] == codec.pack_value(stored)
         assert short[0] is not value
-        assert codec.bare(short[1]) == codec.pack_value(dict(value))
+        assert codec.normalize_packed(short[1]) == codec.pack_value(dict(value))
         event = history.ActivityEnded("step", b"call", True, stored, 300)
         assert history.encode_result("step", b"call", short[1], 300) == history.encode(
             event, floats=True
@@ -77,12 +77,12 @@ def test_damaged_results_are_refused_as_before(value, random):
         "a", None, {str(k): v for k, v in value.items() if k != "\ud800"}, CURRENT
     )
     data = history.encode_result("step", b"call", packed, 1)
-    assert outcome(history.take, data) == outcome(general_take, data)
+    assert outcome(history.decode_untrusted, data) == outcome(general_take, data)
     for _ in range(30):
         at = random.randrange(len(data))
         new = random.choice([b"", bytes([random.randrange(256)])])
         changed = data[:at] + new + data[at + random.randrange(2) :]
-        assert outcome(history.take, changed) == outcome(general_take, changed)
+        assert outcome(history.decode_untrusted, changed) == outcome(general_take, changed)
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_damaged_results_are_refused_as_before(value, random):
 def test_a_result_that_is_not_canonical_is_refused(value):
     """No member takes it."""
     with pytest.raises(RaftoralError):
-        history.take(history.encode_result("step", b"call", value, 1))
+        history.decode_untrusted(history.encode_result("step", b"call", value, 1))
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from raftoral import WorkflowFailed
-from raftoral.cli.compatibility import shapes
+from raftoral.cli.compatibility import replay_by_shape
 from tests.runs.checks import accounting, advice, agreement
 from tests.runs.flows import FLOW, V1, V1_AMENDED, V2
 
@@ -218,7 +218,7 @@ async def amend(player, _action):
     """Do what `raftoral amend` does, if the live runs replay on the corrected version 1, and restart with it."""
     live = [view for view in await player.views() if not view.ended and view.version == 1]
     histories = [(await player.node.history(view.id), 1) for view in live]
-    if any(shape.divergence for shape in shapes(histories, player.code(V1_AMENDED))):
+    if any(shape.divergence for shape in replay_by_shape(histories, player.code(V1_AMENDED))):
         return
     call = player.node.amend(player.definition(V1_AMENDED), player.definition(V1).meaning_hash)
     request = await player.ask("amend", "", call)

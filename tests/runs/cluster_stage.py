@@ -221,7 +221,7 @@ class _Client(Node):
         return self
 
     async def call(self, op):
-        if (sent := await op.repeatable(self.call)) is None:
+        if (sent := await op.make_idempotent(self.call)) is None:
             return None
         return await self._with_engine(lambda engine: Handlers(engine).call(sent))
 

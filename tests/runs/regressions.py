@@ -52,7 +52,9 @@ def owner_names_the_earlier_timeout():
 
         return callback
 
-    return Mutant("the owner names a callback's earlier timeout", decisions, "_callback", make)
+    return Mutant(
+        "the owner names a callback's earlier timeout", decisions, "_decide_callback", make
+    )
 
 
 REGRESSIONS = (

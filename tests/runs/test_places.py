@@ -96,7 +96,7 @@ def test_a_world_that_ignores_a_timeout_differs(monkeypatch):
     """The first difference is the outcome of a step that nothing has disturbed."""
     story = story_of(["work", "work1", {"script": ["hang"], "timeout": 1.6}])
     assert in_world(story).laws == []
-    monkeypatch.setattr(world, "limits_of", lambda *_: ())
+    monkeypatch.setattr(world, "attempt_timeouts", lambda *_: ())
     assert DIFFER in in_world(story).laws
 
 

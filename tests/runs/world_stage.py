@@ -43,7 +43,7 @@ class _Owner:
     def pending_steps(self, run, **_options):
         return pending_steps_of(self._live[run].core.replay)
 
-    def attempted(self, run):
+    def attempted_steps(self, run):
         return self._live[run].core.attempted()
 
 

@@ -40,7 +40,7 @@ from raftoral.registry.definition import Definition
 from raftoral.registry.loader import Loader
 from raftoral.replay.history import ActivityEnded, Event, RunEnded, RunStarted, decode
 from raftoral.runtime.execution.attempts import Attempts
-from raftoral.runtime.execution.executor import GENERATORS_MAX, Executor
+from raftoral.runtime.execution.executor import CACHED_RUNS_MAX, Executor
 from raftoral.runtime.execution.watchdog import CHECKS_PER_LIMIT, Watchdog
 from tests import virtual
 from tests.virtual import VirtualLoop
@@ -186,7 +186,7 @@ class Member:
             self.attempts,
             cluster.watchdog,
             Random(self.node).randrange,
-            generators_max=cluster.generators_max,
+            cached_runs_max=cluster.cached_runs_max,
         )
 
     def apply(self, batch: list[tuple[Index, Millis, bytes]]) -> None:
@@ -234,13 +234,13 @@ class Cluster:
         loss: float = 0.0,
         watchdog: Watchdog | None = None,
         clock_error: int = 0,
-        generators_max: int = GENERATORS_MAX,
+        cached_runs_max: int = CACHED_RUNS_MAX,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.chance = Random(seed)
         self.loss = loss
         self.clock_error = clock_error
-        self.generators_max = generators_max
+        self.cached_runs_max = cached_runs_max
         self.watchdog = watchdog or ByHand()
         self.watchdog.start()
         self.unknown_here: set[str] = set()

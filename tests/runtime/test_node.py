@@ -353,7 +353,7 @@ def test_all_groups_of_a_node_share_its_generators(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else 32 groups keep those of 64,000 runs, which take memory and long collections."""
-    monkeypatch.setattr(engine, "GENERATORS_MAX", 64)
+    monkeypatch.setattr(engine, "CACHED_RUNS_MAX", 64)
 
     async def main() -> None:
         async with Node(Registry(workflows=[waiting]), listen=address, groups=8) as node:

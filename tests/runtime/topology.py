@@ -110,7 +110,7 @@ class SimNode:
 
     def _hand_over(self) -> None:
         """Give runs away for a move, as an executor does. For a removal this is left to the end of the grace."""
-        if self.id in management.leaving(self.topology):
+        if self.id in management.leaving_nodes(self.topology):
             return
         for gid, group in self.host.groups.items():
             if gid == MANAGEMENT or not any(runs.owned_ids(group.state, self.id)):
@@ -316,9 +316,9 @@ class Topology:
     def is_settled(self) -> bool:
         """Tell whether every group has the members that it is meant to have, and they agree."""
         zero = self.leader(MANAGEMENT)
-        if zero is None or management.leaving(zero.topology):
+        if zero is None or management.leaving_nodes(zero.topology):
             return False
-        stay, meant = management.staying(zero.topology), management.groups(zero.topology)
+        stay, meant = management.staying_nodes(zero.topology), management.groups(zero.topology)
         meant[MANAGEMENT] = management.management_voters(zero.topology)
         learning = management.learners(zero.topology)
         for group in self.all_groups():
@@ -337,7 +337,7 @@ class Topology:
                 there = node.host.groups[group]
                 if there.raw.conf != conf or there.store.applied != applied:
                     return False
-            told = management.placed(zero.topology, group)
+            told = management.last_placement(zero.topology, group)
             if group and (told is None or told[1] != sorted(conf.members())):
                 return False
             if group and set(runs.members_up(leader.host.groups[group].state)) != conf.members():
@@ -367,8 +367,8 @@ class Topology:
                 ]
                 lines.append(
                     f"    meant {management.groups(node.topology)} "
-                    f"leaving {management.leaving(node.topology)} "
-                    f"gone {sorted(management.gone(node.topology))}"
+                    f"leaving {management.leaving_nodes(node.topology)} "
+                    f"gone {sorted(management.departed_nodes(node.topology))}"
                 )
         return "\n".join(lines)
 

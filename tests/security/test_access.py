@@ -107,7 +107,7 @@ class Secured:
 
 def call(channel: Any, token: str, method: str, /, **fields: Any) -> list[Any]:
     """Return the answers of a method."""
-    asked, answer = proto.classes_of(method)
+    asked, answer = proto.message_classes(method)
     stub = channel.unary_stream(
         f"/{proto.SERVICE}/{method}", asked.SerializeToString, answer.FromString
     )

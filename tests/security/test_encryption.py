@@ -132,7 +132,7 @@ async def _story(folder: Path, keys: Path | None) -> dict[str, bytes]:
         assert find_divergence(history, app.everything) is None
         assert [data async for steps in run.follow() for data in steps.events] == history.events
         kind = executor.Executor
-        with patch.object(kind, "replaced", autospec=True, side_effect=kind.replaced) as snapshot:
+        with patch.object(kind, "reload", autospec=True, side_effect=kind.reload) as snapshot:
             await node.remove_node(view.owner)
             await _until(node, "all", lambda _view: snapshot.called)
         assert (await run.history()).events == history.events

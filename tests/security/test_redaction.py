@@ -142,8 +142,8 @@ def test_nodes_of_an_earlier_release_get_no_new_field() -> None:
 
 # ------------------------------------------------------------------ errors
 ERRORS = [
-    *(kind("one: two") for kind in errors.plain_kinds().values()),
-    *(kind("one: two").quoting(f"{SECRET}: x") for kind in errors.plain_kinds().values()),
+    *(kind("one: two") for kind in errors.message_only_errors().values()),
+    *(kind("one: two").quoting(f"{SECRET}: x") for kind in errors.message_only_errors().values()),
     ConfChangeError("defined elsewhere"),
     errors.NotLeader(),
     errors.NotLeader(3),

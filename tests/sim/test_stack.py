@@ -64,7 +64,7 @@ class Ageing(StackCluster):
         took = super()._converge(chaos)
         self.events.run(self.events.now + 2 * KEPT.total_seconds())
         for gid in self.execution:
-            assert not list(runs.removable(self._any_member(gid).store.machine))
+            assert not list(runs.expiring_histories(self._any_member(gid).store.machine))
         engines = [engine for node in self.nodes.values() if (engine := self.engine_of(node))]
         self.left = [text for engine in engines for text in texts(engine) if RUN_ID.search(text)]
         return took

@@ -57,7 +57,7 @@ def test_an_ordinary_restart_repeats_nothing_and_is_no_accident(
     assert {each.number for each in cluster.attempts} == {1}
     assert [r.getMessage() for r in caplog.records if r.levelno > logging.INFO] == []
     topology = cluster._any_member(MANAGEMENT).store.machine
-    assert management.staying(topology) == [1, 2, 3]
+    assert management.staying_nodes(topology) == [1, 2, 3]
 
 
 def test_what_does_not_end_in_time_is_cancelled_before_another_node_begins_it() -> None:

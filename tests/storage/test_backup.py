@@ -9,13 +9,13 @@ import pytest
 
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import GroupId, Index, Millis, NodeId, Term
-from raftoral.storage.backup import BackupReader, BackupWriter, Head, Place
+from raftoral.storage.backup import BackupReader, BackupWriter, GroupHeader, Head
 
 HEAD = Head("c1", Millis(1_700_000_000_000), NodeId(2))
 GROUPS = {
-    Place(GroupId(0), Index(7), Term(2)): [b"a", b"bc" * 500],
-    Place(GroupId(1), Index(9), Term(1)): [],
-    Place(GroupId(2), Index(1), Term(1)): [b"\0" * 10],
+    GroupHeader(GroupId(0), Index(7), Term(2)): [b"a", b"bc" * 500],
+    GroupHeader(GroupId(1), Index(9), Term(1)): [],
+    GroupHeader(GroupId(2), Index(1), Term(1)): [b"\0" * 10],
 }
 
 
@@ -28,7 +28,7 @@ def written() -> bytes:
     return data + writer.end()
 
 
-def read(data: bytes) -> dict[Place, list[bytes]]:
+def read(data: bytes) -> dict[GroupHeader, list[bytes]]:
     """Read a backup to its end."""
     return {place: list(chunks) for place, chunks in BackupReader(BytesIO(data), "x").groups()}
 

@@ -101,7 +101,7 @@ def test_a_group_does_not_ask_the_disk_for_a_range_that_it_has_emptied(tmp_path,
         store.flush(sync=False)
         assert [*group.machine.scan(b"x/")] == [(b"x/" + u64(number), b"message")]
     store.close()
-    assert len(scans) == range_cache.SCANS_BEFORE + 1
+    assert len(scans) == range_cache.SCANS_BEFORE_CACHING + 1
 
 
 def test_rocksdb_keeps_its_options_after_a_restart(tmp_path):

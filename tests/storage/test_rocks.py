@@ -465,11 +465,11 @@ def test_too_many_open_files_do_not_stop_the_making_of_room(tmp_path: Path) -> N
     os.close(lowest)
     resource.setrlimit(resource.RLIMIT_NOFILE, (lowest, limits[1]))
     try:
-        room.wrote(wal.CHECK_INTERVAL_BYTES)
+        room.record_write(wal.CHECK_INTERVAL_BYTES)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert (tmp_path / "000001.log").stat().st_size == 0
-    room.wrote(wal.CHECK_INTERVAL_BYTES)
+    room.record_write(wal.CHECK_INTERVAL_BYTES)
     assert (tmp_path / "000001.log").stat().st_size == wal.PREALLOCATED_BYTES
 
 

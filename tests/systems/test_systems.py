@@ -89,9 +89,9 @@ def test_without_file_locks_a_folder_is_still_held_by_one(tmp_path, monkeypatch)
     """The second caller is told which file is in the way, and gets the folder once it is free."""
     monkeypatch.setattr(system, "IS_UNIX", False)
     monkeypatch.setattr(system, "LOCK_WAIT_S", 0)
-    with system.locked_folder(tmp_path), pytest.raises(UsageError, match="lock exists"):
-        system.locked_folder(tmp_path).__enter__()
-    with system.locked_folder(tmp_path):
+    with system.lock_folder(tmp_path), pytest.raises(UsageError, match="lock exists"):
+        system.lock_folder(tmp_path).__enter__()
+    with system.lock_folder(tmp_path):
         assert (tmp_path / system.LOCK_FILE).exists()
 
 

@@ -12,14 +12,14 @@ from raftoral._assets import asset
 from raftoral.lang.compile import compile_source
 from raftoral.lang.source import Source
 from raftoral.registry.apps import load_file
-from raftoral.tagged import flat
-from raftoral.testing.blocks import _definitions, _TrialRunner
+from raftoral.tagged import flatten
+from raftoral.testing.blocks import _definitions_with_stubs, _TrialRunner
 from raftoral.testing.world import World
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.lang.check.test_blocks import Expectation, Trial
+    from raftoral.lang.check.test_blocks import CheckedTest, Expectation
     from raftoral.lang.compile import Compiled
 
 FOLDER = asset("workflows") / "patterns"
@@ -60,7 +60,7 @@ def as_case(value: Any) -> Any:
 class InPython(_TrialRunner):
     """A test of a `.rwf` file, run with Python code."""
 
-    def __init__(self, trial: Trial, name: str) -> None:
+    def __init__(self, trial: CheckedTest, name: str) -> None:
         self.name = name
         super().__init__(trial, compiled(name))
 
@@ -69,7 +69,7 @@ class InPython(_TrialRunner):
         registry = in_python(self.name)
         others = [
             each
-            for each in _definitions(self.compiled, self.trial)
+            for each in _definitions_with_stubs(self.compiled, self.trial)
             if (each.name, each.version) not in registry.workflows
         ]
         return World(registry, definitions=others, mocks=mocks)
@@ -81,7 +81,7 @@ class InPython(_TrialRunner):
 
     def frame(self, one: Expectation, outcome: list[Any]) -> list[Any]:
         """Return what the expectations see."""
-        return super().frame(one, [as_case(flat(outcome[0])), *outcome[1:]])
+        return super().frame(one, [as_case(flatten(outcome[0])), *outcome[1:]])
 
 
 NAMES = sorted(path.stem for path in FOLDER.glob("*.rwf"))
@@ -90,7 +90,7 @@ NAMES = sorted(path.stem for path in FOLDER.glob("*.rwf"))
 @pytest.mark.parametrize("name", NAMES)
 def test_a_pattern_in_python_passes_the_tests_of_its_rwf_file(name: str) -> None:
     """Same input, same mocks, same signals at the same times: what is expected there holds here."""
-    trials = compiled(name).trials
+    trials = compiled(name).tests
     assert trials
     for trial in trials:
         assert not InPython(trial, name).verdict().wrong, trial.title

@@ -9,7 +9,7 @@ import pytest
 from raftoral import BlockingNode, NonDeterminismError
 from raftoral.cli import main
 from raftoral.registry.apps import load_file
-from raftoral.registry.definition import changed_models, changes, python_definition
+from raftoral.registry.definition import changed_models, describe_changes, python_definition
 from raftoral.replay.divergence import explain
 from raftoral.replay.interpreter import advance
 from raftoral.replay.rules import CURRENT, EARLIER
@@ -181,7 +181,7 @@ def test_a_safe_change_is_the_same_version(app, name):
     """Also of a class that the workflow makes."""
     edit = SAFE.get(name, ('str = "thanks"', 'str = field(default="thanks", metadata={})'))
     old, new = python_definition(app().order), python_definition(app(*edit).order)
-    assert changes(old, new) == ""
+    assert describe_changes(old, new) == ""
     assert all(each.safe for each in changed_models(old, new))
 
 
@@ -202,7 +202,7 @@ def test_a_safe_change_is_the_same_version(app, name):
 )
 def test_what_changes_the_objects_of_a_workflow_is_another_version(app, edit, piece):
     """A default, a required field, the order of positional arguments, the value of a member."""
-    assert f".{piece}`" in changes(
+    assert f".{piece}`" in describe_changes(
         python_definition(app().order), python_definition(app(*edit).order)
     )
 

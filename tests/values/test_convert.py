@@ -16,12 +16,12 @@ import pytest
 
 from raftoral.codec import pack, unpack
 from raftoral.convert import (
-    copied,
+    coerce_strings,
+    copy_value,
     from_json,
     from_plain,
     mentions_float,
     register_type,
-    relaxed,
     result_type,
     takes_float,
     to_json,
@@ -313,18 +313,18 @@ def test_json_numbers_are_exact() -> None:
 
 def test_texts_become_exact_kinds_where_they_are_declared() -> None:
     """Only where the type says so is a text read as an amount, a span or a decimal."""
-    assert relaxed("1.20EUR", Money) == Money(Decimal("1.20"), "EUR")
-    assert relaxed("1h", timedelta | None) == timedelta(hours=1)
-    assert relaxed(["1.5"], list[Decimal]) == [Decimal("1.5")]
-    assert relaxed(["1.5"], Sequence[Decimal]) == [Decimal("1.5")]
-    assert relaxed({"weight": "2", "colour": "red"}, Parcel) == {
+    assert coerce_strings("1.20EUR", Money) == Money(Decimal("1.20"), "EUR")
+    assert coerce_strings("1h", timedelta | None) == timedelta(hours=1)
+    assert coerce_strings(["1.5"], list[Decimal]) == [Decimal("1.5")]
+    assert coerce_strings(["1.5"], Sequence[Decimal]) == [Decimal("1.5")]
+    assert coerce_strings({"weight": "2", "colour": "red"}, Parcel) == {
         "weight": Decimal(2),
         "colour": "red",
     }
-    assert relaxed("1h", str) == "1h"
+    assert coerce_strings("1h", str) == "1h"
     for value, kind in (("EUR", Money), ("1.2", Money), ("x", Decimal), ("soon", timedelta)):
         with pytest.raises(InvalidInput):
-            relaxed(value, kind)
+            coerce_strings(value, kind)
 
 
 @dataclass
@@ -417,7 +417,7 @@ def test_a_union_of_classes_is_told_apart_by_its_fields() -> None:
     """Also inside of a dataclass, and where JSON has a text for an exact kind."""
     bill = Bill([Card("1"), Cash([5]), None], {"a": {2: Cash([1])}})
     assert from_plain(unpack(pack(to_plain(bill))), Bill) == bill
-    card = relaxed({"number": "1", "limit": "5EUR"}, Card | Cash)
+    card = coerce_strings({"number": "1", "limit": "5EUR"}, Card | Cash)
     assert from_plain(card, Card | Cash) == Card("1", Money(Decimal(5), "EUR"))
     with pytest.raises(UsageError, match="more than one str-like"):
         from_plain("2026-01-01", str | date)
@@ -433,8 +433,8 @@ def test_equal_sets_have_equal_bytes() -> None:
 def test_a_cell_holds_what_its_value_shows() -> None:
     """Where no type is declared, the parts of a list come back as what they are."""
     value = [Card("1"), {"a": (date(2026, 1, 1), Colour.RED)}, {ITEM.price}]
-    assert copied(value) == value
-    assert copied(value)[0] is not value[0]
+    assert copy_value(value) == value
+    assert copy_value(value)[0] is not value[0]
 
 
 def test_a_class_has_one_form() -> None:

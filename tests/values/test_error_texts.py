@@ -13,7 +13,7 @@ import pytest
 from raftoral import BlockingNode, CallWorkflow, Flow, Registry, WorkflowFailed, workflow
 from raftoral.cli import main
 from raftoral.cli.options import read_json
-from raftoral.convert import clarify, from_json
+from raftoral.convert import clarify_error, from_json
 from raftoral.errors import InvalidInput
 from raftoral.registry.python import caller_input, python_input
 from raftoral.replay.rules import CURRENT, rules_of
@@ -139,9 +139,9 @@ def test_a_message_is_kept_if_the_choices_are_unknown() -> None:
         "other: Invalid enum value 1",
         "x: Expected `int`, got `str`",
     ):
-        assert clarify(message, {"x": [Plan]}) == message
+        assert clarify_error(message, {"x": [Plan]}) == message
     digits = Literal[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]
-    assert clarify("x: Invalid enum value 12", {"x": [digits]}).endswith(
+    assert clarify_error("x: Invalid enum value 12", {"x": [digits]}).endswith(
         "8, 9 or one of 2 more, not 12"
     )
 

@@ -16,7 +16,7 @@ from raftoral import (
     register_type,
 )
 from raftoral.api.app import ENDPOINTS
-from raftoral.api.openapi import document
+from raftoral.api.openapi import build_document
 from raftoral.registry.definition import python_definition
 from raftoral.registry.schemas import schemas_of
 from raftoral.testing import Request, Signal, run
@@ -55,7 +55,7 @@ def test_each_workflow_has_its_schema_in_openapi() -> None:
     workflow = carrying(holder(EVERYTHING))
     REGISTRY.add_workflow(workflow)
     schemas = schemas_of(python_definition(workflow), REGISTRY)
-    page = document(ENDPOINTS, [schemas])
+    page = build_document(ENDPOINTS, [schemas])
     held = page["components"]["schemas"]
     assert set(re.findall(r"#/components/schemas/([^\"]+)", json.dumps(page))) <= held.keys()
     one = {"$ref": "#/components/schemas/carry.Holder"}

@@ -17,7 +17,7 @@ import pydantic
 import pytest
 
 from raftoral import InvalidInput, register_type
-from raftoral.codec import bare, pack, pack_value, unpack, untagged
+from raftoral.codec import normalize_packed, pack, pack_value, strip_tags, unpack
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, from_json, to_json, to_plain
 from raftoral.errors import CorruptionError
 from raftoral.tagged import HIDDEN, UNDECLARED, tagged
@@ -45,13 +45,13 @@ Mode = StrEnum("Mode", "FAST SLOW")
 
 def stored(value, kind):
     """Return the bytes of a value that enters a run."""
-    return pack_value(EXACT_VALUES.stored(value, kind, "input"))
+    return pack_value(EXACT_VALUES.encode_as(value, kind, "input"))
 
 
 def back(value, kind, *, remote=False):
     """Return a value as a run reads it; a ``remote`` one was written by a client first."""
     if remote:
-        value = unpack(pack_value(EXACT_VALUES.data(value)))
+        value = unpack(pack_value(EXACT_VALUES.encode(value)))
     return EXACT_VALUES.read(unpack(stored(value, kind)), kind)
 
 
@@ -227,7 +227,7 @@ def test_another_class_of_the_same_name_is_refused():
     """Two modules may each have an ``Order``."""
     one, other = (make_dataclass("Order", [("id", int)], namespace={"n": n}) for n in (1, 2))
     with pytest.raises(InvalidInput, match="would come back as"):
-        stored(EXACT_VALUES.data([one(1)]), list[other])
+        stored(EXACT_VALUES.encode([one(1)]), list[other])
 
 
 def test_a_client_cannot_replace_a_method():
@@ -265,9 +265,13 @@ def test_the_same_input_has_the_same_digest():
     ]
     for kind, one, other in pairs:
         assert stored(one, kind) != stored(other, kind)
-        assert bare(stored(one, kind)) == bare(stored(other, kind))
-    assert bare(stored(Ticket(title="a"), Ticket)) != bare(stored(Ticket(title="a"), Ticket))
-    assert bare(stored(noon, Any)) != bare(stored(noon + timedelta(microseconds=1), Any))
+        assert normalize_packed(stored(one, kind)) == normalize_packed(stored(other, kind))
+    assert normalize_packed(stored(Ticket(title="a"), Ticket)) != normalize_packed(
+        stored(Ticket(title="a"), Ticket)
+    )
+    assert normalize_packed(stored(noon, Any)) != normalize_packed(
+        stored(noon + timedelta(microseconds=1), Any)
+    )
 
 
 def test_without_tags_a_value_is_what_earlier_releases_stored():
@@ -275,11 +279,11 @@ def test_without_tags_a_value_is_what_earlier_releases_stored():
     at = datetime(2027, 1, 1, 0, 30, 0, 123456, timezone(timedelta(hours=9)))
     parcel = Parcel(Price(cents=1), Dog(name="Rex"), at, {"z": (1,), "a": {UUID(int=1)}})
     data = stored(parcel, Parcel)
-    assert untagged(data) == pack(to_plain(parcel))
+    assert strip_tags(data) == pack(to_plain(parcel))
     assert json.loads(to_json(unpack(data)))["at"] == "2027-01-01T00:30:00.123456+09:00"
     shown = json.loads(to_json(unpack(stored(visited(), Account))))
     assert shown == {"number": "123456", "nick": None, "other": [1.5]}
-    assert PLAIN_VALUES.data(EXACT_VALUES.data(visited()))["number"] == "**56"
+    assert PLAIN_VALUES.encode(EXACT_VALUES.encode(visited()))["number"] == "**56"
 
 
 @pytest.mark.parametrize(

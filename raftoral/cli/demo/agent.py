@@ -18,8 +18,8 @@ from raftoral.cli.demo.cluster import (
     TIMEOUT_SECONDS,
     DemoFailed,
     form_cluster,
-    in_folder,
-    processes,
+    node_processes,
+    run_in_temp_folder,
 )
 from raftoral.client.clients import Client
 from raftoral.replay.describe import describe
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     from raftoral.cli.demo.cluster import NodeProcess
 
-RUN: Final = "research-1"
-SLOWEST: Final = "search: snow"
+RUN_ID: Final = "research-1"
+BLOCKED_CALL: Final = "search: snow"
 """The call whose response is delayed until its caller has been killed."""
 
 
@@ -41,13 +41,13 @@ def run_agent_demo(*, keep: bool = False) -> int:
     if find_spec("pydantic_ai") is None:
         print("demo: the agent needs Pydantic AI: pip install 'raftoral[pydantic-ai]'")
         return 1
-    return in_folder(_demo, keep=keep)
+    return run_in_temp_folder(_run_demo, keep=keep)
 
 
-def _demo(folder: Path) -> int:
+def _run_demo(folder: Path) -> int:
     with _Services() as services:
         os.environ["DESK_SERVICES"] = services.url
-        with processes(folder, asset("workflows") / "agent.py", folder / "journal") as nodes:
+        with node_processes(folder, asset("workflows") / "agent.py", folder / "journal") as nodes:
             _kill_during_search(nodes, services)
     requests = Counter(call for call in services.calls if call.startswith("model: "))
     repeated = requests.total() - len(requests)
@@ -59,22 +59,22 @@ def _kill_during_search(nodes: list[NodeProcess], services: _Services) -> None:
     form_cluster(nodes)
     print(f"three nodes: {', '.join(f'{n.name} (process {n.pid})' for n in nodes)}")
     with Client([node.url for node in nodes]) as client:
-        client.start("research", "will it rain?", id=RUN)
+        client.start("research", "will it rain?", id=RUN_ID)
         print("an agent with a local mock model runs three searches in parallel")
         deadline = time.monotonic() + TIMEOUT_SECONDS
         # Wait for one model response and two of the three searches.
-        while _count_remembered(client) < 3 or SLOWEST not in services.calls:
+        while _count_remembered(client) < 3 or BLOCKED_CALL not in services.calls:
             if time.monotonic() > deadline:
                 raise DemoFailed("timed out waiting for the agent to start its searches")
             time.sleep(0.02)
-        owner = client.show(RUN).owner
+        owner = client.show(RUN_ID).owner
         victim = next(node for node in nodes if node.number == owner)
         victim.kill()
         print(f"kill -9 of node {victim.name}, which had finished 2 of 3 searches")
         services.released.set()
-        view = client.wait(RUN, timeout=TIMEOUT_SECONDS)
+        view = client.wait(RUN_ID, timeout=TIMEOUT_SECONDS)
         print(f"another node took over; the run is {view.status}: {view.result!r}\n")
-        for data in client.history(RUN).events:
+        for data in client.history(RUN_ID).events:
             print(f"  {describe(decode(data))}")
     print("\nrequests received by the model and the tools:")
     for call, times in Counter(services.calls).items():
@@ -82,11 +82,11 @@ def _kill_during_search(nodes: list[NodeProcess], services: _Services) -> None:
 
 
 def _count_remembered(client: Client) -> int:
-    return sum(isinstance(decode(data), Remembered) for data in client.history(RUN).events)
+    return sum(isinstance(decode(data), Remembered) for data in client.history(RUN_ID).events)
 
 
 class _Services:
-    """The agent's mock HTTP services. Records ``calls``, and blocks `SLOWEST` until ``released`` is set."""
+    """The agent's mock HTTP services. Records ``calls``, and blocks `BLOCKED_CALL` until ``released`` is set."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -97,7 +97,7 @@ class _Services:
             def do_POST(self) -> None:
                 call = self.rfile.read(int(self.headers["Content-Length"])).decode()
                 services.calls.append(call)
-                if call == SLOWEST:
+                if call == BLOCKED_CALL:
                     services.released.wait(TIMEOUT_SECONDS)
                 self.send_response(204)
                 self.end_headers()

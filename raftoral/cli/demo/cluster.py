@@ -118,12 +118,12 @@ class NodeProcess:
 # Below the ephemeral port range, so that no outgoing connection can take a port before its node binds it. Each
 # process starts at a different offset, far from the offsets of processes with nearby ids.
 _PORTS: Final = range(20_000, 32_000)
-_untried: Final = islice(cycle(_PORTS), os.getpid() * 4_637 % len(_PORTS), None)
+_untried_ports: Final = islice(cycle(_PORTS), os.getpid() * 4_637 % len(_PORTS), None)
 
 
 def free_ports(count: int) -> list[int]:
     """Return ``count`` free loopback ports, different on each call. Raises `DemoFailed` if there are too few."""
-    ports = list(islice(filter(_is_free, islice(_untried, len(_PORTS))), count))
+    ports = list(islice(filter(_is_free, islice(_untried_ports, len(_PORTS))), count))
     if len(ports) < count:
         raise DemoFailed(
             f"cannot find {count} free ports on 127.0.0.1 from {_PORTS[0]} to {_PORTS[-1]}"
@@ -141,7 +141,7 @@ def _is_free(port: int) -> bool:
 
 
 @contextlib.contextmanager
-def processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProcess]]:
+def node_processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProcess]]:
     """Yield three nodes that have not been started. Any that are running on exit are stopped."""
     ports = free_ports(6)
     addresses = [f"127.0.0.1:{port}" for port in ports]
@@ -157,7 +157,7 @@ def processes(folder: Path, app: Path, journal: Path) -> Iterator[list[NodeProce
         stop_all(nodes)
 
 
-def in_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
+def run_in_temp_folder(demo: Callable[[Path], int], *, keep: bool = False) -> int:
     """Run a demo in a temporary folder and return its exit code. The folder is removed unless ``keep``."""
     require_unix("the demo")
     folder = Path(tempfile.mkdtemp(prefix="raftoral-demo-"))

@@ -23,8 +23,8 @@ from raftoral.cli.demo.cluster import (
     DemoFailed,
     NodeProcess,
     form_cluster,
-    in_folder,
-    processes,
+    node_processes,
+    run_in_temp_folder,
 )
 from raftoral.cli.demo.watch import FAST_SECONDS, SLOW_SECONDS, Takeover, Watch
 from raftoral.cli.render import DemoScreen
@@ -50,7 +50,7 @@ TICK_SECONDS: Final = 0.02
 
 def run_demo(runs: int, *, keep: bool = False) -> int:
     """Run the demo. Return 0 if all checks pass, else 1."""
-    return in_folder(lambda folder: _Demo(runs, folder).run(), keep=keep)
+    return run_in_temp_folder(lambda folder: _Demo(runs, folder).run(), keep=keep)
 
 
 @dataclass
@@ -69,17 +69,17 @@ class _Demo:
         workflows = asset("workflows")
         journal = self.folder / "journal"
         with (
-            processes(self.folder, workflows / "order.py", journal) as nodes,
+            node_processes(self.folder, workflows / "order.py", journal) as nodes,
             DemoScreen(self.count) as screen,
         ):
-            self._form(nodes, screen)
+            self._form_cluster(nodes, screen)
             with Client(nodes[0].url) as client:
                 source = (workflows / "order.rwf").read_text(encoding="utf-8")
                 client.deploy(source, path="workflows/order.rwf")
             with Watch(nodes, self.count) as watch:
                 takeover, before = self._run_and_kill(nodes, watch, screen)
                 verdict = self._verify(nodes, watch, journal, screen)
-        attempts = _attempts(journal)
+        attempts = _count_attempts(journal)
         screen.summary(
             [
                 (
@@ -96,7 +96,7 @@ class _Demo:
         return self._print_verdict(verdict, takeover)
 
     # -------------------------------------------------------------- phases
-    def _form(self, nodes: Sequence[NodeProcess], screen: DemoScreen) -> None:
+    def _form_cluster(self, nodes: Sequence[NodeProcess], screen: DemoScreen) -> None:
         form_cluster(nodes)
         names = ", ".join(f"{n.name} = node {n.number} (process {n.pid})" for n in nodes)
         screen.log(f"three nodes form a cluster: {names}")
@@ -110,15 +110,15 @@ class _Demo:
                 pool.submit(self._start_runs, nodes, n, watch) for n in range(len(nodes))
             ]
             self._wait_until(
-                nodes, watch, screen, lambda views: _progress(views, self.count) >= 0.4
+                nodes, watch, screen, lambda views: _estimate_progress(views, self.count) >= 0.4
             )
             watch.interval = FAST_SECONDS
             self._wait_until(
-                nodes, watch, screen, lambda views: _progress(views, self.count) >= 0.5
+                nodes, watch, screen, lambda views: _estimate_progress(views, self.count) >= 0.5
             )
             victim, takeover, before = self._kill_an_owner(nodes, watch, screen)
             self._wait_until(
-                nodes, watch, screen, lambda views: _taken_over(takeover, views, self.count)
+                nodes, watch, screen, lambda views: _is_taken_over(takeover, views, self.count)
             )
             watch.interval = SLOW_SECONDS
             screen.log(
@@ -152,7 +152,7 @@ class _Demo:
 
     def _start_one(self, clients: Sequence[Client], number: int) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS
-        name, run_id, run_input = orders.order(number)
+        name, run_id, run_input = orders.make_order(number)
         for attempt in itertools.count():
             try:
                 clients[attempt % len(clients)].start_run(name, run_input, id=run_id)
@@ -228,7 +228,7 @@ class _Demo:
                 watch.results(),
                 watch.contradictions,
                 histories,
-                _attempts(journal),
+                _count_attempts(journal),
             )
         )
 
@@ -251,7 +251,7 @@ def _set_on_exit(event: threading.Event) -> Iterator[None]:
 
 
 # ------------------------------------------------------------------ helpers
-def _progress(views: list[RunView], count: int) -> float:
+def _estimate_progress(views: list[RunView], count: int) -> float:
     """Estimate the fraction of all steps that are settled, from the mean length of the finished runs."""
     ended = [view.events for view in views if view.ended]
     if not ended:
@@ -259,7 +259,7 @@ def _progress(views: list[RunView], count: int) -> float:
     return sum(view.events for view in views) / (count * sum(ended) / len(ended))
 
 
-def _taken_over(takeover: Takeover, views: list[RunView], count: int) -> bool:
+def _is_taken_over(takeover: Takeover, views: list[RunView], count: int) -> bool:
     """Return whether the takeover has been measured. Raises `DemoFailed` if all runs finished without one."""
     if takeover.seconds is None and len(views) == count and all(view.ended for view in views):
         raise DemoFailed("no run of the killed owner was seen to continue under a new owner")
@@ -284,7 +284,7 @@ def _local_histories(client: Client, runs: Sequence[str]) -> Iterator[tuple[str,
             time.sleep(TICK_SECONDS)
 
 
-def _attempts(journal: Path) -> Counter[str]:
+def _count_attempts(journal: Path) -> Counter[str]:
     """Count the occurrences of each idempotency key in the activities' journal."""
     try:
         return Counter(journal.read_text(encoding="utf-8").splitlines())

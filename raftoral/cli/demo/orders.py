@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from raftoral.values import Value
 
-PREFIX: Final = "order-"
+RUN_ID_PREFIX: Final = "order-"
 
 
-def order(number: int) -> tuple[str, str, dict[str, Value]]:
+def make_order(number: int) -> tuple[str, str, dict[str, Value]]:
     """Return the workflow name, run id and input for order ``number``."""
-    run_id = f"{PREFIX}{number:03}"
+    run_id = f"{RUN_ID_PREFIX}{number:03}"
     items: list[Value] = [
         {"sku": "tea", "qty": number % 7 + 1, "price": "4.50EUR"},
         {"sku": f"cup-{number}", "qty": 1, "price": f"{number % 90 + 1}.{number % 100:02}EUR"},
@@ -29,7 +29,7 @@ def check_result(run_id: str, result: object) -> str | None:
     """Return a description of the problem with a run's result, or None if it is correct."""
     if not isinstance(result, dict):
         return f"its result is {result!r:.60}, not a receipt"
-    number = int(run_id.removeprefix(PREFIX))
+    number = int(run_id.removeprefix(RUN_ID_PREFIX))
     amount = (number % 7 + 1) * Decimal("4.50") + Decimal(f"{number % 90 + 1}.{number % 100:02}")
     expected = {"order": run_id, "amount": f"{amount}EUR"}
     for name, value in expected.items():

@@ -70,7 +70,11 @@ _DECLARATIONS: Final = (ast.SignalDef, ast.QueryDef, ast.UpdateDef)
 
 
 class Body(Expressions):
-    """Checks the statements of a workflow or a function."""
+    """Checks the statements of a workflow or a function, and returns their IR (intermediate representation).
+
+    The attributes are the state of one pass over the body. Compound statements and steps are checked by functions
+    in the sibling modules, which receive this object and update that state.
+    """
 
     def __init__(
         self, definitions: Definitions, diagnostics: Diagnostics, scope: Scope, *, pure: str = ""
@@ -126,7 +130,7 @@ class Body(Expressions):
         before = self.narrowed
         if new:
             self.scope.open()
-        self.scope.declared_later[-1] |= frozenset(_declared(block))
+        self.scope.declared_later[-1] |= frozenset(_declared_names(block))
         nodes: Node = []
         exits = reported = False
         for statement in block.statements:
@@ -154,7 +158,7 @@ class Body(Expressions):
         if self.narrowed:
             slots = {
                 str(variable.slot)
-                for name in _assigned(node)
+                for name in _assigned_names(node)
                 if (variable := self.scope.find(name))
             }
             self.narrowed = frozenset(
@@ -181,9 +185,9 @@ class Body(Expressions):
     def branch(self, block: ast.Block, before: dict[str, Ident], after: dict[str, Ident]) -> Any:
         """Check one of several mutually exclusive blocks, and add its step names to ``after``."""
         self.steps = dict(before)
-        found = self.block(block)
+        result = self.block(block)
         after |= self.steps
-        return found
+        return result
 
     @contextmanager
     def concurrent_branch(self) -> Iterator[GiveTarget]:
@@ -286,10 +290,15 @@ class Body(Expressions):
             kind = self.expr(value)[0]
         variable.type, self.diagnostics = UNKNOWN, saved
         shared = common_type(first, kind)
-        if later is None and shared is not None and shared != UNKNOWN and not _is_open(shared):
+        if (
+            later is None
+            and shared is not None
+            and shared != UNKNOWN
+            and not _is_incomplete(shared)
+        ):
             self.uninferred[name.span] = name, first, shared
 
-    def missing_return(self, block: ast.Block) -> None:
+    def report_missing_return(self, block: ast.Block) -> None:
         """Report that the body can reach its end without returning a value."""
         end = block.span.end
         self.diagnostics.error(
@@ -308,7 +317,7 @@ class Body(Expressions):
         if word is not None:
             if self.pure:
                 self.report_effect(node.span, word)
-                for name in _declared(ast.Block(node.span, (node,))):
+                for name in _declared_names(ast.Block(node.span, (node,))):
                     self.declare(
                         ast.Ident(node.span, name),
                         UNKNOWN,
@@ -334,7 +343,7 @@ class Body(Expressions):
             case ast.Require(_, condition, otherwise):
                 test = self.value(condition, BOOL, "a condition")
                 error = self.failure(otherwise)
-                self.narrowed |= self.facts(condition)[0]
+                self.narrowed |= self.non_none_paths(condition)[0]
                 return ["require", test, error], False
             case ast.Return() | ast.Give() | ast.Break() | ast.Continue():
                 return control.jump(self, node), True
@@ -345,7 +354,7 @@ class Body(Expressions):
             case ast.ComputeStmt():
                 return steps.compute(self, node), False
             case ast.ChildStmt():
-                return children.child(self, node), False
+                return children.check_child(self, node), False
             case ast.CallbackStmt():
                 return waits.callback(self, node), False
             case ast.Sleep(_, value, until):
@@ -405,13 +414,15 @@ class Body(Expressions):
             )
         return ir
 
-    def typed(self, node: ast.Let | ast.CheckpointStmt, what: str, *, changes: bool) -> Any:
+    def check_initializer(
+        self, node: ast.Let | ast.CheckpointStmt, subject: str, *, changes: bool
+    ) -> Any:
         """Return the type and IR of a declaration's initial value."""
         if node.type is not None:
             kind = self.type_of(node.type)
-            return kind, self.value(node.value, kind, what, node.type.span)
-        kind, ir = self.unnarrowed(node.value) if changes else self.expr(node.value)
-        if changes and _is_open(kind):
+            return kind, self.value(node.value, kind, subject, node.type.span)
+        kind, ir = self.expr_without_narrowing(node.value) if changes else self.expr(node.value)
+        if changes and _is_incomplete(kind):
             self.uninferred[node.name.span] = node.name, kind, None
             kind = UNKNOWN
         if isinstance(kind, CallbackType):
@@ -423,7 +434,7 @@ class Body(Expressions):
 
     def let(self, node: ast.Let) -> Node:
         """Return the IR of a `let` or `var`."""
-        kind, ir = self.typed(node, f"`{node.name.text}`", changes=node.variable)
+        kind, ir = self.check_initializer(node, f"`{node.name.text}`", changes=node.variable)
         variable = self.declare(node.name, kind, "var" if node.variable else "let")
         return ["let", variable.slot, ir]
 
@@ -433,7 +444,7 @@ class Body(Expressions):
         variable = self.scope.find(name.text)
         if variable is None:
             self.expr(node.value)
-            self.unknown_target(name)
+            self.report_unknown_target(name)
             return None
         if variable.name.span in self.uninferred:
             self.infer_from(variable, node.value)
@@ -474,7 +485,7 @@ class Body(Expressions):
         )
         return None
 
-    def unknown_target(self, name: Ident) -> None:
+    def report_unknown_target(self, name: Ident) -> None:
         """Report an assignment to an undeclared name."""
         suggestion = did_you_mean(name.text, self.scope.names())
         help_ = () if suggestion else (
@@ -490,7 +501,7 @@ class Body(Expressions):
 
     def checkpoint(self, node: ast.CheckpointStmt) -> Node:
         """Return the IR of a `checkpoint`."""
-        kind, ir = self.typed(node, f"`{node.name.text}`", changes=True)
+        kind, ir = self.check_initializer(node, f"`{node.name.text}`", changes=True)
         if isinstance(kind, ErrorType):
             self.error("RWF0215", "a checkpoint cannot hold an error", node.value.span)
         self.step(node.name)
@@ -500,7 +511,7 @@ class Body(Expressions):
         return ["checkpoint", variable.slot, node.name.text, ir]
 
 
-def _declared(block: ast.Block) -> Iterable[str]:
+def _declared_names(block: ast.Block) -> Iterable[str]:
     """Yield the names that a block's own statements declare."""
     for statement in block.statements:
         match statement:
@@ -518,7 +529,7 @@ def _declared(block: ast.Block) -> Iterable[str]:
                 pass
 
 
-def _assigned(node: object) -> Iterator[str]:
+def _assigned_names(node: object) -> Iterator[str]:
     todo = [node]
     while todo:
         match todo.pop():
@@ -531,10 +542,10 @@ def _assigned(node: object) -> Iterator[str]:
                 todo += filter(None, (getattr(other, part, None) for part in parts))
 
 
-def _is_open(kind: Type) -> bool:
+def _is_incomplete(kind: Type) -> bool:
     """Return whether a type is incomplete, like that of `none` or `[]`."""
     match kind:
         case ListType(item) | MapType(item) | OptionalType(item) | OutcomeType(item):
-            return _is_open(item)
+            return _is_incomplete(item)
         case _:
             return kind in (NOTHING, NEVER)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.lang import ast
 from raftoral.lang.builtins import BUILTINS, NAMES, ArgumentError
 from raftoral.lang.check import deprecated, enums
-from raftoral.lang.check.arguments import arguments
+from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.definitions import ERRORS
 from raftoral.lang.diagnostics import did_you_mean
@@ -21,7 +21,7 @@ from raftoral.lang.types import (
     ListType,
     OptionalType,
     RecordType,
-    ordered,
+    is_ordered,
     show,
 )
 
@@ -30,106 +30,106 @@ if TYPE_CHECKING:
     from raftoral.lang.definitions import Definitions, Function
 
 
-def call(c: Expressions, node: ast.Call) -> Typed:
+def call(checker: Expressions, node: ast.Call) -> Typed:
     """Return the type and IR of ``callee(args)``."""
     match node.callee:
         case ast.Name(span, name):
-            return call_name(c, node, span, name)
+            return call_name(checker, node, span, name)
         case ast.TypeName() | ast.Member() as callee:
-            path = c.type_path(callee)
+            path = checker.type_path(callee)
             if path is not None:
-                return construct(c, node, *path)
+                return construct(checker, node, *path)
             assert isinstance(callee, ast.Member)
-            enum = enums.enum_of(c, callee)
+            enum = enums.enum_of(checker, callee)
             if enum is not None:
-                return enums.case(c, enum, callee.name, node.args, node.span)
-            if enums.is_outcome(c, callee):
-                visit_args(c, node)
-                return enums.report_outcome_construction(c, callee)
-            return call_member(c, node, callee)
+                return enums.case(checker, enum, callee.name, node.args, node.span)
+            if enums.is_outcome(checker, callee):
+                visit_args(checker, node)
+                return enums.report_outcome_construction(checker, callee)
+            return call_member(checker, node, callee)
         case _:
-            visit_args(c, node)
-            return c.error("RWF0210", "this expression is not callable", node.callee.span)
+            visit_args(checker, node)
+            return checker.error("RWF0210", "this expression is not callable", node.callee.span)
 
 
-def visit_args(c: Expressions, node: ast.Call) -> None:
+def visit_args(checker: Expressions, node: ast.Call) -> None:
     """Check the arguments of an invalid call, to find any errors inside them."""
     for arg in node.args:
-        c.expr(arg.value)
+        checker.expr(arg.value)
 
 
-def call_function(c: Expressions, node: ast.Call, function: Function) -> Typed:
+def call_function(checker: Expressions, node: ast.Call, function: Function) -> Typed:
     """Return the type and IR of a function call. The function's number is filled in later."""
-    what = f"fn {function.name.text}"
-    given = arguments(c, node.args, function.params, what, node.span)
+    subject = f"fn {function.name.text}"
+    given = check_arguments(checker, node.args, function.params, subject, node.span)
     ir: Node = ["call", function.key, given]
-    c.calls.append((ir, function))
+    checker.calls.append((ir, function))
     return function.result, ir
 
 
-def call_name(c: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
+def call_name(checker: Expressions, node: ast.Call, span: Span, name: str) -> Typed:
     """Return the type and IR of a call to an unqualified name."""
-    function = c.definitions.functions.get(name)
+    function = checker.definitions.functions.get(name)
     if function is not None:
-        return call_function(c, node, function)
+        return call_function(checker, node, function)
     if name == "sort":
-        return sort(c, node)
+        return sort(checker, node)
     if name in BUILTINS:
-        return builtin(c, node, name)
+        return builtin(checker, node, name)
     if name == "contains":
-        return deprecated.contains(c, node)
-    visit_args(c, node)
-    if name in c.definitions.activities:
-        return effect_in_expression(c, span, name)
+        return deprecated.contains(checker, node)
+    visit_args(checker, node)
+    if name in checker.definitions.activities:
+        return report_effect_in_expression(checker, span, name)
     if name == "now":
         message, label = (
             "reading the clock is a step, which cannot be part of an expression",
             "`compute t = now()`",
         )
-        return TIMESTAMP, c.error("RWF0301", message, span, label)[1]
-    if f"signal {name}" in c.shapes:
-        return c.error(
+        return TIMESTAMP, checker.error("RWF0301", message, span, label)[1]
+    if f"signal {name}" in checker.shapes:
+        return checker.error(
             "RWF0301",
             f"`{name}` is a signal, not a function",
             span,
             f"wait for it: `await {name} as x`",
         )
     label = _HINTS.get(name) or did_you_mean(
-        name, [*c.definitions.functions, *NAMES], "not defined"
+        name, [*checker.definitions.functions, *NAMES], "not defined"
     )
-    return c.error("RWF0201", f"cannot find function `{name}`", span, label)
+    return checker.error("RWF0201", f"cannot find function `{name}`", span, label)
 
 
-def call_member(c: Expressions, node: ast.Call, callee: ast.Member) -> Typed:
+def call_member(checker: Expressions, node: ast.Call, callee: ast.Member) -> Typed:
     """Return the type and IR of a call to a dotted name, which must be an imported function.
 
     Reports a call of an activity or a method.
     """
     if isinstance(callee.base, ast.Name):
-        home = c.imported(callee.base.name)
-        if home is not None and callee.name.text in home.functions:
-            return call_function(c, node, home.functions[callee.name.text])
+        origin = checker.imported(callee.base.name)
+        if origin is not None and callee.name.text in origin.functions:
+            return call_function(checker, node, origin.functions[callee.name.text])
     names = []
     inner: ast.Expr = callee
     while isinstance(inner, ast.Member):
         names.append(inner.name.text)
         inner = inner.base
     name = ".".join((inner.name, *reversed(names))) if isinstance(inner, ast.Name) else ""
-    visit_args(c, node)
-    if c.definitions.find("activities", name) is not None:
-        return effect_in_expression(c, callee.span, name)
-    known = [*c.definitions.names("activities"), *c.definitions.names("functions")]
+    visit_args(checker, node)
+    if checker.definitions.find("activities", name) is not None:
+        return report_effect_in_expression(checker, callee.span, name)
+    known = [*checker.definitions.names("activities"), *checker.definitions.names("functions")]
     label = did_you_mean(name, known, _HINTS.get(callee.name.text, "values have no methods"))
     if callee.name.text in (*BUILTINS, "sort"):
         label = f"write `{callee.name.text}(...)` with the value as an argument"
-    return c.error(
+    return checker.error(
         "RWF0201", f"cannot find function `{name or callee.name.text}`", callee.span, label
     )
 
 
-def effect_in_expression(c: Expressions, span: Span, name: str) -> Typed:
+def report_effect_in_expression(checker: Expressions, span: Span, name: str) -> Typed:
     """Report an activity that is called in an expression."""
-    c.diagnostics.error(
+    checker.diagnostics.error(
         "RWF0301",
         f"activity `{name}` is an effect, which cannot be part of an expression",
         span,
@@ -140,20 +140,20 @@ def effect_in_expression(c: Expressions, span: Span, name: str) -> Typed:
     return UNKNOWN, const(None)
 
 
-def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
+def builtin(checker: Expressions, node: ast.Call, name: str) -> Typed:
     """Return the type and IR of a call of a built-in."""
     least, most, rule = BUILTINS[name]
     types, nodes = [], []
     for arg in node.args:
         if arg.name is not None:
-            c.error("RWF0203", f"`{name}` takes only positional arguments", arg.name.span)
-        kind, ir = c.expr(arg.value)
+            checker.error("RWF0203", f"`{name}` takes only positional arguments", arg.name.span)
+        kind, ir = checker.expr(arg.value)
         types.append(kind)
         nodes.append(ir)
     if not least <= len(types) <= most:
         expected = f"{least}" if least == most else f"{least} to {most}"
         message = f"`{name}` takes {expected} argument{'s' if most > 1 else ''}, not {len(types)}"
-        return c.error("RWF0204", message, node.span)
+        return checker.error("RWF0204", message, node.span)
     if name == "range" and len(nodes) == 1:
         nodes.insert(0, const(0))
     try:
@@ -161,13 +161,13 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
             resolution = rule(types)
         except ArgumentError:
             types = [
-                c.assume_present(arg.value, kind)
+                checker.assume_present(arg.value, kind)
                 for arg, kind in zip(node.args, types, strict=True)
             ]
             resolution = rule(types)
     except ArgumentError as error:
         has_optional = any(isinstance(arg_type, OptionalType) for arg_type in types)
-        return c.error(
+        return checker.error(
             "RWF0210",
             str(error),
             node.span,
@@ -178,69 +178,69 @@ def builtin(c: Expressions, node: ast.Call, name: str) -> Typed:
     return resolution.result, do(resolution.primitive, *nodes, *map(const, resolution.constants))
 
 
-def sort(c: Expressions, node: ast.Call) -> Typed:
+def sort(checker: Expressions, node: ast.Call) -> Typed:
     """Return the type and IR of ``sort``, the only built-in with named arguments."""
     if not node.args or node.args[0].name is not None:
         message = '`sort` takes a list: `sort(xs)`, `sort(xs, by: "field", descending: true)`'
-        return c.error("RWF0204", message, node.span)
-    kind, items = c.expr(node.args[0].value)
+        return checker.error("RWF0204", message, node.span)
+    kind, items = checker.expr(node.args[0].value)
     by: str | None = None
     descending = const(False)
     for arg in node.args[1:]:
         name = arg.name.text if arg.name else ""
         if name == "by" and isinstance(arg.value, ast.Literal):
             by, (start, end) = str(arg.value.value), arg.value.span
-            if isinstance(kind, ListType) and (record := c.shape(kind.item)):
-                c.definitions.mention(ast.Ident(Span(start + 1, end - 1), by), record.fields)
+            if isinstance(kind, ListType) and (record := checker.shape(kind.item)):
+                checker.definitions.mention(ast.Ident(Span(start + 1, end - 1), by), record.fields)
         elif name == "descending":
-            descending = c.value(arg.value, BOOL, "`descending`")
+            descending = checker.value(arg.value, BOOL, "`descending`")
         else:
             message = 'the options of `sort` are `by: "field"` and `descending: true`'
-            return c.error("RWF0203", message, arg.span)
+            return checker.error("RWF0203", message, arg.span)
     if kind == UNKNOWN or (isinstance(kind, ListType) and kind.item == UNKNOWN):
         return kind, items
     if not isinstance(kind, ListType):
-        return c.error("RWF0210", f"`sort` takes a list, not {show(kind)}", node.span)
-    shape = c.shape(kind.item)
+        return checker.error("RWF0210", f"`sort` takes a list, not {show(kind)}", node.span)
+    shape = checker.shape(kind.item)
     if by is None:
-        if not ordered(kind.item):
+        if not is_ordered(kind.item):
             message = f"cannot sort values of type {show(kind.item)}"
             label = 'sort by a field: `by: "..."`' if shape else ""
-            return c.error("RWF0210", message, node.span, label)
+            return checker.error("RWF0210", message, node.span, label)
         return kind, do("sort", items, descending)
     field = shape.fields.get(by) if shape else None
-    if field is None or not ordered(field.type):
+    if field is None or not is_ordered(field.type):
         label = did_you_mean(by, shape.fields) if shape else ""
         message = f"{show(kind.item)} has no sortable field `{by}`"
-        return c.error("RWF0203", message, node.span, label)
+        return checker.error("RWF0203", message, node.span, label)
     return kind, do("sort.by", items, const(by), descending)
 
 
-def construct(c: Expressions, node: ast.Call, home: Definitions, name: str) -> Typed:
+def construct(checker: Expressions, node: ast.Call, origin: Definitions, name: str) -> Typed:
     """Return the type and IR of an expression that constructs a record or an error."""
-    if name in home.records:
-        fields = home.records[name].fields
-        given = arguments(c, node.args, fields, f"record {name}", node.span, named=True)
+    if name in origin.records:
+        fields = origin.records[name].fields
+        given = check_arguments(checker, node.args, fields, f"record {name}", node.span, named=True)
         pairs = [[field, ir] for field, ir in zip(fields, given, strict=False)]
         return RecordType(name), ["map", pairs]
-    shape = home.errors.get(name)
+    shape = origin.errors.get(name)
     if shape is None and name not in ERRORS:
-        visit_args(c, node)
-        known = [*home.records, *home.errors, *ERRORS]
+        visit_args(checker, node)
+        known = [*origin.records, *origin.errors, *ERRORS]
         label = did_you_mean(name, known, "not defined")
-        if name in home.enums:
-            label = f"`{name}` is an enum: `{name}.{next(iter(home.enums[name].cases), 'Case')}`"
+        if name in origin.enums:
+            label = f"`{name}` is an enum: `{name}.{next(iter(origin.enums[name].cases), 'Case')}`"
         message = f"cannot find record or error `{name}`"
-        return c.error("RWF0203", message, node.callee.span, label)
+        return checker.error("RWF0203", message, node.callee.span, label)
     fields = {} if shape is None else shape.fields
     message_ir = const("")
     rest = []
     for arg in node.args:
         if arg.name is not None and arg.name.text == "message":
-            message_ir = c.value(arg.value, STRING, "the message of an error")
+            message_ir = checker.value(arg.value, STRING, "the message of an error")
         else:
             rest.append(arg)
-    given = arguments(c, rest, fields, f"error {name}", node.span, named=True)
+    given = check_arguments(checker, rest, fields, f"error {name}", node.span, named=True)
     pairs = [[field, ir] for field, ir in zip(fields, given, strict=False)]
     return ErrorType(name), ["error", name, message_ir, pairs]
 

@@ -25,32 +25,36 @@ _DIVISIONS: Final = ("div.", "floordiv.", "mod.", "ratio.")
 _PARSED_FROM_STRING: Final = ("timestamp", "duration", "decimal", "money", "int", "bool")
 
 
-def _warn(c: Expressions, node: ast.Expr, error: str, why: str) -> None:
-    c.diagnostics.warning(CODE, f"this always fails with {error}", node.span, why)
+def _warn(checker: Expressions, node: ast.Expr, error: str, why: str) -> None:
+    checker.diagnostics.warning(CODE, f"this always fails with {error}", node.span, why)
 
 
-def expression(c: Expressions, node: ast.Expr, ir: Node) -> None:
+def warn_if_always_fails(checker: Expressions, node: ast.Expr, ir: Node) -> None:
     """Warn about an operation that fails because of its constant operands, whatever the others are."""
     match ir:
         case ["do", str(name), [_, ["const", plain]]] if name.startswith(_DIVISIONS):
             divisor = decode_value(plain)
             if divisor is not None and not getattr(divisor, "amount", divisor):
-                _warn(c, node, "DivisionByZero", "it divides by zero")
+                _warn(checker, node, "DivisionByZero", "it divides by zero")
         case ["do", "date_part", [_, ["const", str()] as part]]:
-            _warn_if_fails(c, node, do("date_part", const(datetime(2000, 1, 1, tzinfo=UTC)), part))
+            _warn_if_fails(
+                checker, node, do("date_part", const(datetime(2000, 1, 1, tzinfo=UTC)), part)
+            )
         case ["do", "at.list", [["list", items] | ["const", ["list", items]], index]]:
             match index:
                 case ["const", int()] | ["do", "neg.int", [["const", int()]]]:
-                    _warn_if_fails(c, node, do("at.list", ["list", [const(0)] * len(items)], index))
+                    _warn_if_fails(
+                        checker, node, do("at.list", ["list", [const(0)] * len(items)], index)
+                    )
                 case _:
                     pass
         case ["decode", [str(kind), *_], ["const", str()]] if kind in _PARSED_FROM_STRING:
-            _warn_if_fails(c, node, ir)
+            _warn_if_fails(checker, node, ir)
         case _:
             pass
 
 
-def _warn_if_fails(c: Expressions, node: ast.Expr, ir: Node) -> None:
+def _warn_if_fails(checker: Expressions, node: ast.Expr, ir: Node) -> None:
     from raftoral.lang.evaluate.expressions import (
         constant_value,
     )  # lazy: most checks do not need it
@@ -58,32 +62,37 @@ def _warn_if_fails(c: Expressions, node: ast.Expr, ir: Node) -> None:
     try:
         constant_value(ir, 0)
     except WorkflowFailed as failure:
-        _warn(c, node, failure.name, failure.message)
+        _warn(checker, node, failure.name, failure.message)
 
 
-def limit(c: Expressions, node: ast.Expr, what: str) -> Node:
+def check_time_limit(checker: Expressions, node: ast.Expr, subject: str) -> Node:
     """Return the IR of a time limit, and warn if it is a literal that is zero or negative."""
-    ir = c.value(node, DURATION, what)
+    ir = checker.value(node, DURATION, subject)
     if ir == const(timedelta(0)) or (ir[:2] == ["do", "neg.duration"] and ir[2][0][0] == "const"):
-        _warn(c, node, "OutOfRange", f"{what} must be longer than zero")
+        _warn(checker, node, "OutOfRange", f"{subject} must be longer than zero")
     return ir
 
 
-def idempotency_key(c: Expressions, node: ast.Expr) -> None:
+def check_idempotency_key_literal(checker: Expressions, node: ast.Expr) -> None:
     """Warn about an idempotency key that is invalid whatever values are interpolated."""
     try:
-        check_idempotency_key(_shortest(node))
+        check_idempotency_key(_shortest_value(node))
     except UsageError as error:
-        _warn(c, node, "BadKey", str(error))
+        _warn(checker, node, "BadKey", str(error))
 
 
-def iteration_key(c: Expressions, node: ast.Expr) -> None:
+def check_iteration_key_literal(checker: Expressions, node: ast.Expr) -> None:
     """Warn about an iteration key that is invalid whatever values are interpolated."""
-    if "]" in (key := _shortest(node)) or not is_key(key):
-        _warn(c, node, "BadKey", "an iteration key must be short and printable, without `/` or `]`")
+    if "]" in (key := _shortest_value(node)) or not is_key(key):
+        _warn(
+            checker,
+            node,
+            "BadKey",
+            "an iteration key must be short and printable, without `/` or `]`",
+        )
 
 
-def _shortest(node: ast.Expr) -> str:
+def _shortest_value(node: ast.Expr) -> str:
     match node:
         case ast.Literal(_, str(text)):
             return text

@@ -27,85 +27,91 @@ PARTS_MAX: Final = 1_000
 INLINED_MAX: Final = 100_000
 
 
-def named(c: Expressions, home: Definitions, name: str, span: Span) -> tuple[Type, Value]:
-    """Return the type and value of the constant ``name`` in the file ``home``."""
-    evaluated = home.evaluated.get(name)
+def evaluate_named(
+    checker: Expressions, origin: Definitions, name: str, span: Span
+) -> tuple[Type, Value]:
+    """Return the type and value of the constant ``name`` in the file ``origin``."""
+    evaluated = origin.evaluated.get(name)
     if evaluated is not None:
-        c.saw_invalid = c.saw_invalid or evaluated[0] == UNKNOWN
+        checker.saw_invalid = checker.saw_invalid or evaluated[0] == UNKNOWN
         return evaluated
-    if name in home.constant_stack:
-        cycle = " -> ".join((*home.constant_stack[home.constant_stack.index(name) :], name))
-        c.error("RWF0302", f"the constant depends on itself: {cycle}", span)
-        c.saw_invalid = True
+    if name in origin.constant_stack:
+        cycle = " -> ".join((*origin.constant_stack[origin.constant_stack.index(name) :], name))
+        checker.error("RWF0302", f"the constant depends on itself: {cycle}", span)
+        checker.saw_invalid = True
         return UNKNOWN, None
-    definition = home.constants[name]
-    home.constant_stack.append(name)
+    definition = origin.constants[name]
+    origin.constant_stack.append(name)
     try:
-        kind = UNKNOWN if definition.type is None else home.type_of(definition.type)
-        result = constant(c, home, definition.value, kind, f"constant {name}")
+        kind = UNKNOWN if definition.type is None else origin.type_of(definition.type)
+        result = evaluate(checker, origin, definition.value, kind, f"constant {name}")
     finally:
-        home.constant_stack.pop()
-    home.evaluated[name] = result
+        origin.constant_stack.pop()
+    origin.evaluated[name] = result
     return result
 
 
-def default(c: Expressions, field: Field) -> Value:
+def evaluate_default(checker: Expressions, field: Field) -> Value:
     """Return the default value of a field or parameter. The result is cached."""
     assert field.default is not None
-    what = f"the default of `{field.name.text}`"
-    return cached(c, field.home, field.default, field.type, what)
+    subject = f"the default of `{field.name.text}`"
+    return evaluate_cached(checker, field.origin, field.default, field.type, subject)
 
 
-def cached(c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str) -> Value:
-    """Evaluate a constant expression in the file ``home``. The result is cached."""
-    if node.span not in home.computed:
-        if node.span in home.computing:
-            c.error("RWF0302", f"{what} depends on itself", node.span)
-            c.saw_invalid = True
+def evaluate_cached(
+    checker: Expressions, origin: Definitions, node: ast.Expr, target: Type, subject: str
+) -> Value:
+    """Evaluate a constant expression in the file ``origin``. The result is cached."""
+    if node.span not in origin.computed:
+        if node.span in origin.computing:
+            checker.error("RWF0302", f"{subject} depends on itself", node.span)
+            checker.saw_invalid = True
             return None
-        home.computing.add(node.span)
+        origin.computing.add(node.span)
         try:
-            home.computed[node.span] = constant(c, home, node, target, what)[1]
+            origin.computed[node.span] = evaluate(checker, origin, node, target, subject)[1]
         finally:
-            home.computing.discard(node.span)
-    return home.computed[node.span]
+            origin.computing.discard(node.span)
+    return origin.computed[node.span]
 
 
-def constant(
-    c: Expressions, home: Definitions, node: ast.Expr, target: Type, what: str
+def evaluate(
+    checker: Expressions, origin: Definitions, node: ast.Expr, target: Type, subject: str
 ) -> tuple[Type, Value]:
     """Return the type and value of a constant expression. The value is None if an error was reported.
 
     The type is ``target``, or the inferred type if ``target`` is `UNKNOWN`.
     """
     local = Diagnostics()
-    inner = c.constant_checker(home, local, what)
+    inner = checker.constant_checker(origin, local, subject)
     try:
         if target == UNKNOWN:
             kind, ir = inner.expr(node)
         else:
-            kind, ir = target, inner.value(node, target, what)
+            kind, ir = target, inner.value(node, target, subject)
     except TooManyErrors:
-        c.diagnostics.extend(local)
+        checker.diagnostics.extend(local)
         raise
     if inner.calls:
         inner.error(
-            "RWF0218", f"{what} is evaluated at compile time, so it cannot call a `fn`", node.span
+            "RWF0218",
+            f"{subject} is evaluated at compile time, so it cannot call a `fn`",
+            node.span,
         )
     value: Value = None
     if not local.has_errors and not inner.saw_invalid:
         try:
             value = _value_of(ir, len(inner.scope.variables))
-            if parts(value) > PARTS_MAX:
-                message = f"{what} has more than {PARTS_MAX:,} elements"
+            if count_elements(value) > PARTS_MAX:
+                message = f"{subject} has more than {PARTS_MAX:,} elements"
                 inner.error("RWF0218", message, node.span, f"this {show(kind)} is too large")
                 value = None
         except RaftoralError as failure:
-            inner.error("RWF0218", f"{what} cannot be evaluated: {failure}", node.span)
-    if home is c.definitions:
-        c.diagnostics.extend(local)
+            inner.error("RWF0218", f"{subject} cannot be evaluated: {failure}", node.span)
+    if origin is checker.definitions:
+        checker.diagnostics.extend(local)
     failed = local.has_errors or inner.saw_invalid
-    c.saw_invalid = c.saw_invalid or failed
+    checker.saw_invalid = checker.saw_invalid or failed
     return UNKNOWN if failed else kind, value
 
 
@@ -117,7 +123,7 @@ def _value_of(ir: Node, slots: int) -> Value:
     return constant_value(ir, slots)
 
 
-def parts(value: Value) -> int:
+def count_elements(value: Value) -> int:
     """Return the size of a value in the IR: one per nested value, plus one per 64 characters of a string."""
     count = 0
     todo = [value]
@@ -131,14 +137,14 @@ def parts(value: Value) -> int:
     return count
 
 
-def inlined(c: Expressions, value: Value, span: Span) -> Node:
+def inline(checker: Expressions, value: Value, span: Span) -> Node:
     """Return the IR that inlines a constant. Reports an error when the program exceeds `INLINED_MAX`."""
-    known = c.definitions.known
+    known = checker.definitions.known
     reported = known.inlined_size > INLINED_MAX
-    known.inlined_size += parts(value)
+    known.inlined_size += count_elements(value)
     if known.inlined_size <= INLINED_MAX:
         return const(value)
     if not reported:
         message = f"inlined constants and defaults exceed {INLINED_MAX:,} elements in total"
-        c.error("RWF0404", message, span, "pass large values as an input")
+        checker.error("RWF0404", message, span, "pass large values as an input")
     return const(None)

@@ -31,167 +31,173 @@ if TYPE_CHECKING:
     from raftoral.lang.definitions import Shape
 
 
-def list_of(c: Expressions, items: Sequence[ast.Expr], wanted: Type | None) -> Typed:
+def list_of(checker: Expressions, items: Sequence[ast.Expr], wanted: Type | None) -> Typed:
     """Return the type and IR of a list."""
     target = required(wanted) if wanted is not None else None
     inner = target.item if isinstance(target, ListType) else JSON if target == JSON else None
     kind: Type = inner if inner == JSON else NEVER
     nodes = []
     for item in items:
-        item_type, ir = c.expr(item, inner)
+        item_type, ir = checker.expr(item, inner)
         nodes.append(ir)
         shared = common_type(kind, item_type)
         if shared is None:
             message = f"all items of a list must have the same type, but this is {show(item_type)}"
-            c.error("RWF0213", message, item.span, f"the others are {show(kind)}")
+            checker.error("RWF0213", message, item.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
     return ListType(kind), ["list", nodes]
 
 
-def map_of(c: Expressions, entries: Sequence[ast.Entry], wanted: Type | None) -> Typed:
+def map_of(checker: Expressions, entries: Sequence[ast.Entry], wanted: Type | None) -> Typed:
     """Return the type and IR of a map."""
     target = required(wanted) if wanted is not None else None
     inner = target.item if isinstance(target, MapType) else JSON if target == JSON else None
     kind: Type = inner if inner == JSON else NEVER
     result: Node = ["map", []]
-    for entry in _checked_entries(c, entries):
-        item_type, ir = c.expr(entry.value, inner)
-        result = _with_entry(c, result, entry, ir)
+    for entry in _check_entries(checker, entries):
+        item_type, ir = checker.expr(entry.value, inner)
+        result = _with_entry(checker, result, entry, ir)
         shared = common_type(kind, item_type)
         if shared is None:
             help_ = "use a record for mixed types"
             message = f"all values of a map must have the same type, but this is {show(item_type)}; {help_}"
-            c.error("RWF0213", message, entry.value.span, f"the others are {show(kind)}")
+            checker.error("RWF0213", message, entry.value.span, f"the others are {show(kind)}")
             shared = UNKNOWN
         kind = shared
     return MapType(kind), result
 
 
-def _with_entry(c: Expressions, result: Node, entry: ast.Entry, value: Node) -> Node:
+def _with_entry(checker: Expressions, result: Node, entry: ast.Entry, value: Node) -> Node:
     """Return the IR of a map with one more entry."""
     if isinstance(entry.key, ast.Text):
-        _, key = c.expr(entry.key)
+        _, key = checker.expr(entry.key)
         return do("put", result, key, value)
     if result[0] == "do":
         return do("put", result, const(entry.key.text), value)
     return [*result[:-1], [*result[-1], [entry.key.text, value]]]
 
 
-def _checked_entries(c: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
+def _check_entries(checker: Expressions, entries: Sequence[ast.Entry]) -> Iterator[ast.Entry]:
     """Yield the entries of a map, and report duplicate literal keys."""
     seen: set[str] = set()
     for entry in entries:
         if isinstance(entry.key, ast.Ident):
             if entry.key.text in seen:
                 message = f"duplicate key `{entry.key.text}`"
-                c.error("RWF0120", message, entry.key.span, "used again here")
+                checker.error("RWF0120", message, entry.key.span, "used again here")
             seen.add(entry.key.text)
         yield entry
 
 
-def update(c: Expressions, node: ast.Update) -> Typed:
+def check_update(checker: Expressions, node: ast.Update) -> Typed:
     """Return the type and IR of ``{...base, field: value}``."""
-    kind, base = c.expr(node.base)
-    shape = c.shape(kind)
+    kind, base = checker.expr(node.base)
+    shape = checker.shape(kind)
     result: Node = ["update", base, []]
-    for entry in _checked_entries(c, node.entries):
+    for entry in _check_entries(checker, node.entries):
         if shape is not None:
-            ir = _field(c, kind, shape, entry)
+            ir = _check_field(checker, kind, shape, entry)
             if ir is None:
                 continue
         elif isinstance(kind, MapType):
-            ir = c.value(entry.value, kind.item, "a value of this map")
+            ir = checker.value(entry.value, kind.item, "a value of this map")
         else:
-            _, ir = c.expr(entry.value)
-        result = _with_entry(c, result, entry, ir)
+            _, ir = checker.expr(entry.value)
+        result = _with_entry(checker, result, entry, ir)
     if isinstance(kind, OptionalType):
         help_ = ("add a default: `{...x ?? other, ...}`, or check it with `is none` first",)
         message = f"`{{...}}` cannot copy a value that may be none: this is {show(kind)}"
-        c.diagnostics.error("RWF0211", message, node.base.span, help=help_)
+        checker.diagnostics.error("RWF0211", message, node.base.span, help=help_)
         return UNKNOWN, result
     if shape is None and not isinstance(kind, MapType) and kind != UNKNOWN:
         message = f"`{{...}}` can only copy a record or a map, not {show(kind)}"
-        return c.error("RWF0210", message, node.base.span)
+        return checker.error("RWF0210", message, node.base.span)
     return kind, result
 
 
-def _field(c: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node | None:
+def _check_field(checker: Expressions, kind: Type, shape: Shape, entry: ast.Entry) -> Node | None:
     """Return the IR of a field that a record copy replaces, or None if an error was reported."""
     if isinstance(entry.key, ast.Text):
-        c.expr(entry.value)
+        checker.expr(entry.value)
         message = "a record field must be a fixed name"
-        c.error("RWF0203", message, entry.key.span, "this key is computed")
+        checker.error("RWF0203", message, entry.key.span, "this key is computed")
         return None
-    field = c.definitions.mention(entry.key, shape.fields)
+    field = checker.definitions.mention(entry.key, shape.fields)
     if field is None:
-        c.expr(entry.value)
+        checker.expr(entry.value)
         message = f"`{show(kind)}` has no field `{entry.key.text}`"
         label = did_you_mean(entry.key.text, shape.fields, "not a field")
-        c.error("RWF0203", message, entry.key.span, label)
+        checker.error("RWF0203", message, entry.key.span, label)
         return None
-    declared = field.name.span if field.home is c.definitions else None
-    return c.value(entry.value, field.type, f"field `{entry.key.text}`", declared)
+    declared = field.name.span if field.origin is checker.definitions else None
+    return checker.value(entry.value, field.type, f"field `{entry.key.text}`", declared)
 
 
-def sliced(c: Expressions, node: ast.Slice) -> Typed:
+def check_slice(checker: Expressions, node: ast.Slice) -> Typed:
     """Return the type and IR of ``xs[start:end]``."""
-    kind, base = c.expr(node.base)
+    kind, base = checker.expr(node.base)
     ends = [
-        const(None) if end is None else c.value(end, INT, "a slice bound")
+        const(None) if end is None else checker.value(end, INT, "a slice bound")
         for end in (node.start, node.end)
     ]
-    kind = c.assume_present(node.base, kind)
+    kind = checker.assume_present(node.base, kind)
     if isinstance(kind, OptionalType):
-        return c.error(
+        return checker.error(
             "RWF0211", "this may be none", node.base.span, "check it with `is none` first"
         )
     if not isinstance(kind, ListType) and kind not in (STRING, UNKNOWN):
-        return c.error(
+        return checker.error(
             "RWF0210", f"only lists and strings can be sliced, not {show(kind)}", node.span
         )
     return kind, do("slice", base, *ends)
 
 
-def comprehension(c: Expressions, node: ast.Comprehension) -> Typed:
+def check_comprehension(checker: Expressions, node: ast.Comprehension) -> Typed:
     """Return the type and IR of a comprehension."""
-    index, kind, source = iterable(c, node.index, node.source)
-    c.scope.open()
+    index, kind, source = check_iterable(checker, node.index, node.source)
+    checker.scope.open()
     try:
         slot = None
         if node.index is not None:
-            number = c.scope.declare(node.index, index, "loop")
+            number = checker.scope.declare(node.index, index, "loop")
             number.used, slot = True, number.slot
-        variable = c.scope.declare(node.variable, kind, "loop")
+        variable = checker.scope.declare(node.variable, kind, "loop")
         variable.used = True
         condition = None
         facts: frozenset[str] = frozenset()
         if node.condition is not None:
-            condition = c.value(node.condition, BOOL, "a condition")
-            facts = c.facts(node.condition)[0]
-        with c.narrowing(facts):
-            item_type, item = c.expr(node.item)
+            condition = checker.value(node.condition, BOOL, "a condition")
+            facts = checker.non_none_paths(node.condition)[0]
+        with checker.narrowing(facts):
+            item_type, item = checker.expr(node.item)
     finally:
-        c.scope.blocks.pop()
-        c.scope.declared_later.pop()
+        checker.scope.blocks.pop()
+        checker.scope.declared_later.pop()
     return ListType(item_type), ["each", slot, variable.slot, source, condition, item]
 
 
-def iterable(c: Expressions, index: ast.Ident | None, node: ast.Expr) -> tuple[Type, Type, Node]:
+def check_iterable(
+    checker: Expressions, index: ast.Ident | None, node: ast.Expr
+) -> tuple[Type, Type, Node]:
     """Return the index type, the item type and the IR of the collection that a `for` iterates over."""
-    kind, ir = c.expr(node)
-    kind = c.assume_present(node, kind)
+    kind, ir = checker.expr(node)
+    kind = checker.assume_present(node, kind)
     if isinstance(kind, ListType):
         return INT, kind.item, ir
     if isinstance(kind, MapType):
         if index is not None:
             return STRING, kind.item, ir
         message = "iterating over a map needs two variables"
-        c.error("RWF0210", message, node.span, "`for key, value in m`, `keys(m)` or `values(m)`")
+        checker.error(
+            "RWF0210", message, node.span, "`for key, value in m`, `keys(m)` or `values(m)`"
+        )
     elif isinstance(kind, OptionalType):
         help_ = ("add a default: `xs ?? []`",)
         message = f"cannot iterate over a value that may be none: this is {show(kind)}"
-        c.diagnostics.error("RWF0211", message, node.span, help=help_)
+        checker.diagnostics.error("RWF0211", message, node.span, help=help_)
     elif kind != UNKNOWN:
-        c.error("RWF0210", f"`for` iterates over a list or a map, not {show(kind)}", node.span)
+        checker.error(
+            "RWF0210", f"`for` iterates over a list or a map, not {show(kind)}", node.span
+        )
     return UNKNOWN, UNKNOWN, ir

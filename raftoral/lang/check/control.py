@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
-from raftoral.lang.check.coverage import Con, Coverage, TooComplex
+from raftoral.lang.check.coverage import Constructor, Coverage, TooComplex
 from raftoral.lang.check.expressions import RESULT
 from raftoral.lang.check.patterns import pattern
 from raftoral.lang.source import Span
@@ -19,158 +19,169 @@ if TYPE_CHECKING:
 
 
 # ------------------------------------------------------------------ jumps
-def jump(b: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) -> Node:
+def jump(checker: Body, node: ast.Return | ast.Give | ast.Break | ast.Continue) -> Node:
     """Return the IR of a jump, and report an error if it is not allowed here."""
     word = type(node).__name__.lower()
     match node:
         case ast.Return(span, value):
-            ir = b.value(value, UNKNOWN if b.in_branch else b.output, RESULT)
-            if b.in_finally:
-                _report_jump_in_finally(b, span, word)
-            elif b.in_branch:
+            ir = checker.value(value, UNKNOWN if checker.in_branch else checker.output, RESULT)
+            if checker.in_finally:
+                _report_jump_in_finally(checker, span, word)
+            elif checker.in_branch:
                 message = "`return` is not allowed inside a branch"
-                b.error("RWF0322", message, span, "a branch ends with `give`")
+                checker.error("RWF0322", message, span, "a branch ends with `give`")
             return ["return", ir]
         case ast.Give(span, value):
-            kind, ir = b.expr(value)
-            if b.in_finally:
-                _report_jump_in_finally(b, span, word)
-            elif b.give_target is None:
+            kind, ir = checker.expr(value)
+            if checker.in_finally:
+                _report_jump_in_finally(checker, span, word)
+            elif checker.give_target is None:
                 message = "`give` outside of a branch"
-                label = "no enclosing branch" if not b.pure else "a function ends with `return`"
-                b.error("RWF0321", message, span, label)
+                label = (
+                    "no enclosing branch" if not checker.pure else "a function ends with `return`"
+                )
+                checker.error("RWF0321", message, span, label)
             else:
-                b.give_target.kinds.append((kind, value.span))
+                checker.give_target.kinds.append((kind, value.span))
             return ["give", ir]
         case ast.Break(span) | ast.Continue(span):
-            if not b.loop_depth and b.in_finally:
-                _report_jump_in_finally(b, span, word)
-            elif not b.loop_depth:
-                label = "no loop in this branch" if b.in_branch else "no enclosing loop"
-                b.error("RWF0322", f"`{word}` outside of a loop", span, label)
+            if not checker.loop_depth and checker.in_finally:
+                _report_jump_in_finally(checker, span, word)
+            elif not checker.loop_depth:
+                label = "no loop in this branch" if checker.in_branch else "no enclosing loop"
+                checker.error("RWF0322", f"`{word}` outside of a loop", span, label)
             return [word]
 
 
-def _report_jump_in_finally(b: Body, span: Span, word: str) -> None:
+def _report_jump_in_finally(checker: Body, span: Span, word: str) -> None:
     message = f"`{word}` is not allowed inside `finally`"
-    b.error("RWF0330", message, span, "it would discard a pending error or result")
+    checker.error("RWF0330", message, span, "it would discard a pending error or result")
 
 
 # ------------------------------------------------------------------ conditionals
-def if_statement(b: Body, node: ast.If) -> Checked:
+def if_statement(checker: Body, node: ast.If) -> Checked:
     """Return the IR of an `if`."""
-    before, after = b.steps, dict(b.steps)
+    before, after = checker.steps, dict(checker.steps)
     ends: list[frozenset[str]] = []
     arms: Node = []
     all_exit = True
     for arm in node.arms:
-        condition = b.value(arm.condition, BOOL, "a condition")
-        yes, no = b.facts(arm.condition)
-        known, b.narrowed = b.narrowed, b.narrowed | yes
-        block, exits = b.branch(arm.block, before, after)
-        ends += [] if exits else [b.narrowed_at_end]
+        condition = checker.value(arm.condition, BOOL, "a condition")
+        if_true, if_false = checker.non_none_paths(arm.condition)
+        known, checker.narrowed = checker.narrowed, checker.narrowed | if_true
+        block, exits = checker.branch(arm.block, before, after)
+        ends += [] if exits else [checker.narrowed_at_end]
         arms.append([condition, block])
         all_exit = all_exit and exits
         # The condition is false in the next arm, and after the `if` if this arm exits.
-        b.narrowed = known | no
+        checker.narrowed = known | if_false
     otherwise: Node | None = None
     always_exits = False
     if node.otherwise is not None:
-        otherwise, exits = b.branch(node.otherwise, before, after)
+        otherwise, exits = checker.branch(node.otherwise, before, after)
         always_exits = all_exit and exits
-        ends += [] if exits else [b.narrowed_at_end]
+        ends += [] if exits else [checker.narrowed_at_end]
     else:
-        ends.append(b.narrowed)
+        ends.append(checker.narrowed)
     # Keep a narrowing if every other path also tested or assigned the variable: `if x is none { x = 0 }`.
-    b.narrowed = frozenset(
+    checker.narrowed = frozenset(
         key
         for branch_end in ends
         for key in branch_end
         if all({key, f"{key}.="} & end for end in ends)
     )
-    b.steps = after
+    checker.steps = after
     return ["if", arms, otherwise], always_exits
 
 
-def match(b: Body, node: ast.Match) -> Checked:
+def match(checker: Body, node: ast.Match) -> Checked:
     """Return the IR of a `match`, which must be exhaustive and have no unreachable case."""
-    kind, subject = b.expr(node.subject)
-    slot = b.scope.hidden(kind)
-    before, after = b.steps, dict(b.steps)
+    kind, subject = checker.expr(node.subject)
+    slot = checker.scope.allocate_slot(kind)
+    before, after = checker.steps, dict(checker.steps)
     rows: list[Row] = []
     exits = True
     cases: Node = []
-    cover = Coverage(b.definitions.known)
+    coverage = Coverage(checker.definitions.known)
     has_error = kind == UNKNOWN
     for case in node.cases:
-        count_before = len(b.diagnostics)
-        checked = pattern(b, case.pattern, kind)
-        has_error = has_error or len(b.diagnostics) > count_before
-        has_error = has_error or not _check_reachable(b, cover, case, checked, rows, kind)
-        b.scope.open()
-        _bind(b, None if has_error else cover, checked, rows, kind)
+        count_before = len(checker.diagnostics)
+        checked = pattern(checker, case.pattern, kind)
+        has_error = has_error or len(checker.diagnostics) > count_before
+        has_error = has_error or not _check_reachable(checker, coverage, case, checked, rows, kind)
+        checker.scope.open()
+        _bind(checker, None if has_error else coverage, checked, rows, kind)
         guard = None
         if case.guard is not None:
-            guard = b.value(case.guard, BOOL, "a guard")
+            guard = checker.value(case.guard, BOOL, "a guard")
         else:
             rows.append((checked.space,))
-        facts = frozenset() if case.guard is None else b.facts(case.guard)[0]
-        with b.narrowing(facts):
-            block, block_exits = b.branch(case.block, before, after)
-        b.close_block()
+        facts = frozenset() if case.guard is None else checker.non_none_paths(case.guard)[0]
+        with checker.narrowing(facts):
+            block, block_exits = checker.branch(case.block, before, after)
+        checker.close_block()
         cases.append([checked.ir, guard, block])
         exits = exits and block_exits
-    b.steps = after
+    checker.steps = after
     if not has_error:
-        _check_exhaustive(b, cover, node, rows, kind)
+        _check_exhaustive(checker, coverage, node, rows, kind)
     return ["match", subject, slot, cases], exits and bool(cases)
 
 
 def _bind(
-    b: Body, cover: Coverage | None, checked: CheckedPattern, rows: list[Row], kind: Type
+    checker: Body, cover: Coverage | None, checked: CheckedPattern, rows: list[Row], kind: Type
 ) -> None:
     for name, bound, ir in checked.bound:
-        if ir is checked.ir and bound != required(kind) and not _none_unmatched(cover, rows, kind):
+        if (
+            ir is checked.ir
+            and bound != required(kind)
+            and not _is_none_unmatched(cover, rows, kind)
+        ):
             bound = required(kind)
-        ir[1] = b.declare(name, bound, "loop").slot
+        ir[1] = checker.declare(name, bound, "loop").slot
 
 
-def _none_unmatched(cover: Coverage | None, rows: list[Row], kind: Type) -> bool:
+def _is_none_unmatched(cover: Coverage | None, rows: list[Row], kind: Type) -> bool:
     """Return whether `none` may still be unmatched after ``rows``."""
     try:
-        return cover is None or cover.useful(rows, (Con("none"),), [kind])
+        return cover is None or cover.is_useful(rows, (Constructor("none"),), [kind])
     except TooComplex:
         return True
 
 
 def _check_reachable(
-    b: Body, cover: Coverage, case: ast.Case, checked: CheckedPattern, rows: list[Row], kind: Type
+    checker: Body,
+    cover: Coverage,
+    case: ast.Case,
+    checked: CheckedPattern,
+    rows: list[Row],
+    kind: Type,
 ) -> bool:
     """Report an unreachable case. Returns False if the patterns are too complex to analyze."""
     try:
-        if not cover.useful(rows, (checked.space,), [kind]):
+        if not cover.is_useful(rows, (checked.space,), [kind]):
             message, label = "unreachable case", "earlier cases match all of its values"
-            b.error("RWF0231", message, case.pattern.span, label)
+            checker.error("RWF0231", message, case.pattern.span, label)
     except TooComplex:
-        b.error("RWF0403", "these patterns are too complex to check", case.span)
+        checker.error("RWF0403", "these patterns are too complex to check", case.span)
         return False
     return True
 
 
 def _check_exhaustive(
-    b: Body, cover: Coverage, node: ast.Match, rows: list[Row], kind: Type
+    checker: Body, cover: Coverage, node: ast.Match, rows: list[Row], kind: Type
 ) -> None:
     """Report a `match` that is not exhaustive."""
     try:
-        missing = cover.missing(rows, [kind])
+        missing = cover.find_unmatched(rows, [kind])
     except TooComplex:
-        b.error("RWF0403", "these patterns are too complex to check", node.span)
+        checker.error("RWF0403", "these patterns are too complex to check", node.span)
         return
     if missing is None:
         return
     keyword = Span(node.span.start, node.span.start + 5)
     example = missing[0]
-    b.diagnostics.error(
+    checker.diagnostics.error(
         "RWF0230",
         f"`match` does not cover every {'value' if example == '_' else show(kind)}",
         keyword,
@@ -180,43 +191,45 @@ def _check_exhaustive(
 
 
 # ------------------------------------------------------------------ failures
-def try_statement(b: Body, node: ast.Try) -> Checked:
+def try_statement(checker: Body, node: ast.Try) -> Checked:
     """Return the IR of a `try`."""
     if not node.catches and node.final is None:
-        b.error("RWF0001", "`try` needs a `catch` or a `finally`", node.span)
-    body, exits = b.block(node.block)
+        checker.error("RWF0001", "`try` needs a `catch` or a `finally`", node.span)
+    body, exits = checker.block(node.block)
     catches: Node = []
     for handler in node.catches:
-        block, block_exits = catch(b, handler, node)
+        block, block_exits = catch(checker, handler, node)
         catches.append(block)
         exits = exits and block_exits
     final: Node | None = None
     if node.final is not None:
-        loops, before = b.loop_depth, b.in_finally
-        b.loop_depth, b.in_finally = 0, True
-        final, block_exits = b.block(node.final)
-        b.loop_depth, b.in_finally = loops, before
+        loops, before = checker.loop_depth, checker.in_finally
+        checker.loop_depth, checker.in_finally = 0, True
+        final, block_exits = checker.block(node.final)
+        checker.loop_depth, checker.in_finally = loops, before
         exits = exits or block_exits
     return ["try", body, catches, final], exits
 
 
-def catch(b: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
+def catch(checker: Body, node: ast.Catch, parent: ast.Try) -> tuple[Node, bool]:
     """Return the IR of one `catch`."""
-    names = b.definitions.error_names(node.names)
-    earlier = [c for c in parent.catches if c.span.start < node.span.start]
+    names = checker.definitions.error_names(node.names)
+    earlier = [other for other in parent.catches if other.span.start < node.span.start]
     for name in node.names:
-        if any(not c.names or name.text in {n.text for n in c.names} for c in earlier):
-            b.error("RWF0231", f"`{name.text}` is already caught above", name.span, "unreachable")
-    b.scope.open()
+        if any(not other.names or name.text in {n.text for n in other.names} for other in earlier):
+            checker.error(
+                "RWF0231", f"`{name.text}` is already caught above", name.span, "unreachable"
+            )
+    checker.scope.open()
     slot = None
     if node.variable is not None:
         kind: Type = ErrorType(names[0]) if len(names) == 1 else ErrorType(None, tuple(names))
         kind = kind if len(names) == len(node.names) else UNKNOWN
-        slot = b.declare(node.variable, kind, "catch").slot
-    block, exits = b.block(node.block)
-    b.close_block()
+        slot = checker.declare(node.variable, kind, "catch").slot
+    block, exits = checker.block(node.block)
+    checker.close_block()
     if "Cancelled" in names and not exits:
-        b.diagnostics.error(
+        checker.diagnostics.error(
             "RWF0331",
             "a cancelled run must end",
             Span(node.span.start, node.span.start + 5),

@@ -1,7 +1,7 @@
 """Exhaustiveness and reachability analysis for `match`, on sets of values instead of syntax.
 
 A space is the set of values that a pattern matches: all values (`WILD`), one constructor with a space for each
-field (`Con`), or a union (a tuple). The analysis is exponential in the worst case, so it has a step limit.
+field (`Constructor`), or a union (a tuple). The analysis is exponential in the worst case, so it has a step limit.
 
 Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
 """
@@ -30,7 +30,7 @@ STEPS_MAX: Final = 200_000
 
 
 @node
-class Con:
+class Constructor:
     """A constructor, with a space for each of its fields."""
 
     name: str
@@ -42,7 +42,7 @@ class Wild:
     """The space of all values."""
 
 
-Space: TypeAlias = "Wild | Con | tuple[Space, ...]"
+Space: TypeAlias = "Wild | Constructor | tuple[Space, ...]"
 Row: TypeAlias = "tuple[Space, ...]"
 Constructors: TypeAlias = "dict[str, tuple[str, list[Type]]] | None"
 
@@ -61,18 +61,18 @@ class Coverage:
         self._cache: dict[Type, Constructors] = {}
         self._steps = 0
 
-    def missing(self, rows: Sequence[Row], kinds: Sequence[Type]) -> list[str] | None:
+    def find_unmatched(self, rows: Sequence[Row], kinds: Sequence[Type]) -> list[str] | None:
         """Return an example that no row matches, as one pattern per column, or None if the rows are exhaustive."""
-        self._count(len(rows))
+        self._spend_steps(len(rows))
         if not kinds:
             return None if rows else []
         kind, rest = kinds[0], kinds[1:]
         rows = _expand_unions(rows)
-        heads = {row[0].name for row in rows if isinstance(row[0], Con)}
+        heads = {row[0].name for row in rows if isinstance(row[0], Constructor)}
         constructors = self._constructors(kind)
         if constructors is not None and set(constructors) <= heads:
             return self._missing_constructor(rows, constructors, rest)
-        example = self.missing([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
+        example = self.find_unmatched([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
         if example is None:
             return None
         return [self._example(kind, constructors, heads), *example]
@@ -85,45 +85,45 @@ class Coverage:
     ) -> list[str] | None:
         for name, (template, parts) in constructors.items():
             inner = [special for row in rows if (special := _specialize(row, name, len(parts)))]
-            example = self.missing([row_list[0] for row_list in inner], [*parts, *rest])
+            example = self.find_unmatched([row_list[0] for row_list in inner], [*parts, *rest])
             if example is not None:
                 template = template.format(*example[: len(parts)]) if parts else template
                 return [template, *example[len(parts) :]]
         return None
 
-    def useful(self, rows: Sequence[Row], new: Row, kinds: Sequence[Type]) -> bool:
+    def is_useful(self, rows: Sequence[Row], new: Row, kinds: Sequence[Type]) -> bool:
         """Return whether the row ``new`` matches a value that none of ``rows`` matches."""
-        self._count(len(rows))
+        self._spend_steps(len(rows))
         if not kinds:
             return not rows
         head = new[0]
         if isinstance(head, tuple):
             seen = list(rows)
             for option in head:
-                if self.useful(seen, (option, *new[1:]), kinds):
+                if self.is_useful(seen, (option, *new[1:]), kinds):
                     return True
                 seen.append((option, *new[1:]))
             return False
         rows = _expand_unions(rows)
         kind, rest = kinds[0], kinds[1:]
         constructors = self._constructors(kind)
-        if isinstance(head, Con):
+        if isinstance(head, Constructor):
             parts = constructors[head.name][1] if constructors and head.name in constructors else []
-            return self._useful_for(rows, new, head.name, parts, rest)
-        heads = {row[0].name for row in rows if isinstance(row[0], Con)}
+            return self._is_useful_for(rows, new, head.name, parts, rest)
+        heads = {row[0].name for row in rows if isinstance(row[0], Constructor)}
         if constructors is not None and set(constructors) <= heads:
             return any(
-                self._useful_for(rows, new, name, parts, rest)
+                self._is_useful_for(rows, new, name, parts, rest)
                 for name, (_, parts) in constructors.items()
             )
-        return self.useful([row[1:] for row in rows if isinstance(row[0], Wild)], new[1:], rest)
+        return self.is_useful([row[1:] for row in rows if isinstance(row[0], Wild)], new[1:], rest)
 
-    def _useful_for(
+    def _is_useful_for(
         self, rows: Sequence[Row], new: Row, name: str, parts: list[Type], rest: Sequence[Type]
     ) -> bool:
         inner = [special[0] for row in rows if (special := _specialize(row, name, len(parts)))]
         specialized = _specialize(new, name, len(parts))
-        return bool(specialized) and self.useful(inner, specialized[0], [*parts, *rest])
+        return bool(specialized) and self.is_useful(inner, specialized[0], [*parts, *rest])
 
     def _constructors(self, kind: Type) -> Constructors:
         """Return the format string and field types of each constructor of a type, or None for an open-ended type."""
@@ -164,7 +164,7 @@ class Coverage:
         template, parts = constructors[name]
         return template.format(*["_"] * len(parts)) if parts else template
 
-    def _count(self, rows: int) -> None:
+    def _spend_steps(self, rows: int) -> None:
         self._steps += rows + 1
         if self._steps > STEPS_MAX:
             raise TooComplex
@@ -177,15 +177,15 @@ def _template(name: str, fields: Mapping[str, object]) -> str:
 
 def _expand_unions(rows: Sequence[Row]) -> list[Row]:
     """Expand each row that starts with a union into one row per alternative."""
-    found: list[Row] = []
+    expanded: list[Row] = []
     todo = list(reversed(rows))
     while todo:
         row = todo.pop()
         if isinstance(row[0], tuple):
             todo.extend((option, *row[1:]) for option in reversed(row[0]))
         else:
-            found.append(row)
-    return found
+            expanded.append(row)
+    return expanded
 
 
 def _specialize(row: Row, name: str, parts: int) -> list[Row]:
@@ -193,6 +193,6 @@ def _specialize(row: Row, name: str, parts: int) -> list[Row]:
     head = row[0]
     if isinstance(head, Wild):
         return [(*[WILD] * parts, *row[1:])]
-    if isinstance(head, Con) and head.name == name:
+    if isinstance(head, Constructor) and head.name == name:
         return [(*head.parts, *row[1:])]
     return []

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.lang import ast
-from raftoral.lang.check.arguments import arguments
+from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.nodes import const
 from raftoral.lang.diagnostics import did_you_mean
 from raftoral.lang.types import EnumType, show
@@ -22,53 +22,55 @@ if TYPE_CHECKING:
     from raftoral.lang.source import Span
 
 
-def enum_of(c: Expressions, node: ast.Member) -> Enum | None:
+def enum_of(checker: Expressions, node: ast.Member) -> Enum | None:
     """Return the enum that ``Enum.Case`` refers to, or None. The case itself need not exist."""
-    path = c.type_path(node.base)
+    path = checker.type_path(node.base)
     if path is None or node.optional:
         return None
-    home, name = path
-    return home.enums.get(name)
+    origin, name = path
+    return origin.enums.get(name)
 
 
-def is_outcome(c: Expressions, node: ast.Member) -> bool:
+def is_outcome(checker: Expressions, node: ast.Member) -> bool:
     """Return whether ``node`` names a case of `outcome`, which expressions cannot construct."""
     match node:
         case ast.Member(_, ast.Name(_, "outcome"), ast.Ident(_, name), False):
-            return name[0].isupper() and c.scope.find("outcome") is None
+            return name[0].isupper() and checker.scope.find("outcome") is None
         case _:
             return False
 
 
-def report_outcome_construction(c: Expressions, node: ast.Member) -> Typed:
+def report_outcome_construction(checker: Expressions, node: ast.Member) -> Typed:
     """Report an attempt to construct an outcome."""
     label = "only `parallel outcomes` and `for ... parallel outcomes` produce one"
-    return c.error("RWF0201", "cannot construct an `outcome`", node.span, label)
+    return checker.error("RWF0201", "cannot construct an `outcome`", node.span, label)
 
 
 def case(
-    c: Expressions, enum: Enum, name: ast.Ident, args: Sequence[ast.Arg] | None, span: Span
+    checker: Expressions, enum: Enum, name: ast.Ident, args: Sequence[ast.Arg] | None, span: Span
 ) -> Typed:
     """Return the type and IR of an enum case. ``args`` is None if it is written without parentheses."""
     kind = EnumType(enum.name.text)
-    shape = c.definitions.mention(name, enum.cases)
+    shape = checker.definitions.mention(name, enum.cases)
     if shape is None:
         for arg in args or ():
-            c.expr(arg.value)
+            checker.expr(arg.value)
         label = did_you_mean(name.text, enum.cases, f"it has {', '.join(enum.cases)}")
-        c.error("RWF0203", f"enum `{enum.name.text}` has no case `{name.text}`", name.span, label)
+        checker.error(
+            "RWF0203", f"enum `{enum.name.text}` has no case `{name.text}`", name.span, label
+        )
         return kind, const(None)
     if not shape.fields:
         if args:
             message = f"case `{name.text}` has no fields"
-            c.error("RWF0204", message, args[0].span, "unexpected argument")
+            checker.error("RWF0204", message, args[0].span, "unexpected argument")
         return kind, const(name.text)
-    what = f"case {enum.name.text}.{name.text}"
+    subject = f"case {enum.name.text}.{name.text}"
     if args is None and any(field.required for field in shape.fields.values()):
         wanted = ", ".join(f"{n}: {show(f.type)}" for n, f in shape.fields.items())
-        message = f"{what} is missing its fields: `{name.text}({wanted})`"
-        c.error("RWF0204", message, span)
+        message = f"{subject} is missing its fields: `{name.text}({wanted})`"
+        checker.error("RWF0204", message, span)
         return kind, const(None)
-    given = arguments(c, args or (), shape.fields, what, span, named=True)
+    given = check_arguments(checker, args or (), shape.fields, subject, span, named=True)
     pairs = [[field, ir] for field, ir in zip(shape.fields, given, strict=True)]
     return kind, ["list", [const(name.text), ["map", pairs]]]

@@ -62,7 +62,12 @@ _ERROR_FIELDS: Final[dict[str, Type]] = {"name": STRING, "message": STRING, "att
 
 
 class Expressions:
-    """Checks the expressions of one body: a workflow, a function, or a constant."""
+    """Checks the expressions of one body: a workflow, a function, or a constant.
+
+    ``narrowed`` holds the paths that are known not to be none at the current position. A path is a variable's slot
+    (its index in the frame) followed by any field names, such as ``3.address``. ``pure`` names the body in
+    diagnostics if it may not have effects, and is empty for a workflow.
+    """
 
     def __init__(
         self, definitions: Definitions, diagnostics: Diagnostics, scope: Scope, *, pure: str = ""
@@ -100,18 +105,20 @@ class Expressions:
                 return UNKNOWN, const(None)
             kind, ir = self._expr(node, wanted)
             if not self.is_constant:  # Constants are evaluated, so their failures are errors.
-                certain.expression(self, node, ir)
+                certain.warn_if_always_fails(self, node, ir)
             return kind, ir
         finally:
             self.depth -= 1
 
-    def value(self, node: ast.Expr, target: Type, what: str, declared: Span | None = None) -> Node:
+    def value(
+        self, node: ast.Expr, target: Type, subject: str, declared: Span | None = None
+    ) -> Node:
         """Return the IR of an expression, and report an error unless it is assignable to ``target``."""
         kind, ir = self.expr(node, target)
-        self.require_assignable(node, kind, target, what, declared)
+        self.require_assignable(node, kind, target, subject, declared)
         return ir
 
-    def unnarrowed(self, node: ast.Expr) -> Typed:
+    def expr_without_narrowing(self, node: ast.Expr) -> Typed:
         """Like `expr`, but return the declared type of a `var` or checkpoint, not the narrowed type.
 
         A `??` or `?.` that narrowing makes redundant then still compiles to the same IR.
@@ -122,8 +129,8 @@ class Expressions:
             "checkpoint",
         ):
             self.narrowed -= {path}
-        found, self.narrowed = self.expr(node), known
-        return found
+        typed, self.narrowed = self.expr(node), known
+        return typed
 
     def assume_present(self, node: ast.Expr, kind: Type) -> Type:
         """Narrow an optional type, for a context in which none would be an error.
@@ -141,29 +148,29 @@ class Expressions:
         return kind
 
     def require_assignable(
-        self, node: ast.Expr, kind: Type, target: Type, what: str, declared: Span | None
+        self, node: ast.Expr, kind: Type, target: Type, subject: str, declared: Span | None
     ) -> None:
         """Report an error unless the type ``kind`` is assignable to ``target``."""
         if is_assignable(kind, target) or is_assignable(
             kind := self.assume_present(node, kind), target
         ):
             return
-        code, message, notes = "RWF0210", f"{what} must be {show(target)}, not {show(kind)}", ()
+        code, message, notes = "RWF0210", f"{subject} must be {show(target)}, not {show(kind)}", ()
         help_: tuple[str, ...] = ()
         fixes: tuple[Fix, ...] = ()
         if isinstance(kind, OptionalType) and is_assignable(kind.item, target):
             code = "RWF0211"
-            message = f"{what} must be {show(target)}, but this may be none"
+            message = f"{subject} must be {show(target)}, but this may be none"
             help_ = ("add a default with `?? value`, or check it with `is none` first",)
         elif isinstance(kind, MoneyType) and isinstance(target, MoneyType):
-            code, message = "RWF0214", f"{what} must be {show(target)}, not {show(kind)}"
+            code, message = "RWF0214", f"{subject} must be {show(target)}, not {show(kind)}"
         elif isinstance(target, Simple) and (kind, target) == (INT, DECIMAL):
             if isinstance(node, ast.Literal):
                 help_ = (f"write it as a decimal: `{node.value!r}.0`",)
                 fixes = insert_fix(node.span.end, ".0", safe=True)
             else:
                 help_ = ("add `* 1.0` to make it a decimal",)
-        elif what == RESULT and target == NOTHING:
+        elif subject == RESULT and target == NOTHING:
             help_ = (f"declare the result type after the parameters: `-> {show(kind)}`",)
         elif isinstance(target, ErrorType):
             help_ = ("`fail` and `else` take an error or a string: `OutOfStock(sku: s)`",)
@@ -174,16 +181,16 @@ class Expressions:
         )
 
     def constant(
-        self, node: ast.Expr, target: Type, what: str, home: Definitions | None = None
+        self, node: ast.Expr, target: Type, subject: str, origin: Definitions | None = None
     ) -> Value:
-        """Evaluate a constant expression in the file ``home``. Returns None if an error was reported."""
-        return constants.constant(self, home or self.definitions, node, target, what)[1]
+        """Evaluate a constant expression in the file ``origin``. Returns None if an error was reported."""
+        return constants.evaluate(self, origin or self.definitions, node, target, subject)[1]
 
     def constant_checker(
-        self, home: Definitions, diagnostics: Diagnostics, what: str
+        self, origin: Definitions, diagnostics: Diagnostics, subject: str
     ) -> Expressions:
-        """Return a checker for constant expressions in the file ``home``, starting at the current depth."""
-        checker = Expressions(home, diagnostics, Scope(diagnostics, what), pure=what)
+        """Return a checker for constant expressions in the file ``origin``, starting at the current depth."""
+        checker = Expressions(origin, diagnostics, Scope(diagnostics, subject), pure=subject)
         checker.depth, checker.is_constant = self.depth, True
         return checker
 
@@ -200,7 +207,7 @@ class Expressions:
 
     @contextmanager
     def narrowing(self, facts: frozenset[str]) -> Iterator[None]:
-        """Treat the paths in ``facts`` as not none inside the `with` block."""
+        """Treat the paths in ``non_none_paths`` as not none inside the `with` block."""
         before = self.narrowed
         self.narrowed = before | facts
         try:
@@ -209,7 +216,7 @@ class Expressions:
             self.narrowed &= before
 
     # -------------------------------------------------------------- narrowing of optional types
-    def facts(
+    def non_none_paths(
         self, node: ast.Expr, depth: int = DEPTH_MAX
     ) -> tuple[frozenset[str], frozenset[str]]:
         """Return the paths that are not none if a condition is true, and those if it is false."""
@@ -222,22 +229,26 @@ class Expressions:
                 path = self.path(operand)
                 if path is None:
                     return nothing, nothing
-                found = frozenset([path, *[path + ONCE_PRESENT] * path.isdecimal()])
-                return (found, nothing) if negated else (nothing, found)
+                paths = frozenset([path, *[path + ONCE_PRESENT] * path.isdecimal()])
+                return (paths, nothing) if negated else (nothing, paths)
             case ast.Binary(span, "==" | "!=" as operator, operand, ast.Literal(_, None)):
                 # `== none` is an error. Narrow anyway, to avoid follow-on errors.
-                return self.facts(ast.IsNone(span, operand, operator == "!="), depth)
+                return self.non_none_paths(ast.IsNone(span, operand, operator == "!="), depth)
             case ast.IsShape(_, operand, _, negated):
                 path = self.path(operand)
-                found = nothing if path is None else frozenset([path])
-                return (nothing, found) if negated else (found, nothing)
+                paths = nothing if path is None else frozenset([path])
+                return (nothing, paths) if negated else (paths, nothing)
             case ast.Unary(_, "not", operand):
-                yes, no = self.facts(operand, depth)
+                yes, no = self.non_none_paths(operand, depth)
                 return no, yes
             case ast.Binary(_, "and", left, right):
-                return self.facts(left, depth)[0] | self.facts(right, depth)[0], nothing
+                return self.non_none_paths(left, depth)[0] | self.non_none_paths(right, depth)[
+                    0
+                ], nothing
             case ast.Binary(_, "or", left, right):
-                return nothing, self.facts(left, depth)[1] | self.facts(right, depth)[1]
+                return nothing, self.non_none_paths(left, depth)[1] | self.non_none_paths(
+                    right, depth
+                )[1]
             case _:
                 return nothing, nothing
 
@@ -264,21 +275,21 @@ class Expressions:
             case ast.Text(_, parts):
                 return STRING, do("concat", *map(self._part, parts))
             case ast.Name():
-                return self._narrowed(node, self._name(node))
+                return self._apply_narrowing(node, self._name(node))
             case ast.TypeName():
                 return self._constant_name(node)
             case ast.Member():
-                return self._narrowed(node, self._member(node))
+                return self._apply_narrowing(node, self._member(node))
             case ast.Subscript():
                 return self._subscript(node)
             case ast.Slice():
-                return containers.sliced(self, node)
+                return containers.check_slice(self, node)
             case ast.Call():
                 return calls.call(self, node)
             case ast.Unary(_, "not", operand):
                 return BOOL, ["not", self.value(operand, BOOL, "the operand of `not`")]
             case ast.Unary():
-                return operators.negative(self, node)
+                return operators.check_negation(self, node)
             case ast.Binary():
                 return operators.binary(self, node)
             case ast.IsNone(span, operand, negated):
@@ -290,11 +301,11 @@ class Expressions:
             case ast.MapOf(_, entries):
                 return containers.map_of(self, entries, wanted)
             case ast.Update():
-                return containers.update(self, node)
+                return containers.check_update(self, node)
             case ast.Comprehension():
-                return containers.comprehension(self, node)
+                return containers.check_comprehension(self, node)
             case ast.IsShape():
-                return patterns.is_shape(self, node)
+                return patterns.check_shape_test(self, node)
             case ast.Decode(_, ref, value):
                 kind = self.type_of(ref)
                 self.decoded.append(kind)
@@ -317,7 +328,7 @@ class Expressions:
             return ir
         return do("text.case" if isinstance(required(kind), EnumType | OutcomeType) else "text", ir)
 
-    def _narrowed(self, node: ast.Expr, typed: Typed) -> Typed:
+    def _apply_narrowing(self, node: ast.Expr, typed: Typed) -> Typed:
         kind, ir = typed
         if isinstance(kind, OptionalType) and self.narrowed and self.path(node) in self.narrowed:
             return kind.item, ir
@@ -341,7 +352,7 @@ class Expressions:
         if node.name in self.definitions.functions or node.name in NAMES:
             message = f"`{node.name}` is a function; call it: `{node.name}(...)`"
             return self.error("RWF0210", message, node.span)
-        self.scope.unknown(node.name, node.span)
+        self.scope.report_unknown(node.name, node.span)
         return UNKNOWN, const(None)
 
     def type_path(self, node: ast.Expr) -> tuple[Definitions, str] | None:
@@ -350,8 +361,8 @@ class Expressions:
             case ast.TypeName(_, name):
                 return self.definitions, name
             case ast.Member(_, ast.Name(_, alias), ast.Ident(_, name), False):
-                home = self.imported(alias)
-                return (home, name) if home is not None and name[0].isupper() else None
+                origin = self.imported(alias)
+                return (origin, name) if origin is not None and name[0].isupper() else None
             case _:
                 return None
 
@@ -365,23 +376,23 @@ class Expressions:
     def _constant_name(self, node: ast.TypeName | ast.Member) -> Typed:
         path = self.type_path(node)
         assert path is not None
-        home, name = path
-        if name in home.constants:
-            kind, value = constants.named(self, home, name, node.span)
-            return kind, constants.inlined(self, value, node.span)
-        if name in home.records or name in home.errors:
+        origin, name = path
+        if name in origin.constants:
+            kind, value = constants.evaluate_named(self, origin, name, node.span)
+            return kind, constants.inline(self, value, node.span)
+        if name in origin.records or name in origin.errors:
             message = f"`{name}` is a type; construct a value with `{name}(...)`"
             return self.error("RWF0210", message, node.span)
-        if name in home.enums:
-            case = next(iter(home.enums[name].cases), "Case")
+        if name in origin.enums:
+            case = next(iter(origin.enums[name].cases), "Case")
             message = f"`{name}` is an enum; use one of its cases, such as `{name}.{case}`"
             return self.error("RWF0210", message, node.span)
-        known = [*home.constants, *home.records, *home.enums, *home.errors]
+        known = [*origin.constants, *origin.records, *origin.enums, *origin.errors]
         label = did_you_mean(name, [*known, "none", "true", "false"], "not defined")
         label = next(
             (
                 Suggestion(f"{enum}.{name}")
-                for enum, definition in home.enums.items()
+                for enum, definition in origin.enums.items()
                 if name in definition.cases
             ),
             label,
@@ -405,10 +416,10 @@ class Expressions:
                 return self._self(node)
             if enums.is_outcome(self, node):
                 return enums.report_outcome_construction(self, node)
-            home = self.imported(node.base.name)
-            if home is not None:
-                return self._imported_member(node, home)
-        kind, base = (self.unnarrowed if node.optional else self.expr)(node.base)
+            origin = self.imported(node.base.name)
+            if origin is not None:
+                return self._imported_member(node, origin)
+        kind, base = (self.expr_without_narrowing if node.optional else self.expr)(node.base)
         kind = kind if node.optional else self.assume_present(node.base, kind)
         name = node.name.text
         is_optional = isinstance(kind, OptionalType)
@@ -427,15 +438,15 @@ class Expressions:
         if shape is None:
             if inner == UNKNOWN:
                 return UNKNOWN, const(None)
-            return self._no_fields(node, inner)
-        found = self.definitions.mention(node.name, shape.fields)
-        if found is None:
+            return self._member_of_non_record(node, inner)
+        field = self.definitions.mention(node.name, shape.fields)
+        if field is None:
             label = did_you_mean(name, shape.fields, f"{shape.name.text} has no such field")
             message = f"`{show(inner)}` has no field `{name}`"
             return self.error("RWF0203", message, node.name.span, label)
         if is_optional and node.optional:
-            return optional(found.type), ["maybe", base, name]
-        return found.type, ["field", base, name]
+            return optional(field.type), ["maybe", base, name]
+        return field.type, ["field", base, name]
 
     def _self(self, node: ast.Member) -> Typed:
         name = node.name.text
@@ -448,19 +459,20 @@ class Expressions:
             return self.error("RWF0203", f"`self` has no field `{name}`", node.name.span, label)
         return kind, ["self", name]
 
-    def _imported_member(self, node: ast.Member, home: Definitions) -> Typed:
+    def _imported_member(self, node: ast.Member, origin: Definitions) -> Typed:
         name = node.name.text
         self.definitions.mention(
-            node.name, dict.fromkeys([*home.functions, *home.constants, *home.records, *home.enums])
+            node.name,
+            dict.fromkeys([*origin.functions, *origin.constants, *origin.records, *origin.enums]),
         )
-        if name in home.functions:
+        if name in origin.functions:
             message = f"`{name}` is a function; call it: `{name}(...)`"
             return self.error("RWF0210", message, node.span)
-        message = f"cannot find `{name}` in {home.path}"
-        label = did_you_mean(name, [*home.functions, *home.constants], "not defined there")
+        message = f"cannot find `{name}` in {origin.path}"
+        label = did_you_mean(name, [*origin.functions, *origin.constants], "not defined there")
         return self.error("RWF0201", message, node.name.span, label)
 
-    def _no_fields(self, node: ast.Member, kind: Type) -> Typed:
+    def _member_of_non_record(self, node: ast.Member, kind: Type) -> Typed:
         name = node.name.text
         if isinstance(kind, EnumType | OutcomeType):
             message = f"the fields of {show(kind)} depend on its case"
@@ -538,7 +550,7 @@ class Expressions:
 
     def _choice(self, node: ast.Choice, wanted: Type | None) -> Typed:
         condition = self.value(node.condition, BOOL, "a condition")
-        yes, no = self.facts(node.condition)
+        yes, no = self.non_none_paths(node.condition)
         with self.narrowing(yes):
             left, then = self.expr(node.then, wanted)
         with self.narrowing(no):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftoral.lang.check.body import Body
-from raftoral.lang.check.nodes import numbered
-from raftoral.lang.definitions import cycles
+from raftoral.lang.check.nodes import number_calls
+from raftoral.lang.definitions import find_cycles
 from raftoral.lang.node import node
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import UNKNOWN, Type
@@ -62,7 +62,7 @@ def check_function(
         scope.declare(param.name, param.type, "input").used = True
     node, exits = body.block(function.definition.block, new=False)
     if not exits:
-        body.missing_return(function.definition.block)
+        body.report_missing_return(function.definition.block)
     body.finish()
     height = body.depth_seen + 2 * body.block_depth_seen + 2
     return Compiled(
@@ -85,7 +85,7 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
     uses = {
         key: {called.key for _, called in compiled.calls} for key, compiled in functions.items()
     }
-    for cycle in cycles(uses):
+    for cycle in find_cycles(uses):
         at = functions[cycle[0]].function.name.span
         chain = " -> ".join(name for _, name in (*cycle, cycle[0]))
         help_ = ("use a loop: `for x in xs` or `while c max n`",)
@@ -94,7 +94,7 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
     if diagnostics.has_errors:
         return
     heights: dict[tuple[str, str], int] = {}
-    for key in order_of(functions, functions):
+    for key in in_call_order(functions, functions):
         inner = max((heights[called.key] for _, called in functions[key].calls), default=0)
         heights[key] = functions[key].height + inner
         if heights[key] > STACK_MAX and key[0] == path:
@@ -104,22 +104,23 @@ def check_calls(functions: Functions, path: str, diagnostics: Diagnostics) -> No
             return
 
 
-def closed(
+def link_functions(
     calls: Iterable[tuple[Node, Function]], functions: Functions
 ) -> tuple[dict[tuple[str, str], int], Node]:
     """Number the functions that are reachable from ``calls``. Returns the numbers and the functions' IR."""
-    order = order_of([function.key for _, function in calls], functions)
+    order = in_call_order([function.key for _, function in calls], functions)
     numbers = {key: number for number, key in enumerate(order)}
     reachable = [functions[key] for key in order]
     return numbers, [
-        [compiled.parameters, compiled.slots, numbered(compiled.body, numbers)]
+        [compiled.parameters, compiled.slots, number_calls(compiled.body, numbers)]
         for compiled in reachable
     ]
 
 
-def order_of(wanted: Iterable[tuple[str, str]], functions: Functions) -> list[tuple[str, str]]:
+def in_call_order(wanted: Iterable[tuple[str, str]], functions: Functions) -> list[tuple[str, str]]:
     """Return the functions that are reachable from ``wanted``, callees before callers."""
     done: dict[tuple[str, str], None] = {}
+    # Post-order traversal: each key is pushed again as `ready`, beneath its callees.
     todo = [(key, False) for key in reversed(list(wanted))]
     while todo:
         key, ready = todo.pop()

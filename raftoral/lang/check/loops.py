@@ -16,36 +16,38 @@ if TYPE_CHECKING:
     from raftoral.lang.check.nodes import Node
 
 
-def loop_body(b: Body, block: ast.Block, key: str) -> tuple[Node, int]:
+def loop_body(checker: Body, block: ast.Block, key: str) -> tuple[Node, int]:
     """Return the IR of a loop's body, and the loop's number among the loops of the same name."""
-    steps, loop_counts, effects = b.steps, b.loop_counts, b.effects
-    b.steps, b.loop_counts = {}, {}
-    b.loop_depth += 1
-    b.path_depth += 1
-    body, _ = b.block(block)
-    b.path_depth -= 1
-    b.loop_depth -= 1
-    b.steps, b.loop_counts = steps, loop_counts
-    if b.effects == effects:
+    steps, loop_counts, effects = checker.steps, checker.loop_counts, checker.effects
+    checker.steps, checker.loop_counts = {}, {}
+    checker.loop_depth += 1
+    checker.path_depth += 1
+    body, _ = checker.block(block)
+    checker.path_depth -= 1
+    checker.loop_depth -= 1
+    checker.steps, checker.loop_counts = steps, loop_counts
+    if checker.effects == effects:
         return body, 0  # a pure loop leaves no trace in the history
-    return body, next_loop_number(b, key)
+    return body, next_loop_number(checker, key)
 
 
-def next_loop_number(b: Body, key: str) -> int:
+def next_loop_number(checker: Body, key: str) -> int:
     """Return the next number for a loop of this name in the current scope, starting at 0."""
-    number = b.loop_counts.get(key, 0)
-    b.loop_counts[key] = number + 1
+    number = checker.loop_counts.get(key, 0)
+    checker.loop_counts[key] = number + 1
     return number
 
 
-def loop_while(b: Body, node: ast.While) -> Node:
+def loop_while(checker: Body, node: ast.While) -> Node:
     """Return the IR of a `while`."""
-    b.reset_narrowing(node.block)  # An earlier iteration may have assigned to a narrowed variable.
-    condition = b.value(node.condition, BOOL, "a condition")
+    checker.reset_narrowing(
+        node.block
+    )  # An earlier iteration may have assigned to a narrowed variable.
+    condition = checker.value(node.condition, BOOL, "a condition")
     limit = const(0)
     if node.limit is None:
         end = node.condition.span.end
-        b.diagnostics.error(
+        checker.diagnostics.error(
             "RWF0401",
             "this loop has no bound",
             Span(node.span.start, node.span.start + 5),
@@ -55,48 +57,50 @@ def loop_while(b: Body, node: ast.While) -> Node:
             fixes=insert_fix(node.block.span.start, "max 100 "),
         )
     else:
-        limit = b.value(node.limit, INT, "a loop bound")
-    with b.narrowing(b.facts(node.condition)[0]):
-        body, number = loop_body(b, node.block, "while")
+        limit = checker.value(node.limit, INT, "a loop bound")
+    with checker.narrowing(checker.non_none_paths(node.condition)[0]):
+        body, number = loop_body(checker, node.block, "while")
     return ["while", condition, limit, number, body]
 
 
-def loop_for(b: Body, node: ast.For) -> Node:
+def loop_for(checker: Body, node: ast.For) -> Node:
     """Return the IR of a `for`."""
-    index, kind, source = containers.iterable(b, node.index, node.source)
-    b.reset_narrowing(node.block)
-    b.scope.open()
-    index_slot = None if node.index is None else b.declare(node.index, index, "loop").slot
-    variable = b.declare(node.variable, kind, "loop")
-    by = None if node.by is None else _key(b, node.by)
+    index, kind, source = containers.check_iterable(checker, node.index, node.source)
+    checker.reset_narrowing(node.block)
+    checker.scope.open()
+    index_slot = None if node.index is None else checker.declare(node.index, index, "loop").slot
+    variable = checker.declare(node.variable, kind, "loop")
+    by = None if node.by is None else _check_key(checker, node.by)
     if node.fan is not None:
-        return _fan(b, node, node.fan, [index_slot, variable.slot, source, by])
-    body, number = loop_body(b, node.block, node.variable.text)
-    b.close_block()
+        return _check_parallel_for(checker, node, node.fan, [index_slot, variable.slot, source, by])
+    body, number = loop_body(checker, node.block, node.variable.text)
+    checker.close_block()
     stem = node.variable.text if number == 0 else f"{node.variable.text}#{number}"
     return ["for", stem, index_slot, variable.slot, source, by, body]
 
 
-def _key(b: Body, node: ast.Expr) -> Node:
-    kind, ir = b.expr(node)
+def _check_key(checker: Body, node: ast.Expr) -> Node:
+    kind, ir = checker.expr(node)
     if kind not in (INT, STRING, UNKNOWN):
         message = f"an iteration key must be a string or an int, not {show(kind)}"
-        b.error("RWF0311", message, node.span, "it identifies the iteration's steps in the history")
-    certain.iteration_key(b, node)
+        checker.error(
+            "RWF0311", message, node.span, "it identifies the iteration's steps in the history"
+        )
+    certain.check_iteration_key_literal(checker, node)
     return ir
 
 
-def _fan(b: Body, node: ast.For, fan: ast.Fan, head: list[Any]) -> Node:
-    limits = branches.limits(b, fan)
-    with b.concurrent_branch() as target:
-        body, exits = b.block(node.block)
-    kind = b.branch_type(target, always=exits)
-    b.close_block()
+def _check_parallel_for(checker: Body, node: ast.For, fan: ast.Fan, head: list[Any]) -> Node:
+    limits = branches.check_limits(checker, fan)
+    with checker.concurrent_branch() as target:
+        body, exits = checker.block(node.block)
+    kind = checker.branch_type(target, always=exits)
+    checker.close_block()
     if fan.collect is None:
-        branches.report_unused_results(b, fan, [target], "collect")
-        number = next_loop_number(b, node.variable.text)
+        branches.report_unused_results(checker, fan, [target], "collect")
+        number = next_loop_number(checker, node.variable.text)
         stem = node.variable.text if number == 0 else f"{node.variable.text}#{number}"
         return ["fan", None, stem, *head, limits, body]
-    b.step(fan.collect)
-    slot = b.declare(fan.collect, ListType(branches.entry_type(fan, kind)), "compute").slot
+    checker.step(fan.collect)
+    slot = checker.declare(fan.collect, ListType(branches.entry_type(fan, kind)), "compute").slot
     return ["fan", slot, fan.collect.text, *head, limits, body]

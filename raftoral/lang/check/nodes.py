@@ -20,13 +20,13 @@ Checked: TypeAlias = "tuple[Node | None, bool]"
 """The IR of a statement (None if it has none), and whether the code after it is unreachable."""
 
 
-def numbered(node: Any, numbers: Mapping[tuple[str, str], int]) -> Any:
+def number_calls(node: Any, numbers: Mapping[tuple[str, str], int]) -> Any:
     """Return a copy of the IR in which calls refer to functions by number instead of `Function.key`."""
     if type(node) is not list:
         return node
     if len(node) == 3 and node[0] == "call" and type(node[1]) is tuple:
-        return ["call", numbers[node[1]], numbered(node[2], numbers)]
-    return [numbered(part, numbers) for part in node]
+        return ["call", numbers[node[1]], number_calls(node[2], numbers)]
+    return [number_calls(part, numbers) for part in node]
 
 
 def const(value: Value) -> Node:

@@ -26,11 +26,11 @@ from raftoral.lang.types import (
     Simple,
     Type,
     common_type,
-    number,
-    ordered,
+    is_number,
+    is_ordered,
+    is_storable,
     required,
     show,
-    storable,
 )
 from raftoral.values import Money
 
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 _ORDER: Final = {"<": "lt", "<=": "le", ">": "gt", ">=": "ge"}
 
 
-def negative(c: Expressions, node: ast.Unary) -> Typed:
+def check_negation(checker: Expressions, node: ast.Unary) -> Typed:
     """Return the type and IR of ``-e``."""
-    kind, ir = c.expr(node.operand)
+    kind, ir = checker.expr(node.operand)
     match kind:
         case MoneyType():
             return kind, do("neg.money", ir)
@@ -54,86 +54,88 @@ def negative(c: Expressions, node: ast.Unary) -> Typed:
         case _ if kind == UNKNOWN:
             return kind, ir
         case _:
-            return c.error("RWF0213", f"cannot negate {show(kind)}", node.span)
+            return checker.error("RWF0213", f"cannot negate {show(kind)}", node.span)
 
 
-def binary(c: Expressions, node: ast.Binary) -> Typed:
+def binary(checker: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of a binary operation."""
     operator = node.operator
     if operator in ("and", "or"):
-        return logic(c, node)
+        return check_logical(checker, node)
     if operator == "??":
-        return coalesce(c, node)
-    left, a = c.expr(node.left)
-    right, b = c.expr(node.right)
+        return coalesce(checker, node)
+    left, a = checker.expr(node.left)
+    right, b = checker.expr(node.right)
     if UNKNOWN in (left, right):
         return (BOOL if operator in _COMPARISONS else UNKNOWN), do("eq", a, b)
     if operator in ("==", "!="):
-        return equal(c, node, left, right, a, b)
+        return check_equality(checker, node, left, right, a, b)
     if operator == "in":
-        return membership(c, node, left, right, a, b)
-    left, right = c.assume_present(node.left, left), c.assume_present(node.right, right)
-    if operator in _ORDER and left == right and (ranks := _ranks(c, left)):
+        return check_membership(checker, node, left, right, a, b)
+    left, right = checker.assume_present(node.left, left), checker.assume_present(node.right, right)
+    if operator in _ORDER and left == right and (ranks := _ranks(checker, left)):
         return BOOL, do(_ORDER[operator], do("at.map", ranks, a), do("at.map", ranks, b))
-    resolved = arithmetic(operator, left, right)
+    resolved = resolve_operator(operator, left, right)
     if resolved is None:
-        return unsupported(c, node, left, right)
+        return report_unsupported(checker, node, left, right)
     kind, primitive, swapped = resolved
     return kind, do(primitive, b, a) if swapped else do(primitive, a, b)
 
 
-def _ranks(c: Expressions, kind: Type) -> Node | None:
+def _ranks(checker: Expressions, kind: Type) -> Node | None:
     """Return a constant map from each enum case to its position, or None unless all cases are without fields."""
-    enum = c.definitions.known.enums.get(kind.name) if isinstance(kind, EnumType) else None
+    enum = checker.definitions.known.enums.get(kind.name) if isinstance(kind, EnumType) else None
     if enum is None or any(case.fields for case in enum.cases.values()):
         return None
-    return const({name: place for place, name in enumerate(enum.cases)})
+    return const({name: position for position, name in enumerate(enum.cases)})
 
 
-def logic(c: Expressions, node: ast.Binary) -> Typed:
+def check_logical(checker: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of `and` and `or`."""
-    what = f"each operand of `{node.operator}`"
-    left = c.value(node.left, BOOL, what)
-    yes, no = c.facts(node.left)
-    with c.narrowing(yes if node.operator == "and" else no):
-        right = c.value(node.right, BOOL, what)
+    subject = f"each operand of `{node.operator}`"
+    left = checker.value(node.left, BOOL, subject)
+    yes, no = checker.non_none_paths(node.left)
+    with checker.narrowing(yes if node.operator == "and" else no):
+        right = checker.value(node.right, BOOL, subject)
     return BOOL, [node.operator, left, right]
 
 
-def coalesce(c: Expressions, node: ast.Binary) -> Typed:
+def coalesce(checker: Expressions, node: ast.Binary) -> Typed:
     """Return the type and IR of ``a ?? b``."""
-    left, a = c.unnarrowed(node.left)
-    right, b = c.expr(node.right, required(left))
+    left, a = checker.expr_without_narrowing(node.left)
+    right, b = checker.expr(node.right, required(left))
     if left not in (UNKNOWN, JSON, NOTHING) and not isinstance(left, OptionalType):
         message = f"{show(left)} is never none, so `??` has no effect"
-        return c.error("RWF0217", message, node.left.span)
+        return checker.error("RWF0217", message, node.left.span)
     kind = common_type(right if left == NOTHING else required(left), right)
     if kind is None:
         message = f"the operands of `??` have incompatible types: {show(required(left))} and {show(right)}"
-        return c.error("RWF0213", message, node.span)
+        return checker.error("RWF0213", message, node.span)
     return kind, ["otherwise", a, b]
 
 
-def equal(c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node) -> Typed:
+def check_equality(
+    checker: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node
+) -> Typed:
     """Return the type and IR of ``==`` and ``!=``."""
     if NOTHING in (left, right):
         negated = " not" if node.operator == "!=" else ""
         message = f"use `is{negated} none` to compare with none"
-        return BOOL, c.error("RWF0213", message, node.span)[1]
-    if check_currencies(c, node, left, right):
+        return BOOL, checker.error("RWF0213", message, node.span)[1]
+    if check_currencies(checker, node, left, right):
         return BOOL, const(None)
-    mixed = number(left) and number(right)
-    kind = left if mixed else common_type(left, right)
-    if kind is None or not storable(kind):
+    both_numbers = is_number(left) and is_number(right)
+    kind = left if both_numbers else common_type(left, right)
+    if kind is None or not is_storable(kind):
         message = f"{show(left)} and {show(right)} are never equal"
-        return c.error("RWF0213", message, node.span)
-    plain = mixed or (isinstance(kind, Simple) and kind != JSON)
-    primitive = ("eq" if node.operator == "==" else "ne") + (".plain" if plain else "")
+        return checker.error("RWF0213", message, node.span)
+    is_scalar = both_numbers or (isinstance(kind, Simple) and kind != JSON)
+    primitive = ("eq" if node.operator == "==" else "ne") + (".plain" if is_scalar else "")
     return BOOL, do(primitive, a, b)
 
 
-def membership(
-    c: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node
+def check_membership(
+    checker: Expressions, node: ast.Binary, left: Type, right: Type, a: Node, b: Node
 ) -> Typed:
     """Return the type and IR of ``a in b``."""
     match right:
@@ -145,16 +147,16 @@ def membership(
             return BOOL, do("in.string", a, b)
         case _:
             message = f"`in` is not supported for {show(left)} and {show(right)}"
-            return c.error("RWF0213", message, node.span)
+            return checker.error("RWF0213", message, node.span)
 
 
-def check_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:
+def check_currencies(checker: Expressions, node: ast.Binary, left: Type, right: Type) -> bool:
     """Report two amounts whose currencies are known to differ. Returns whether they do."""
     if not isinstance(left, MoneyType) or not isinstance(right, MoneyType):
         return False
     if not left.currency or not right.currency or left.currency == right.currency:
         return False
-    c.diagnostics.error(
+    checker.diagnostics.error(
         "RWF0214",
         "these amounts are in different currencies",
         node.left.span,
@@ -166,14 +168,14 @@ def check_currencies(c: Expressions, node: ast.Binary, left: Type, right: Type) 
     return True
 
 
-def unsupported(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Typed:
+def report_unsupported(checker: Expressions, node: ast.Binary, left: Type, right: Type) -> Typed:
     """Report an operator that does not support its operand types."""
     operator = node.operator
-    if check_currencies(c, node, left, right):
+    if check_currencies(checker, node, left, right):
         return (BOOL if operator in _COMPARISONS else left), const(None)
     for side, kind in ((node.left, left), (node.right, right)):
         if isinstance(kind, OptionalType):
-            c.diagnostics.error(
+            checker.diagnostics.error(
                 "RWF0211",
                 f"this may be none, but `{operator}` needs a value",
                 side.span,
@@ -188,7 +190,7 @@ def unsupported(c: Expressions, node: ast.Binary, left: Type, right: Type) -> Ty
         or _supported_operators(left)
         or _supported_operators(right)
     )
-    c.diagnostics.error("RWF0213", message, node.span, label, help=help_)
+    checker.diagnostics.error("RWF0213", message, node.span, label, help=help_)
     return BOOL if operator in _COMPARISONS else UNKNOWN, const(None)
 
 
@@ -215,8 +217,8 @@ def _likely_fix(operator: str, left: Type, right: Type) -> tuple[str, ...]:
     """Return help with the most likely correction for mismatched operands, if there is one."""
     if operator == "+" and STRING in (left, right):
         return ('use string interpolation: "... {value}"',)
-    number = INT in (left, right) or DECIMAL in (left, right)
-    if not number or operator in ("*", "/", "//", "%"):
+    has_number = INT in (left, right) or DECIMAL in (left, right)
+    if not has_number or operator in ("*", "/", "//", "%"):
         return ()
     if DURATION in (left, right):
         return ("a duration needs a unit: `90s`, `1h30m`",)
@@ -253,12 +255,12 @@ def literal_type(value: Value) -> Type:
     return _LITERALS[type(value)]
 
 
-def arithmetic(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
+def resolve_operator(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
     """Return the result type, the primitive and whether to swap the operands, or None if unsupported."""
     if operator in _ORDER:
-        return _comparison(_ORDER[operator], left, right)
-    if number(left) and number(right):
-        return _numbers(operator, left, right)
+        return _resolve_comparison(_ORDER[operator], left, right)
+    if is_number(left) and is_number(right):
+        return _resolve_numeric(operator, left, right)
     match left, operator, right:
         case Simple("string"), "+", Simple("string"):
             return STRING, "concat", False
@@ -271,9 +273,9 @@ def arithmetic(operator: str, left: Type, right: Type) -> tuple[Type, str, bool]
             return MoneyType(a or b), "add.money" if operator == "+" else "sub.money", False
         case MoneyType(a), "/", MoneyType(b):
             return None if a and b and a != b else (DECIMAL, "ratio.money", False)
-        case MoneyType(), "*" | "/", _ if number(right):
+        case MoneyType(), "*" | "/", _ if is_number(right):
             return left, "mul.money" if operator == "*" else "div.money", False
-        case _, "*", MoneyType() if number(left):
+        case _, "*", MoneyType() if is_number(left):
             return right, "mul.money", True
         case Simple("duration"), "+" | "-", Simple("duration"):
             return DURATION, "add.duration" if operator == "+" else "sub.duration", False
@@ -292,26 +294,26 @@ def arithmetic(operator: str, left: Type, right: Type) -> tuple[Type, str, bool]
             return None
 
 
-def _numbers(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
+def _resolve_numeric(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
     names = {"+": "add", "-": "sub", "*": "mul", "/": "div", "//": "floordiv", "%": "mod"}
     name = names.get(operator)
     if name is None:
         return None
-    whole = left == right == INT
+    both_ints = left == right == INT
     if operator in ("//", "%"):
-        return (INT, f"{name}.int", False) if whole else None
-    if whole and operator != "/":
+        return (INT, f"{name}.int", False) if both_ints else None
+    if both_ints and operator != "/":
         return INT, f"{name}.int", False
     return DECIMAL, f"{name}.decimal", False
 
 
-def _comparison(name: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
+def _resolve_comparison(name: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
     match left, right:
         case MoneyType(a), MoneyType(b):
             return None if a and b and a != b else (BOOL, f"{name}.money", False)
-        case _ if number(left) and number(right):
+        case _ if is_number(left) and is_number(right):
             return BOOL, name, False
-        case _ if left == right and ordered(left):
+        case _ if left == right and is_ordered(left):
             return BOOL, name, False
         case _:
             return None

@@ -27,7 +27,7 @@ from raftoral.lang.types import DURATION, UNKNOWN, show
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.lang.check.test_blocks import Trial
+    from raftoral.lang.check.test_blocks import CheckedTest
     from raftoral.lang.ir import Unit
     from raftoral.lang.source import Source, Span
 
@@ -39,7 +39,7 @@ class Program:
         self, load: Callable[[str], Source | None], *, narrows_variables: bool = True
     ) -> None:
         self.units: tuple[Unit, ...] = ()
-        self.trials: tuple[Trial, ...] = ()
+        self.tests: tuple[CheckedTest, ...] = ()
         self.sources: dict[str, Source] = {}
         """The imported files, by path."""
         self.types: dict[Span, str] = {}
@@ -54,9 +54,9 @@ class Program:
         self._bytes = 0
 
     def check(self, tree: ast.File, source: Source, diagnostics: Diagnostics) -> None:
-        """Check the main file. Sets `units` and `trials` if there are no errors."""
+        """Check the main file. Sets `units` and `tests` if there are no errors."""
         name = source.path.replace("\\", "/").rsplit("/", 1)[-1]
-        definitions = self._file(tree, name, diagnostics, (name,))
+        definitions = self._check_file(tree, name, diagnostics, (name,))
         if definitions is None:
             return
         bodies = self.workflows = [
@@ -84,28 +84,34 @@ class Program:
     def _check_tests(
         self, definitions: Definitions, diagnostics: Diagnostics, bodies: list[Workflow]
     ) -> None:
-        from raftoral.lang.check.test_blocks import check_test, closed_over
+        from raftoral.lang.check.test_blocks import check_test, link_test
 
-        trials = [check_test(test, definitions, diagnostics, bodies) for test in definitions.tests]
+        checked_tests = [
+            check_test(test, definitions, diagnostics, bodies) for test in definitions.tests
+        ]
         if not diagnostics.has_errors:
-            self.trials = tuple(closed_over(trial, self.functions) for trial in trials if trial)
+            self.tests = tuple(
+                link_test(checked_test, self.functions)
+                for checked_test in checked_tests
+                if checked_test
+            )
 
     # -------------------------------------------------------------- one file
-    def _file(
+    def _check_file(
         self, tree: ast.File, path: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
         imports = {}
         statements = _imports(tree)
         for alias, item in statements.items():
-            found = self._imported(item, path, diagnostics, chain)
-            if found is not None:
-                imports[alias] = found
+            imported = self._resolve_import(item, path, diagnostics, chain)
+            if imported is not None:
+                imports[alias] = imported
         if len(imports) < len(statements):
             return None  # an undefined name might be in the import that failed
         definitions = Definitions(tree, diagnostics, path=path, imports=imports, known=self._known)
         probe = Expressions(definitions, diagnostics, Scope(diagnostics, "a constant"))
         for name, constant in definitions.constants.items():
-            constants.named(probe, definitions, name, constant.name.span)
+            constants.evaluate_named(probe, definitions, name, constant.name.span)
         for policy in definitions.policies.values():
             steps.policy_of(probe, definitions, policy)
         _check_defaults(probe, definitions)
@@ -114,7 +120,7 @@ class Program:
         check_calls(self.functions, path, diagnostics)
         return definitions
 
-    def _imported(
+    def _resolve_import(
         self, item: ast.Import, importer: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
         """Return the definitions of an imported file, or None if an error was reported."""
@@ -149,7 +155,7 @@ class Program:
         with suppress(TooManyErrors):
             tree = parse(source, local)
             if tree is not None:
-                definitions = self._file(tree, path, local, (*chain, path))
+                definitions = self._check_file(tree, path, local, (*chain, path))
         if local.has_errors or definitions is None:
             first = next(diagnostic for diagnostic in local.all() if diagnostic.severity == "error")
             line, column = source.place(first.span.start)
@@ -177,8 +183,10 @@ def _check_defaults(probe: Expressions, definitions: Definitions) -> None:
     fields += [f for callee in definitions.functions.values() for f in callee.params.values()]
     for field in fields:
         if field.default is not None:
-            constants.default(probe, field)
+            constants.evaluate_default(probe, field)
     for activity in definitions.activities.values():
         definitions.error_names(activity.definition.raises)
         if activity.definition.timeout is not None:
-            constants.cached(probe, definitions, activity.definition.timeout, DURATION, "a timeout")
+            constants.evaluate_cached(
+                probe, definitions, activity.definition.timeout, DURATION, "a timeout"
+            )

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 HISTORY_EVENTS_MAX: Final = 20_000
 """The most events in a history. Must equal the limit in `raftoral.replay.history`."""
 
-_ENDS: Final = 2
+_START_AND_END_EVENTS: Final = 2
 """`RunStarted` and `RunEnded`."""
 
 
@@ -85,17 +85,17 @@ class Size:
         return ", plus ".join([f"{self.events:,} events", *extra])
 
 
-def largest(body: Node, spans: Sequence[int] = ()) -> Size:
+def max_history_size(body: Node, spans: Sequence[int] = ()) -> Size:
     """Return the size of a body's largest history, including its start and end events.
 
     With ``spans`` (see `Unit.spans`), the result identifies loops by line.
     """
-    return Size(_ENDS) + _block(body, iter(spans[::2]))
+    return Size(_START_AND_END_EVENTS) + _block_size(body, iter(spans[::2]))
 
 
 def check_size(workflow: Workflow, diagnostics: Diagnostics) -> None:
     """Warn if a workflow can write more events than a history holds."""
-    size = largest(workflow.body)
+    size = max_history_size(workflow.body)
     if size.events > HISTORY_EVENTS_MAX:
         diagnostics.warning(
             "RWF0402",
@@ -105,22 +105,22 @@ def check_size(workflow: Workflow, diagnostics: Diagnostics) -> None:
         )
 
 
-def _block(block: Node | None, lines: Iterator[int]) -> Size:
+def _block_size(block: Node | None, lines: Iterator[int]) -> Size:
     """Return the size of a block. Each statement consumes one of ``lines``, so visit them in source order."""
     total = Size()
     for node in block or ():
-        total += _statement(node, lines)
+        total += _statement_size(node, lines)
     return total
 
 
-def _either(blocks: list[Node | None], lines: Iterator[int]) -> Size:
+def _largest_alternative(blocks: list[Node | None], lines: Iterator[int]) -> Size:
     total = Size()
     for block in blocks:
-        total |= _block(block, lines)
+        total |= _block_size(block, lines)
     return total
 
 
-def _statement(node: Node, lines: Iterator[int]) -> Size:
+def _statement_size(node: Node, lines: Iterator[int]) -> Size:
     line = next(lines, None)
     match node:
         case ["checkpoint" | "set" | "log" | "start" | "restart" | "renew" | "now", *_]:
@@ -128,54 +128,58 @@ def _statement(node: Node, lines: Iterator[int]) -> Size:
         case ["sleep" | "until" | "call" | "callback", *_]:
             return Size(2)
         case ["compute", _, _, _, _, clauses, undo]:
-            return _compute(clauses) + (Size() if undo is None else _compute(undo[2]))
+            return _compute_size(clauses) + (Size() if undo is None else _compute_size(undo[2]))
         case ["await", _, source]:
-            return _source(source)
+            return _wait_size(source)
         case ["receive", _, _, _, block]:
-            return Size(2) + _block(block, lines)
+            return Size(2) + _block_size(block, lines)
         case ["receive_where", _, _, _, timeout, block]:
-            return Size(1 if timeout is None else 5) + _block(block, lines)
+            return Size(1 if timeout is None else 5) + _block_size(block, lines)
         case ["call_within", *_]:
             return Size(7)
         case ["if", arms, otherwise]:
-            return _either([*(block for _, block in arms), otherwise], lines)
+            return _largest_alternative([*(block for _, block in arms), otherwise], lines)
         case ["match", _, _, cases]:
-            return _either([block for _, _, block in cases], lines)
+            return _largest_alternative([block for _, _, block in cases], lines)
         case ["for", name, _, _, source, _, block]:
-            return _block(block, lines).times(_length(source), name, line)
+            return _block_size(block, lines).times(_constant_length(source), name, line)
         case ["while", _, limit, _, block]:
-            return _block(block, lines).times(_constant(limit), "while", line)
+            return _block_size(block, lines).times(_constant_int(limit), "while", line)
         case ["try", body, catches, final]:
             handlers = [block for *_, block in catches]
-            return _block(body, lines) + _either(handlers, lines) + _block(final, lines)
+            return (
+                _block_size(body, lines)
+                + _largest_alternative(handlers, lines)
+                + _block_size(final, lines)
+            )
         case ["saga", block]:
-            return _block(block, lines)
+            return _block_size(block, lines)
         case ["parallel", _, _, _, arms]:
-            return sum((_block(block, lines) for _, _, block in arms), Size(2))
+            return sum((_block_size(block, lines) for _, _, block in arms), Size(2))
         case ["fan", _, name, _, _, source, _, _, block]:
-            return Size(2) + _block(block, lines).times(_length(source), name, line)
+            return Size(2) + _block_size(block, lines).times(_constant_length(source), name, line)
         case ["race", _, _, arms]:
-            return Size(2) + _race(arms, lines)
+            return Size(2) + _race_size(arms, lines)
         case _:
             return Size()
 
 
-def _race(arms: Node, lines: Iterator[int]) -> Size:
+def _race_size(arms: Node, lines: Iterator[int]) -> Size:
     concurrent, winner = Size(), Size()
     for arm in arms:
         if arm[0] == "branch":
-            concurrent += _block(arm[2], lines)
+            concurrent += _block_size(arm[2], lines)
         else:
-            concurrent += Size(2) if arm[0] != "on" else _source(arm[2])
-            winner |= _block(arm[-1], lines)
+            concurrent += Size(2) if arm[0] != "on" else _wait_size(arm[2])
+            winner |= _block_size(arm[-1], lines)
     return concurrent + winner
 
 
-def _source(source: Node) -> Size:
+def _wait_size(source: Node) -> Size:
     return Size(0 if source[0] == "callback" else 1)  # `callback` already counted both events
 
 
-def _compute(clauses: list[Any]) -> Size:
+def _compute_size(clauses: list[Any]) -> Size:
     policy, _, deadline, *_, once = clauses
     attempts = 1 if policy is None else int(policy[0])
     failures = attempts - 1
@@ -184,7 +188,7 @@ def _compute(clauses: list[Any]) -> Size:
     return Size(1 + failures + (attempts if once else 0) + (0 if deadline is None else 1))
 
 
-def _constant(node: Node) -> int | None:
+def _constant_int(node: Node) -> int | None:
     match node:
         case ["const", int(value)]:
             return value
@@ -192,7 +196,7 @@ def _constant(node: Node) -> int | None:
             return None
 
 
-def _length(node: Node) -> int | None:
+def _constant_length(node: Node) -> int | None:
     """Return the length of a list if it is known at compile time."""
     match node:
         case ["list", items]:

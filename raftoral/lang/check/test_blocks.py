@@ -1,6 +1,6 @@
 """Checks test blocks: the input, the mocks, the timed events and the expectations.
 
-A checked test is a `Trial`, which holds plain IR for the test runner to execute on a virtual clock. Tests are not
+A `CheckedTest` holds plain IR for the test runner to execute on a virtual clock. Tests are not
 part of any stored unit.
 """
 
@@ -10,9 +10,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from raftoral.lang import ast
-from raftoral.lang.check.arguments import arguments
+from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.expressions import Expressions
-from raftoral.lang.check.functions import closed
+from raftoral.lang.check.functions import link_functions
 from raftoral.lang.check.nodes import const
 from raftoral.lang.diagnostics import Suggestion, did_you_mean
 from raftoral.lang.scope import Scope
@@ -41,33 +41,33 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostics
     from raftoral.lang.source import Span
 
-Wanted: TypeAlias = "tuple[tuple[int, str, Node], ...]"
+ArgumentMatchers: TypeAlias = "tuple[tuple[int, str, Node], ...]"
 """The arguments that a call must match: the position, name and value of each."""
 
 
 @dataclass(frozen=True, slots=True)
-class Mocked:
+class MockOutcome:
     """A mocked outcome for ``times`` calls (None: all further calls). If ``fails`` is set, ``value`` is an error."""
 
     name: str
     fails: bool
     value: Node
     times: int | None
-    wanted: Wanted = ()
+    wanted: ArgumentMatchers = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class CallCount:
     """``calls(name(args))``, and the slot from which an expectation reads the count."""
 
     slot: int
     name: str
-    wanted: Wanted
+    wanted: ArgumentMatchers
 
 
 @dataclass(frozen=True, slots=True)
 class TestEvent:
-    """An event at time ``when``. ``what`` is signal, update, callback, crash or cancel.
+    """An event at time ``when``. ``subject`` is signal, update, callback, crash or cancel.
 
     ``given`` holds the fields of a signal or update, or the single value that completes a callback; with
     ``fails``, that value is an error. ``child`` is the receiving workflow, if it is not the one under test.
@@ -94,13 +94,13 @@ class Expectation:
     failure: str = ""
     fields: tuple[tuple[str, Node], ...] = ()
     when: Node | None = None
-    counted: tuple[Counted, ...] = ()
+    counted: tuple[CallCount, ...] = ()
     queries: tuple[tuple[int, str], ...] = ()
     operands: tuple[Type, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class CheckedTest:
     """A checked test for one version of a workflow.
 
     Expectations are evaluated in a frame that holds the meter, ``result``, ``failure`` (a string or none),
@@ -113,8 +113,8 @@ class Trial:
     workflow: str
     version: int
     given: tuple[tuple[str, Node], ...]
-    mocks: tuple[Mocked, ...]
-    takes: tuple[tuple[str, Node, Wanted], ...]
+    mocks: tuple[MockOutcome, ...]
+    takes: tuple[tuple[str, Node, ArgumentMatchers], ...]
     events: tuple[TestEvent, ...]
     expectations: tuple[Expectation, ...]
     cells: tuple[str, ...]
@@ -124,10 +124,10 @@ class Trial:
     functions: Node = field(default_factory=list)
 
 
-def closed_over(trial: Trial, functions: Functions) -> Trial:
+def link_test(checked_test: CheckedTest, functions: Functions) -> CheckedTest:
     """Return the test with the IR of the functions that it calls. Requires a program without errors."""
-    numbers, function_ir = closed(trial.called, functions)
-    return replace(trial, called=(), numbers=numbers, functions=function_ir)
+    numbers, function_ir = link_functions(checked_test.called, functions)
+    return replace(checked_test, called=(), numbers=numbers, functions=function_ir)
 
 
 def check_test(
@@ -135,26 +135,26 @@ def check_test(
     definitions: Definitions,
     diagnostics: Diagnostics,
     workflows: Sequence[Workflow],
-) -> Trial | None:
+) -> CheckedTest | None:
     """Check a test block. Returns None if its workflow is undefined."""
     name = test.workflow
-    found = [w for w in workflows if w.node.name.text == name.text]
+    candidates = [w for w in workflows if w.node.name.text == name.text]
     if test.version is not None:
-        found = [w for w in found if w.node.version == test.version]
-    if not found:
+        candidates = [w for w in candidates if w.node.version == test.version]
+    if not candidates:
         known = [w.node.name.text for w in workflows]
-        what = name.text if test.version is None else f"{name.text} version {test.version}"
+        subject = name.text if test.version is None else f"{name.text} version {test.version}"
         label = did_you_mean(name.text, known, "not defined in this file")
-        diagnostics.error("RWF0203", f"cannot find workflow `{what}`", name.span, label)
+        diagnostics.error("RWF0203", f"cannot find workflow `{subject}`", name.span, label)
         return None
-    if len(found) > 1:
-        versions = ", ".join(str(w.node.version) for w in found)
+    if len(candidates) > 1:
+        versions = ", ".join(str(w.node.version) for w in candidates)
         message = f"`{name.text}` is ambiguous: it has versions {versions}"
         diagnostics.error("RWF0203", message, name.span, "add `version n`")
-    return _Test(test, definitions, diagnostics, found[-1], workflows).trial()
+    return _TestChecker(test, definitions, diagnostics, candidates[-1], workflows).build()
 
 
-class _Test(Expressions):
+class _TestChecker(Expressions):
     def __init__(
         self,
         test: ast.TestDef,
@@ -169,13 +169,13 @@ class _Test(Expressions):
         self.workflows = workflows
         self.shapes = workflow.shapes
         self.given: tuple[tuple[str, Node], ...] = ()
-        self.mocks: list[Mocked] = []
-        self.takes: list[tuple[str, Node, Wanted]] = []
+        self.mocks: list[MockOutcome] = []
+        self.takes: list[tuple[str, Node, ArgumentMatchers]] = []
         self.events: list[TestEvent] = []
         self.expectations: list[Expectation] = []
-        self.outcome = _Outcome(self)
+        self.outcome = _ExpectationChecker(self)
 
-    def trial(self) -> Trial:
+    def build(self) -> CheckedTest:
         self.declare_outcome()
         has_given = False
         for step in self.test.steps:
@@ -183,9 +183,11 @@ class _Test(Expressions):
             self.step(step)
         if not has_given:
             start = self.test.workflow.span
-            self.given = self.pairs((), self.workflow.inputs, "the input of the run", start)
+            self.given = self.check_named_arguments(
+                (), self.workflow.inputs, "the input of the run", start
+            )
         assert self.workflow.node.version is not None or self.diagnostics.has_errors
-        return Trial(
+        return CheckedTest(
             self.test.title,
             self.test.span,
             self.workflow.node.name.text,
@@ -213,26 +215,30 @@ class _Test(Expressions):
             if self.outcome.scope.find(name) is None:
                 self.outcome.scope.declare(ast.Ident(span, name), kind, "input").used = True
             else:
-                self.outcome.scope.hidden(kind)
+                self.outcome.scope.allocate_slot(kind)
 
-    def pairs(
-        self, args: Sequence[ast.Arg], fields: Any, what: str, span: Span
+    def check_named_arguments(
+        self, args: Sequence[ast.Arg], fields: Any, subject: str, span: Span
     ) -> tuple[tuple[str, Node], ...]:
-        given = arguments(self, args, fields, what, span)
+        given = check_arguments(self, args, fields, subject, span)
         return tuple(zip(fields, given, strict=False))
 
     def step(self, step: ast.TestStep) -> None:
         match step:
             case ast.Given(span, args):
-                self.given = self.pairs(args, self.workflow.inputs, "the input of the run", span)
+                self.given = self.check_named_arguments(
+                    args, self.workflow.inputs, "the input of the run", span
+                )
             case ast.Mock(_, name, answer, times, args):
-                result, wanted = self.mocked(name, args)
+                result, wanted = self.resolve_mock_target(name, args)
                 fails, value = self.answer(answer, result)
-                self.mocks.append(Mocked(self.unqualified(name), fails, value, times, wanted))
+                self.mocks.append(
+                    MockOutcome(self.unqualified_name(name), fails, value, times, wanted)
+                )
             case ast.MockTakes(_, name, value, args):
-                _, wanted = self.mocked(name, args)
+                _, wanted = self.resolve_mock_target(name, args)
                 duration = self.value(value, DURATION, "the argument of `takes`")
-                self.takes.append((self.unqualified(name), duration, wanted))
+                self.takes.append((self.unqualified_name(name), duration, wanted))
             case ast.At(_, when, event):
                 offset = self.value(when, DURATION, "the time after `at`")
                 if isinstance(event, ast.Expect):
@@ -255,50 +261,58 @@ class _Test(Expressions):
         named = {arg.name and arg.name.text for arg in args}
         if named <= fields.keys():
             fields = {key: field for key, field in fields.items() if key in named}
-        return self.pairs(args, fields, f"error {name.text}", span)
+        return self.check_named_arguments(args, fields, f"error {name.text}", span)
 
-    def unqualified(self, name: ast.Ident) -> str:
+    def unqualified_name(self, name: ast.Ident) -> str:
         """Return the name of an activity or a child without its import alias, as the run uses it."""
         for table in ("activities", "children"):
-            found = self.definitions.find(table, name.text)
-            if found is not None:
-                callee = found[0] if isinstance(found, list) else found
+            definition = self.definitions.find(table, name.text)
+            if definition is not None:
+                callee = definition[0] if isinstance(definition, list) else definition
                 return str(callee.name.text)
         return name.text
 
-    def mocked(self, name: ast.Ident, args: Sequence[ast.Arg]) -> tuple[Type, Wanted]:
+    def resolve_mock_target(
+        self, name: ast.Ident, args: Sequence[ast.Arg]
+    ) -> tuple[Type, ArgumentMatchers]:
         """Return the result type of an activity or a child, and the arguments that its calls must match."""
         children = self.definitions.find("children", name.text) or [None]
-        found = self.definitions.find("activities", name.text) or children[-1]
-        if found is not None:
-            return found.result, self.wanted(args, found.params, name)
+        callee = self.definitions.find("activities", name.text) or children[-1]
+        if callee is not None:
+            return callee.result, self.wanted(args, callee.params, name)
         known = [*self.definitions.names("activities"), *self.definitions.names("children")]
         label = did_you_mean(name.text, known, "not declared")
         message = f"cannot find activity or workflow `{name.text}`"
         self.error("RWF0203", message, name.span, label)
         return UNKNOWN, ()
 
-    def wanted(self, args: Sequence[ast.Arg], params: dict[str, Field], of: ast.Ident) -> Wanted:
+    def wanted(
+        self, args: Sequence[ast.Arg], params: dict[str, Field], of: ast.Ident
+    ) -> ArgumentMatchers:
         """Return the arguments that a call must match. Omitted arguments match any value."""
-        places = {name: place for place, name in enumerate(params)}
-        given = {arg.name.text if arg.name else place for place, arg in enumerate(args)}
-        values = arguments(self, args, params, f"`{of.text}`", of.span, partial=True)
+        positions = {name: position for position, name in enumerate(params)}
+        given = {arg.name.text if arg.name else position for position, arg in enumerate(args)}
+        values = check_arguments(self, args, params, f"`{of.text}`", of.span, partial=True)
         return tuple(
-            (place, name, values[place]) for name, place in places.items() if given & {name, place}
+            (position, name, values[position])
+            for name, position in positions.items()
+            if given & {name, position}
         )
 
     def answer(self, node: ast.Answer, kind: Type) -> tuple[bool, Node]:
         if not node.fails:
             if kind == NOTHING:
-                found, ir = self.expr(node.value)
-                if found not in (NOTHING, UNKNOWN):
-                    message = f"there is no result type, so `returns` takes none, not {show(found)}"
+                actual, ir = self.expr(node.value)
+                if actual not in (NOTHING, UNKNOWN):
+                    message = (
+                        f"there is no result type, so `returns` takes none, not {show(actual)}"
+                    )
                     self.error("RWF0210", message, node.value.span)
                 return False, ir
             return False, self.value(node.value, kind, "the value after `returns`")
-        found, ir = self.expr(node.value)
-        if not isinstance(found, ErrorType) and found not in (STRING, UNKNOWN):
-            message = f"`fails` takes an error or a string, not {show(found)}"
+        actual, ir = self.expr(node.value)
+        if not isinstance(actual, ErrorType) and actual not in (STRING, UNKNOWN):
+            message = f"`fails` takes an error or a string, not {show(actual)}"
             self.error("RWF0210", message, node.value.span)
         return True, ir
 
@@ -306,8 +320,8 @@ class _Test(Expressions):
         self, when: Node, event: ast.SendSignal | ast.CompleteCallback | ast.Happen
     ) -> TestEvent:
         match event:
-            case ast.Happen(_, what):
-                return TestEvent(when, what)
+            case ast.Happen(_, event_kind):
+                return TestEvent(when, event_kind)
             case ast.SendSignal(span, update, path, args):
                 word = "update" if update else "signal"
                 receiver, child, name = self.receiver(path)
@@ -317,7 +331,7 @@ class _Test(Expressions):
                 if shape is None:
                     self.report_undeclared(word, name, receiver)
                     return TestEvent(when, word, name.text)
-                given = self.pairs(args, shape.fields, f"{word} {name.text}", span)
+                given = self.check_named_arguments(args, shape.fields, f"{word} {name.text}", span)
                 return TestEvent(when, word, name.text, given, child=child)
             case ast.CompleteCallback(_, path, answer):
                 receiver, child, name = self.receiver(path)
@@ -331,13 +345,13 @@ class _Test(Expressions):
         name = ast.Ident(path.span._replace(start=path.span.end - len(last)), last)
         if not child:
             return self.workflow, child, name
-        found = [workflow for workflow in self.workflows if workflow.node.name.text == child]
+        candidates = [workflow for workflow in self.workflows if workflow.node.name.text == child]
         called = [
             workflow
-            for workflow in found
+            for workflow in candidates
             if (child, workflow.node.version) in self.workflow.children
         ]
-        if not found:
+        if not candidates:
             known = [workflow.node.name.text for workflow in self.workflows]
             label = did_you_mean(
                 child, known, "only children with a body in this file run in a test"
@@ -345,7 +359,7 @@ class _Test(Expressions):
             at = path.span._replace(end=path.span.start + len(child))
             self.error("RWF0203", f"cannot find child workflow `{child}`", at, label)
             return None, child, name
-        return (called or found)[-1], child, name
+        return (called or candidates)[-1], child, name
 
     def report_undeclared(self, word: str, name: ast.Ident, receiver: Workflow) -> None:
         """Report a signal or an update that its receiver does not declare."""
@@ -364,20 +378,20 @@ class _Test(Expressions):
         return UNKNOWN
 
 
-class _Outcome(Expressions):
+class _ExpectationChecker(Expressions):
     """Checks expectations, which may also read `calls(...)` and the queries of the workflow."""
 
-    def __init__(self, test: _Test) -> None:
+    def __init__(self, test: _TestChecker) -> None:
         super().__init__(test.definitions, test.diagnostics, Scope(test.diagnostics, "a test"))
         self.test = test
         self.kinds = {name: kind for name, kind, _, _ in test.workflow.queries}
-        self.is_early = False
-        self.counted: list[Counted] = []
+        self.is_before_end = False
+        self.counted: list[CallCount] = []
         self.checked: list[Typed] = []
         self.queries: list[tuple[int, str]] = []
 
     def expectation(self, span: Span, node: ast.Expect, when: Node | None) -> Expectation:
-        self.is_early, self.counted, self.queries = when is not None, [], []
+        self.is_before_end, self.counted, self.queries = when is not None, [], []
         self.checked = []
         ir = self.value(node.value, BOOL, "an expectation")
         types = {id(part): kind for kind, part in self.checked}
@@ -393,34 +407,36 @@ class _Outcome(Expressions):
     def _test_expr(self, node: ast.Expr, wanted: Type | None) -> Typed:
         match node:
             case ast.Call(span, ast.Name(_, "calls"), args):
-                return INT, self.counter(span, args)
-            case ast.Name(span, "result" | "failure" as name) if self.is_early:
+                return INT, self.check_call_count(span, args)
+            case ast.Name(span, "result" | "failure" as name) if self.is_before_end:
                 label = "use `expect` without `at`"
                 return self.error(
                     "RWF0202", f"`{name}` is only available after the run has ended", span, label
                 )
             case ast.Name(_, name) if name in self.kinds and self.scope.find(name) is None:
-                self.queries.append((self.scope.hidden(self.kinds[name]), name))
+                self.queries.append((self.scope.allocate_slot(self.kinds[name]), name))
                 return self.kinds[name], ["local", self.queries[-1][0]]
             case _:
                 return super()._expr(node, wanted)
 
-    def counter(self, span: Span, args: tuple[ast.Arg, ...]) -> Node:
+    def check_call_count(self, span: Span, args: tuple[ast.Arg, ...]) -> Node:
         called = args[0].value if len(args) == 1 else None
         given: tuple[ast.Arg, ...] = ()
         if isinstance(called, ast.Call):
             given, called = called.args, called.callee
-        if called is None or (name := _dotted(called)) is None:
+        if called is None or (name := _dotted_name(called)) is None:
             message = "`calls` takes the name of an activity or a workflow"
             self.error("RWF0204", message, span, "such as `calls(payments.charge)`")
             return const(0)
         ident = ast.Ident(called.span, name)
-        _, wanted = self.test.mocked(ident, given)
-        self.counted.append(Counted(self.scope.hidden(INT), self.test.unqualified(ident), wanted))
+        _, wanted = self.test.resolve_mock_target(ident, given)
+        self.counted.append(
+            CallCount(self.scope.allocate_slot(INT), self.test.unqualified_name(ident), wanted)
+        )
         return ["local", self.counted[-1].slot]
 
 
-def _dotted(node: ast.Expr) -> str | None:
+def _dotted_name(node: ast.Expr) -> str | None:
     names: list[str] = []
     while isinstance(node, ast.Member) and not node.optional:
         names.append(node.name.text)

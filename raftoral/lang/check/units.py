@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.lang.check import constants
-from raftoral.lang.check.functions import closed
-from raftoral.lang.check.nodes import numbered
+from raftoral.lang.check.functions import link_functions
+from raftoral.lang.check.nodes import number_calls
 from raftoral.lang.definitions import ERRORS
 from raftoral.lang.ir import FUEL, Unit, encode_value, errors_read
 from raftoral.lang.types import (
@@ -34,54 +34,56 @@ if TYPE_CHECKING:
 
 
 def unit_of(
-    w: Workflow, source: Source, functions: Functions, imported: Mapping[str, Source]
+    workflow: Workflow, source: Source, functions: Functions, imported: Mapping[str, Source]
 ) -> Unit:
     """Build the unit of a workflow. Requires a program without errors."""
-    return _UnitBuilder(w, functions).unit(source, imported)
+    return _UnitBuilder(workflow, functions).unit(source, imported)
 
 
-def types_of(w: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
+def types_of(workflow: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
     """Return the IR of the records and enums that are reachable from these types."""
-    builder = _UnitBuilder(w, {})
+    builder = _UnitBuilder(workflow, {})
     builder.kinds += kinds
     return builder.types()
 
 
 class _UnitBuilder:
-    def __init__(self, w: Workflow, functions: Functions) -> None:
-        self.w = w
+    def __init__(self, workflow: Workflow, functions: Functions) -> None:
+        self.workflow = workflow
         self.functions = functions
-        self.known = w.definitions.known
+        self.known = workflow.definitions.known
         self.kinds: list[Type] = []
         self.errors_read: set[str] = set()
 
     def unit(self, source: Source, imported: Mapping[str, Source]) -> Unit:
-        w, node = self.w, self.w.node
-        numbers, functions = closed(w.calls, self.functions)
-        self.errors_read = errors_read(w.body, functions)
-        errors = {*w.raises, *self.errors_read}
+        workflow, node = self.workflow, self.workflow.node
+        numbers, functions = link_functions(workflow.calls, self.functions)
+        self.errors_read = errors_read(workflow.body, functions)
+        errors = {*workflow.raises, *self.errors_read}
         activities = []
-        for activity in sorted(w.activities.values(), key=lambda entry: entry.name.text):
-            raises = sorted(activity.home.error_names(activity.definition.raises))
+        for activity in sorted(workflow.activities.values(), key=lambda entry: entry.name.text):
+            raises = sorted(activity.origin.error_names(activity.definition.raises))
             errors |= set(raises)
             params, result = self.fields(activity.params), self.type(activity.result)
             idempotent = activity.definition.idempotent
             activities.append([activity.name.text, params, result, raises, idempotent])
-        inputs, output = self.fields(w.inputs), self.type(w.output)
+        inputs, output = self.fields(workflow.inputs), self.type(workflow.output)
         children = [
-            [name, version, self.fields(w.children[name, version].params),
-             self.type(w.children[name, version].result)]
-            for name, version in sorted(w.children)
+            [name, version, self.fields(workflow.children[name, version].params),
+             self.type(workflow.children[name, version].result)]
+            for name, version in sorted(workflow.children)
         ]  # fmt: skip
-        updates = [[*entry, self.type(w.updates[entry[0]])] for entry in self.mailboxes("update ")]
+        updates = [
+            [*entry, self.type(workflow.updates[entry[0]])] for entry in self.mailboxes("update ")
+        ]
         queries = [
-            [name, self.type(kind), cells, numbered(ir, numbers)]
-            for name, kind, cells, ir in w.queries
+            [name, self.type(kind), cells, number_calls(ir, numbers)]
+            for name, kind, cells, ir in workflow.queries
         ]
         shapes = {n: self.known.errors[n] for n in sorted(errors) if n not in ERRORS}
         error_fields = [[name, self.fields(shape.fields)] for name, shape in shapes.items()]
         signals = self.mailboxes("signal ")
-        for kind in w.decoded:
+        for kind in workflow.decoded:
             self.type(kind)
         for key in numbers:
             self.kinds += self.functions[key].decoded
@@ -96,7 +98,7 @@ class _UnitBuilder:
             version=node.version,
             inputs=inputs,
             output=output,
-            raises=sorted(w.raises),
+            raises=sorted(workflow.raises),
             records=records,
             enums=enums,
             errors=error_fields,
@@ -105,17 +107,17 @@ class _UnitBuilder:
             signals=signals,
             updates=updates,
             queries=queries,
-            search=sorted(set(w.search)),
+            search=sorted(set(workflow.search)),
             functions=functions,
-            slots=len(w.scope.variables),
-            body=numbered(w.body, numbers),
+            slots=len(workflow.scope.variables),
+            body=number_calls(workflow.body, numbers),
             fuel=FUEL,
             path=source.path.replace("\\", "/").rsplit("/", 1)[-1],
             doc=_doc(source, node.span.start),
-            spans=tuple(n for span in w.spans for n in source.place(span.start)),
+            spans=tuple(n for span in workflow.spans for n in source.place(span.start)),
             variables=[
                 [v.name.text, v.slot, v.role == "checkpoint", v.first, v.last]
-                for v in w.scope.variables
+                for v in workflow.scope.variables
                 if v.first >= 0
             ],
             places=places or (),  # type: ignore[arg-type]
@@ -132,12 +134,12 @@ class _UnitBuilder:
     def default(self, field: Field) -> Node:
         if field.default is None:
             return []
-        return [encode_value(constants.default(self.w, field))]
+        return [encode_value(constants.evaluate_default(self.workflow, field))]
 
     def mailboxes(self, word: str) -> list[Node]:
         return [
             [name.removeprefix(word), self.fields(shape.fields)]
-            for name, shape in sorted(self.w.shapes.items())
+            for name, shape in sorted(self.workflow.shapes.items())
             if name.startswith(word)
         ]
 

@@ -14,9 +14,9 @@ from raftoral.lang.types import (
     CallbackType,
     RecordType,
     Type,
+    is_storable,
     optional,
     show,
-    storable,
     to_ir,
 )
 
@@ -26,30 +26,32 @@ if TYPE_CHECKING:
     from raftoral.lang.check.nodes import Node
 
 
-def callback(b: Body, node: ast.CallbackStmt) -> Node:
+def callback(checker: Body, node: ast.CallbackStmt) -> Node:
     """Return the IR of a `callback` statement, which opens a callback for a later `await`."""
-    kind = b.type_of(node.type)
-    b.decoded.append(kind)
-    options = steps.options(b, node.clauses, "a callback", frozenset({"timeout", "heartbeat"}))
-    b.step(node.name)
-    variable = b.declare(node.name, CallbackType(kind), "callback")
-    plain = to_ir(kind) if storable(kind) else ["none"]
+    kind = checker.type_of(node.type)
+    checker.decoded.append(kind)
+    options = steps.check_clauses(
+        checker, node.clauses, "a callback", frozenset({"timeout", "heartbeat"})
+    )
+    checker.step(node.name)
+    variable = checker.declare(node.name, CallbackType(kind), "callback")
+    plain = to_ir(kind) if is_storable(kind) else ["none"]
     return ["callback", variable.slot, node.name.text, plain, options[1], options[3]]
 
 
-def wait(b: Body, node: ast.Await) -> Node:
+def wait(checker: Body, node: ast.Await) -> Node:
     """Return the IR of an `await`."""
     if node.timeout is None:
-        source_ir = source(b, node)
+        source_ir = check_source(checker, node)
         if source_ir[0] == "signal" and node.where is not None:
             return ["receive_where", source_ir[2], *source_ir[1::2], None, None]
         return ["await", node.source.text, source_ir]
-    timeout = b.value(node.timeout, DURATION, "a timeout")
+    timeout = checker.value(node.timeout, DURATION, "a timeout")
     block: Node | None = None
     exits = True
     if node.otherwise is not None:
-        block, exits = b.block(node.otherwise)
-    source_ir = source(b, node, may_time_out=not exits)
+        block, exits = checker.block(node.otherwise)
+    source_ir = check_source(checker, node, may_time_out=not exits)
     if source_ir[0] == "signal" and node.where is not None:
         return ["receive_where", source_ir[2], *source_ir[1::2], timeout, block]
     if source_ir[0] == "signal":
@@ -60,100 +62,102 @@ def wait(b: Body, node: ast.Await) -> Node:
     message = "`await ... timeout` is only supported for signals"
     if source_ir[0] == "callback":
         help_ = (f"`callback {node.source.text}: type timeout 1h`", *help_)
-    b.diagnostics.error("RWF0220", message, node.timeout.span, help=help_)
+    checker.diagnostics.error("RWF0220", message, node.timeout.span, help=help_)
     return ["await", node.source.text, source_ir]
 
 
-def source(b: Body, node: ast.Await | ast.OnArm, *, may_time_out: bool = False) -> Node:
+def check_source(checker: Body, node: ast.Await | ast.OnArm, *, may_time_out: bool = False) -> Node:
     """Return the IR of what an `await` or `on` waits for, with the slot that receives its value.
 
     The IR is ``["signal", name, slot]``, ``["update", name, slot, answer]`` or ``["callback", place, slot]``. The
     `where` condition of a signal, if any, follows its slot.
     """
     name = node.source
-    variable = b.scope.find(name.text)
+    variable = checker.scope.find(name.text)
     if variable is not None and isinstance(variable.type, CallbackType):
         variable.used = True
-        slot = _declare(b, node, variable.type.item)
-        _reject_answer(b, node)
-        _reject_where(b, node)
+        slot = _declare(checker, node, variable.type.item)
+        _reject_answer(checker, node)
+        _reject_where(checker, node)
         return ["callback", variable.slot, slot]
-    if f"update {name.text}" in b.shapes:
-        _reject_where(b, node)
-        return _update(b, node)
-    kind = b.signal_records.get(name.text, RecordType(f"signal {name.text}"))
-    if f"signal {name.text}" not in b.shapes:
-        _unknown(b, node)
+    if f"update {name.text}" in checker.shapes:
+        _reject_where(checker, node)
+        return _check_update(checker, node)
+    kind = checker.signal_records.get(name.text, RecordType(f"signal {name.text}"))
+    if f"signal {name.text}" not in checker.shapes:
+        _report_unknown_source(checker, node)
         kind = UNKNOWN
-    b.awaited.add(f"signal {name.text}")
-    _reject_answer(b, node)
-    slot = _declare(b, node, kind)
-    condition = [] if node.where is None else [b.value(node.where, BOOL, "a condition")]
+    checker.awaited.add(f"signal {name.text}")
+    _reject_answer(checker, node)
+    slot = _declare(checker, node, kind)
+    condition = [] if node.where is None else [checker.value(node.where, BOOL, "a condition")]
     if slot is None and condition:
-        slot = b.scope.hidden(kind)
+        slot = checker.scope.allocate_slot(kind)
     if slot is not None and may_time_out:
-        b.scope.variables[slot - 1].type = optional(kind)
+        checker.scope.variables[slot - 1].type = optional(kind)
     return ["signal", name.text, slot, *condition]
 
 
-def _reject_where(b: Body, node: ast.Await | ast.OnArm) -> None:
+def _reject_where(checker: Body, node: ast.Await | ast.OnArm) -> None:
     if node.where is not None:
         label = "to reject an update, let its `answer` fail"
-        b.error("RWF0220", "`where` is only supported for signals", node.where.span, label)
+        checker.error("RWF0220", "`where` is only supported for signals", node.where.span, label)
 
 
-def _declare(b: Body, node: ast.Await | ast.OnArm, kind: Type) -> int | None:
+def _declare(checker: Body, node: ast.Await | ast.OnArm, kind: Type) -> int | None:
     if node.name is None:
         return None
     if kind == NOTHING:
-        b.error("RWF0210", "there is no value to bind", node.name.span, "remove the name")
-    variable = b.declare(node.name, kind, "compute")
+        checker.error("RWF0210", "there is no value to bind", node.name.span, "remove the name")
+    variable = checker.declare(node.name, kind, "compute")
     variable.used = True
     return variable.slot
 
 
-def _reject_answer(b: Body, node: ast.Await | ast.OnArm) -> None:
+def _reject_answer(checker: Body, node: ast.Await | ast.OnArm) -> None:
     if node.answer is not None:
-        b.expr(node.answer)
+        checker.expr(node.answer)
         message = "`answer` is only supported for updates"
         label = f"`{node.source.text}` is not an update"
-        b.error("RWF0203", message, node.answer.span, label)
+        checker.error("RWF0203", message, node.answer.span, label)
 
 
-def _update(b: Body, node: ast.Await | ast.OnArm) -> Node:
+def _check_update(checker: Body, node: ast.Await | ast.OnArm) -> Node:
     name = node.source.text
-    b.awaited.add(f"update {name}")
+    checker.awaited.add(f"update {name}")
     kind = RecordType(f"update {name}")
-    slot = _declare(b, node, kind)
+    slot = _declare(checker, node, kind)
     if slot is None:
-        slot = b.scope.hidden(kind)
-    result = b.updates[name]
+        slot = checker.scope.allocate_slot(kind)
+    result = checker.updates[name]
     if node.answer is None:
         if result != NOTHING:
             message = f"update `{name}` needs an `answer` of type {show(result)}"
-            b.error("RWF0204", message, node.span, "add `answer ...`")
+            checker.error("RWF0204", message, node.span, "add `answer ...`")
         return ["update", name, slot, None]
     if result == NOTHING:
-        b.expr(node.answer)
+        checker.expr(node.answer)
         message = f"update `{name}` has no result type, so it takes no `answer`"
-        b.error("RWF0210", message, node.answer.span, "declare its type: `update ...() -> T`")
+        checker.error("RWF0210", message, node.answer.span, "declare its type: `update ...() -> T`")
         return ["update", name, slot, None]
-    return ["update", name, slot, b.value(node.answer, result, f"the answer to `{name}`")]
+    return ["update", name, slot, checker.value(node.answer, result, f"the answer to `{name}`")]
 
 
-def _unknown(b: Body, node: ast.Await | ast.OnArm) -> None:
+def _report_unknown_source(checker: Body, node: ast.Await | ast.OnArm) -> None:
     name = node.source
-    known = [key.partition(" ")[2] for key in b.shapes if key.startswith(("signal ", "update "))]
+    known = [
+        key.partition(" ")[2] for key in checker.shapes if key.startswith(("signal ", "update "))
+    ]
     known += [
-        variable_name for variable_name in b.scope.names()
-        if (v := b.scope.find(variable_name)) is not None and isinstance(v.type, CallbackType)
+        variable_name for variable_name in checker.scope.names()
+        if (v := checker.scope.find(variable_name)) is not None and isinstance(v.type, CallbackType)
     ]  # fmt: skip
     label = did_you_mean(name.text, known, "not declared")
     help_ = (f"declare it at the top: `signal {name.text}(...)`",) * (label == "not declared")
-    if b.scope.find(name.text) is not None:
+    if checker.scope.find(name.text) is not None:
         label, help_ = (
             "this is a value",
             ("`compute` and `call` already wait for their result; `start` cannot be awaited",),
         )
     message = f"cannot find signal `{name.text}`"
-    b.diagnostics.error("RWF0203", message, name.span, label, help=help_)
+    checker.diagnostics.error("RWF0203", message, name.span, label, help=help_)

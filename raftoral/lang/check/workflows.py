@@ -52,9 +52,9 @@ class Workflow(Body):
         self.declare_mailboxes(node.block.statements)
         self.body, exits = self.block(node.block, new=False)
         if not exits and node.result is not None:
-            self.missing_return(node.block)
+            self.report_missing_return(node.block)
         self.check_queries(node.block.statements)
-        self.search = [name.text for name in node.search if self.is_checkpoint(name, "search")]
+        self.search = [name.text for name in node.search if self.require_checkpoint(name, "search")]
         self.finish()
         for key, shape in self.shapes.items():
             if key.startswith(("signal ", "update ")) and key not in self.awaited:
@@ -66,18 +66,18 @@ class Workflow(Body):
         for statement in statements:
             match statement:
                 case ast.SignalDef(_, name, _, ast.TypeRef() as record):
-                    self.mailbox("signal", name, ())
+                    self.declare_mailbox("signal", name, ())
                     self.set_record(name, record)
                 case ast.SignalDef(_, name, params):
-                    self.mailbox("signal", name, params)
+                    self.declare_mailbox("signal", name, params)
                 case ast.UpdateDef(_, name, params, result):
-                    self.mailbox("update", name, params)
+                    self.declare_mailbox("update", name, params)
                     kind = NOTHING if result is None else self.type_of(result)
                     self.updates.setdefault(name.text, kind)
                 case _:
                     pass
 
-    def mailbox(self, word: str, name: ast.Ident, params: Sequence[ast.Param]) -> None:
+    def declare_mailbox(self, word: str, name: ast.Ident, params: Sequence[ast.Param]) -> None:
         """Declare a signal or an update with its fields, and report a duplicate name."""
         for key in (f"signal {name.text}", f"update {name.text}"):
             if key in self.shapes:
@@ -105,15 +105,17 @@ class Workflow(Body):
 
     def default(self, field: Field) -> list[Any]:
         """Return the IR of a field's default."""
-        return [] if field.default is None else [encode_value(constants.default(self, field))]
+        return (
+            [] if field.default is None else [encode_value(constants.evaluate_default(self, field))]
+        )
 
     # -------------------------------------------------------------- queries
-    def is_checkpoint(self, name: ast.Ident, what: str) -> bool:
+    def require_checkpoint(self, name: ast.Ident, subject: str) -> bool:
         """Return whether a name is a checkpoint outside loops and branches, and report an error if not."""
         if name.text in self.cells:
             return True
         label = did_you_mean(name.text, self.cells, "not a checkpoint outside loops and branches")
-        message = f"`{what}` takes checkpoints, but `{name.text}` is not one"
+        message = f"`{subject}` takes checkpoints, but `{name.text}` is not one"
         self.error("RWF0203", message, name.span, label)
         return False
 
@@ -147,14 +149,14 @@ class Workflow(Body):
         self, query: ast.QueryDef, kind: Type, names: list[str], diagnostics: Diagnostics
     ) -> tuple[list[str], Node]:
         """Check a query in a frame of ``names``. Returns the names that it reads, and its IR."""
-        what = f"query {query.name.text}"
+        subject = f"query {query.name.text}"
         hint = "a query can read only the input, and checkpoints outside loops and branches"
-        scope = Scope(diagnostics, what, hint)
-        inner = Expressions(self.definitions, diagnostics, scope, pure=what)
+        scope = Scope(diagnostics, subject, hint)
+        inner = Expressions(self.definitions, diagnostics, scope, pure=subject)
         for name in names:
             declared = self.cells.get(name) or self.inputs[name.removeprefix(INPUT)]
             inner.scope.declare(declared.name, declared.type, "input")
-        ir = inner.value(query.value, kind, f"the result of {what}")
+        ir = inner.value(query.value, kind, f"the result of {subject}")
         if diagnostics is self.diagnostics:
             self.calls += inner.calls
             self.decoded += inner.decoded

@@ -16,8 +16,8 @@ from raftoral.lang import ast, grammar
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.definitions import Field, Shape
 from raftoral.lang.diagnostics import Diagnostics
-from raftoral.lang.parse import TEXT_BYTES_MAX, bounded, diagnose_syntax
-from raftoral.lang.read import checked, read
+from raftoral.lang.parse import TEXT_BYTES_MAX, check_limits, diagnose_syntax
+from raftoral.lang.read import parse_and_check, read
 from raftoral.lang.source import Source, Span
 from raftoral.lang.symbols import Index, Symbol
 from raftoral.lang.types import BUILT_IN, show
@@ -80,13 +80,13 @@ class Document:
                 name = mention.name
                 if name.span.start <= offset <= name.span.end and name.text in mention.among:
                     return (
-                        f"```rwf\n{_member(name.text, mention.among[name.text]).about}\n```",
+                        f"```rwf\n{_member_completion(name.text, mention.among[name.text]).about}\n```",
                         name.span,
                     )
             return None
         where = next(use for use in symbol.uses if use.start <= offset <= use.end)
         parts = [f"```rwf\n{self.signature(symbol)}\n```"]
-        parts += [part for part in (self.doc(symbol), _event(symbol)) if part]
+        parts += [part for part in (self.doc(symbol), _describe_events(symbol)) if part]
         return "\n\n".join(parts), where
 
     def signature(self, symbol: Symbol) -> str:
@@ -147,26 +147,26 @@ class Document:
         if member is not None:
             return self.members(start, offset) or list(known.activities(f"{member[1]}."))
         words, names, types = _accepted_after(before[:start])
-        found = [Completion(word, "keyword") for word in words]
+        items = [Completion(word, "keyword") for word in words]
         index = known.index
         if names and index is not None:
-            found += [
+            items += [
                 Completion(symbol.name, symbol.kind, known.signature(symbol))
                 for symbol in index.visible(offset)
                 if symbol.kind not in ("activity", "workflow", *_TYPE_KINDS)
             ]
-            found += [Completion(name, "function") for name in sorted(NAMES)]
+            items += [Completion(name, "function") for name in sorted(NAMES)]
         if re.search(r"\b(?:compute|mock|compensate)(?:\s+\w+\s*=)?\s*\Z", before[:start]):
-            found += list(known.activities(""))
+            items += list(known.activities(""))
         if types and index is not None:
-            found += [
+            items += [
                 Completion(symbol.name, symbol.kind, known.signature(symbol))
                 for symbol in index.symbols
                 if symbol.kind in _TYPE_KINDS
             ]
         if re.search(r"(?::|->|<)\s*\Z", before[:start]):
-            found += [Completion(name, "type") for name in BUILT_IN]
-        return list({symbol.text: symbol for symbol in found}.values())
+            items += [Completion(name, "type") for name in BUILT_IN]
+        return list({symbol.text: symbol for symbol in items}.values())
 
     def activities(self, prefix: str) -> Iterator[Completion]:
         """Yield the activities whose names start with ``prefix``, with the prefix removed."""
@@ -191,11 +191,13 @@ class Document:
             f"{head[:line]}  log {path}{probe}{rest}",
         ):
             source = Source(self.source.path, text)
-            if bounded(source, Diagnostics()):
-                found = checked(Source(source.path, diagnose_syntax(source).text), self._load)
-                for mention in found.mentions:
+            if check_limits(source, Diagnostics()):
+                result = parse_and_check(
+                    Source(source.path, diagnose_syntax(source).text), self._load
+                )
+                for mention in result.mentions:
                     if mention.name.text == probe:
-                        return [_member(*entry) for entry in mention.among.items()]
+                        return [_member_completion(*entry) for entry in mention.among.items()]
         return []
 
 
@@ -203,15 +205,17 @@ _TYPE_KINDS: Final = ("record", "enum", "error", "constant")
 _KEYWORDS: Final = (*EFFECTS, *CONTROL, *CLAUSES, *DEFINITIONS)
 
 
-def _member(name: str, what: Any) -> Completion:
-    if what is None or isinstance(what, Shape):
-        return Completion(name, "case" if what else "value", name)
+def _member_completion(name: str, definition: Any) -> Completion:
+    if definition is None or isinstance(definition, Shape):
+        return Completion(name, "case" if definition else "value", name)
     return Completion(
-        name, "field", f"{name}: {show(what.type if isinstance(what, Field) else what)}"
+        name,
+        "field",
+        f"{name}: {show(definition.type if isinstance(definition, Field) else definition)}",
     )
 
 
-def _event(symbol: Symbol) -> str:
+def _describe_events(symbol: Symbol) -> str:
     event = _STEPS.get(type(symbol.node)) if symbol.kind == "result" else None
     if event is not None:
         return f"In the history `{symbol.name}`: {event}."

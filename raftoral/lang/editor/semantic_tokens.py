@@ -20,12 +20,12 @@ KINDS: Final = (
     "namespace", "class", "enum", "struct", "parameter", "variable", "property", "event",
     "function", "type", "keyword", "comment", "string", "number", "operator",
 )  # fmt: skip
-MARKS: Final = ("declaration", "readonly", "documentation", "async")
+MODIFIERS: Final = ("declaration", "readonly", "documentation", "async")
 """The token modifiers. LSP's ``async`` is used for anything that writes an event."""
 
 
 class SemanticToken(NamedTuple):
-    """A token within one line: its offsets, one of `KINDS`, and any of `MARKS`."""
+    """A token within one line: its offsets, one of `KINDS`, and any of `MODIFIERS`."""
 
     start: int
     end: int
@@ -61,25 +61,25 @@ _SYMBOLS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
 
 def classify_tokens(text: str, index: Index | None) -> list[SemanticToken]:
     """Return the tokens of a text in order. They do not overlap or span lines."""
-    named = {} if index is None else dict(_named(index))
-    found: list[SemanticToken] = []
+    named = {} if index is None else dict(_symbol_tokens(index))
+    tokens: list[SemanticToken] = []
     end = 0
     for start, value, kind, marks in pieces(text):
         if start < end:
             continue  # inside a dotted name
         if (name := named.get(start)) is not None:
-            found.append(name)
+            tokens.append(name)
             end = name.end
             continue
         at = start
         for line in value.splitlines(keepends=True):
             if line.strip():
-                found.append(SemanticToken(at, at + len(line.rstrip("\r\n")), kind, marks))
+                tokens.append(SemanticToken(at, at + len(line.rstrip("\r\n")), kind, marks))
             at += len(line)
-    return found
+    return tokens
 
 
-def _named(index: Index) -> Iterator[tuple[int, SemanticToken]]:
+def _symbol_tokens(index: Index) -> Iterator[tuple[int, SemanticToken]]:
     for symbol in index.symbols:
         kind, marks = _SYMBOLS[symbol.kind]
         for use in symbol.uses:

@@ -39,22 +39,22 @@ def signatures(text: str, offset: int, known: Document) -> list[Signature]:
     Definitions come from ``known``, the last version of the document that parsed.
     """
     masked = code_only(text)[:offset]
-    found = _opening(masked)
-    if found is None or known.index is None:
+    open_call = _find_open_call(masked)
+    if open_call is None or known.index is None:
         return []
-    start, arguments = found
+    start, arguments = open_call
     return [
         Signature(
             label,
             tuple(known.text(param.span) for param in params),
-            _active(arguments, [param.name.text for param in params]),
+            _active_parameter(arguments, [param.name.text for param in params]),
             about,
         )
-        for label, params, about in _called(masked[:start], known)
+        for label, params, about in _callee_signatures(masked[:start], known)
     ]
 
 
-def _opening(masked: str) -> tuple[int, list[str]] | None:
+def _find_open_call(masked: str) -> tuple[int, list[str]] | None:
     """Return the offset of the innermost unclosed parenthesis, and the arguments after it."""
     closed = 0
     ends = [len(masked)]
@@ -77,7 +77,7 @@ def _opening(masked: str) -> tuple[int, list[str]] | None:
     return None
 
 
-def _active(arguments: Sequence[str], names: Sequence[str]) -> int:
+def _active_parameter(arguments: Sequence[str], names: Sequence[str]) -> int:
     """Return the index of the last argument's parameter, or the parameter count if its name is unknown."""
     named = _NAMED.match(arguments[-1])
     if named is None:
@@ -85,26 +85,28 @@ def _active(arguments: Sequence[str], names: Sequence[str]) -> int:
     return names.index(named[1]) if named[1] in names else len(names)
 
 
-def _called(before: str, known: Document) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
+def _callee_signatures(
+    before: str, known: Document
+) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
     """Yield the header, parameters and doc comment of each callee that the text before a parenthesis names."""
-    found = _CALLEE.search(before)
-    if found is None or _DEFINED.search(before, 0, found.start()):
+    callee = _CALLEE.search(before)
+    if callee is None or _DEFINED.search(before, 0, callee.start()):
         return
-    name, version = found[1], found[2]
-    start = before[: found.start()]
+    name, version = callee[1], callee[2]
+    start = before[: callee.start()]
     if name == "given" and (tests := _TESTED.findall(before)):
         name, version = tests[-1]
     elif name == "with" and (around := _WORKFLOW.findall(before)):
         name, version = around[-1]
     elif _SENT.search(start):
-        yield from _mailbox(name, known)
+        yield from _message_signatures(name, known)
         return
     assert known.index is not None
     for symbol in known.index.symbols:
         node: Any = symbol.node
         match symbol.kind:
             case "workflow" if symbol.name == name:
-                yield from _versions(name, version, known)
+                yield from _workflow_signatures(name, version, known)
             case "function" | "activity" if symbol.name == name:
                 yield known.signature(symbol), node.params, known.doc(symbol)
             case "record" | "error" if symbol.name == name:
@@ -121,7 +123,7 @@ def _called(before: str, known: Document) -> Iterator[tuple[str, Sequence[ast.Pa
                 pass
 
 
-def _versions(
+def _workflow_signatures(
     name: str, version: str, known: Document
 ) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
     file = known.read.file
@@ -132,7 +134,9 @@ def _versions(
             yield known.head(item), item.params, ""
 
 
-def _mailbox(name: str, known: Document) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
+def _message_signatures(
+    name: str, known: Document
+) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
     assert known.index is not None
     for symbol in known.index.symbols:
         if symbol.kind in ("signal", "update") and symbol.name == name:

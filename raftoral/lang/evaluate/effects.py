@@ -1,7 +1,7 @@
 """Compile statements that yield a single effect.
 
 Each statement becomes a closure that builds the effect, and optionally an ``accept`` closure that receives its
-result.
+result. Closures take the frame: a list with the fuel meter at index 0, followed by one slot per variable.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.boundary import Payload, TypeMismatch
-from raftoral.lang.evaluate.expressions import nothing
+from raftoral.lang.evaluate.expressions import noop
 from raftoral.lang.evaluate.frames import (
     FLOW,
     STEP,
     ErrorBoundary,
-    bounded,
+    check_size,
     fork_frame,
 )
-from raftoral.lang.ir import damaged
+from raftoral.lang.ir import corruption_error
 from raftoral.replay.effects import (
     Callback,
     CallWorkflow,
@@ -63,9 +63,9 @@ class OpenCallback(NamedTuple):
     kind: Node
 
 
-def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
+def statement(compiler: Compiler, node: Node) -> tuple[int, Any, Any]:
     """Compile a single-effect statement to (kind, closure, accept)."""
-    expr = c.expr
+    expr = compiler.expr
     match node:
         case ["checkpoint", slot, name, value]:
             return STEP, checkpoint(name, expr(value)), store(slot)
@@ -73,85 +73,89 @@ def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
             return STEP, set_cell(slot, expr(value)), None
         case ["compute", slot, key, activity, args, clauses, undo]:
             accept = None if slot is None else store(slot)
-            return STEP, compute(c, slot, key, activity, args, clauses, undo), accept
+            return STEP, compute(compiler, slot, key, activity, args, clauses, undo), accept
         case ["call", slot, key, name, version, pairs]:
-            arguments = _named_arguments(c, pairs)
-            accept_result = _decode_into(c, slot, c.results[name, version], f"workflow {name}")
+            arguments = _named_arguments(compiler, pairs)
+            accept_result = _decode_into(
+                compiler, slot, compiler.results[name, version], f"workflow {name}"
+            )
             return (
                 STEP,
-                lambda f: CallWorkflow(key, name, **arguments(f)).at(version),
+                lambda frame: CallWorkflow(key, name, **arguments(frame)).at(version),
                 accept_result,
             )
         case ["call_within", *call, timeout]:
-            _, step, accept_result = statement(c, ["call", call[0], None, *call[2:]])
+            _, step, accept_result = statement(compiler, ["call", call[0], None, *call[2:]])
             return STEP, *_call_within(call[1], call[2], step, accept_result, expr(timeout))
         case ["now", slot, key]:
-            return STEP, lambda f: Now(key), None if slot is None else store(slot)
+            return STEP, lambda frame: Now(key), None if slot is None else store(slot)
         case ["start", slot, key, name, version, pairs, close]:
-            arguments = _named_arguments(c, pairs)
+            arguments = _named_arguments(compiler, pairs)
             accept = None if slot is None else store(slot)
             return (
                 STEP,
-                lambda f: StartWorkflow(key, name, **arguments(f)).at(version).on_close(close),
+                lambda frame: (
+                    StartWorkflow(key, name, **arguments(frame)).at(version).on_close(close)
+                ),
                 accept,
             )
         case ["restart", pairs]:
-            arguments = _named_arguments(c, pairs)
-            return STEP, lambda f: ContinueAsNew(**arguments(f)), None
+            arguments = _named_arguments(compiler, pairs)
+            return STEP, lambda frame: ContinueAsNew(**arguments(frame)), None
         case ["renew", pairs]:
-            arguments = _named_arguments(c, pairs)
-            return STEP, lambda f: ContinueAsNew(**arguments(f)).on_newest(), None
+            arguments = _named_arguments(compiler, pairs)
+            return STEP, lambda frame: ContinueAsNew(**arguments(frame)).on_newest(), None
         case ["callback", slot, name, kind, timeout, heartbeat]:
             return (
                 STEP,
-                callback(name, c.maybe(timeout), c.maybe(heartbeat)),
+                callback(name, compiler.maybe(timeout), compiler.maybe(heartbeat)),
                 store_callback(slot, kind),
             )
         case ["sleep", value]:
             pause = expr(value)
-            return STEP, lambda f: Sleep(pause(f)), None
+            return STEP, lambda frame: Sleep(pause(frame)), None
         case ["until", value]:
             timestamp = expr(value)
-            return STEP, lambda f: SleepUntil(timestamp(f)), None
+            return STEP, lambda frame: SleepUntil(timestamp(frame)), None
         case ["log", value]:
             line = expr(value)
-            return STEP, lambda f: Log(line(f)), None
+            return STEP, lambda frame: Log(line(frame)), None
         case ["await", _, source]:
-            return STEP, *wait(c, source)
+            return STEP, *wait(compiler, source)
         case ["receive", slot, name, timeout, block]:
-            return receive(c, slot, name, expr(timeout), block)
+            return receive(compiler, slot, name, expr(timeout), block)
         case ["receive_where", slot, name, condition, timeout, block]:
-            return FLOW, receive_where(c, slot, name, condition, timeout, block), None
+            return FLOW, receive_where(compiler, slot, name, condition, timeout, block), None
         case _:
-            raise damaged(f"statement {node[0]!r:.30}")
+            raise corruption_error(f"statement {node[0]!r:.30}")
 
 
 def store(slot: int) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that stores the result in a slot."""
 
-    def accept(f: Frame, result: Any) -> None:
-        f[slot] = result
+    def accept(frame: Frame, result: Any) -> None:
+        frame[slot] = result
 
     return accept
 
 
 def _decode_into(
-    c: Compiler, slot: int | None, kind: Node, what: str
+    compiler: Compiler, slot: int | None, kind: Node, what: str
 ) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that checks the result against its declared type, then stores it."""
 
-    def accept(f: Frame, result: Any) -> None:
+    def accept(frame: Frame, result: Any) -> None:
         try:
-            value = c.decoder.value(result, kind, "result")
-        except TypeMismatch as misfit:
-            raise WorkflowFailed("BadResult", f"{what}: {misfit}") from None
+            value = compiler.decoder.value(result, kind, "result")
+        except TypeMismatch as mismatch:
+            raise WorkflowFailed("BadResult", f"{what}: {mismatch}") from None
         if slot is not None:
-            f[slot] = value
+            frame[slot] = value
 
     return accept
 
 
-def positive(span: timedelta, what: str = "a timeout") -> timedelta:
+def require_positive(span: timedelta, what: str = "a timeout") -> timedelta:
     """Return ``span``, or fail with ``OutOfRange`` unless it is positive."""
     if span <= timedelta(0):
         raise WorkflowFailed("OutOfRange", f"{what} is longer than nothing")
@@ -162,9 +166,9 @@ def positive(span: timedelta, what: str = "a timeout") -> timedelta:
 def checkpoint(name: str, value: Pure) -> Pure:
     """Return the closure that records a checkpoint's initial value."""
 
-    def step(f: Frame) -> Checkpoint[Any]:
-        first = value(f)
-        bounded(first)
+    def step(frame: Frame) -> Checkpoint[Any]:
+        first = value(frame)
+        check_size(first)
         return Checkpoint(name, first, Any)
 
     return step
@@ -173,10 +177,10 @@ def checkpoint(name: str, value: Pure) -> Pure:
 def set_cell(slot: int, value: Pure) -> Pure:
     """Return the closure that records a checkpoint's next value."""
 
-    def step(f: Frame) -> Effect[Any]:
-        following = value(f)
-        bounded(following)
-        effect: Effect[Any] = f[slot].set(following)
+    def step(frame: Frame) -> Effect[Any]:
+        new_value = value(frame)
+        check_size(new_value)
+        effect: Effect[Any] = frame[slot].set(new_value)
         return effect
 
     return step
@@ -184,7 +188,7 @@ def set_cell(slot: int, value: Pure) -> Pure:
 
 # ------------------------------------------------------------------ activities
 def compute(
-    c: Compiler,
+    compiler: Compiler,
     slot: int | None,
     key: str | None,
     activity: str,
@@ -193,18 +197,18 @@ def compute(
     undo: Node | None,
 ) -> Pure:
     """Return the closure that builds a `Compute`."""
-    make_options = options(c, clauses)
-    invoked = _invocation(c, activity, args)
+    make_options = options(compiler, clauses)
+    invoked = _invocation(compiler, activity, args)
     if undo is None:
-        return lambda f: Compute.of(key, invoked(f), make_options(f))
+        return lambda frame: Compute.of(key, invoked(frame), make_options(frame))
     name, undo_args, undo_clauses = undo
-    undo_invocation = _invocation(c, name, undo_args)
-    undo_options = options(c, undo_clauses)
-    reads_result = slot is not None and _reads(undo, slot)
+    undo_invocation = _invocation(compiler, name, undo_args)
+    undo_options = options(compiler, undo_clauses)
+    reads_result = slot is not None and _reads_slot(undo, slot)
 
-    def step(f: Frame) -> Compute[Any]:
+    def step(frame: Frame) -> Compute[Any]:
         # Snapshot the variables: the compensation may be built after the program has moved on.
-        snapshot = fork_frame(f)
+        snapshot = fork_frame(frame)
 
         def compensation(_result: Any) -> Compute[Any]:
             with ErrorBoundary(snapshot[0]):
@@ -215,104 +219,106 @@ def compute(
             snapshot[slot] = result
             return compensation(None)
 
-        compute = Compute.of(key, invoked(f), make_options(f))
+        compute = Compute.of(key, invoked(frame), make_options(frame))
         return compute.undone_by(with_result if reads_result else compensation)
 
     return step
 
 
-def _reads(node: Any, slot: int) -> bool:
+def _reads_slot(node: Any, slot: int) -> bool:
     """Return whether an IR node reads the variable in ``slot``."""
     if not isinstance(node, list):
         return False
-    return node == ["local", slot] or any(_reads(part, slot) for part in node)
+    return node == ["local", slot] or any(_reads_slot(part, slot) for part in node)
 
 
-def _invocation(c: Compiler, activity: str, args: Node) -> Callable[[Frame], Invocation]:
-    parts = [c.expr(arg) for arg in args]
+def _invocation(compiler: Compiler, activity: str, args: Node) -> Callable[[Frame], Invocation]:
+    parts = [compiler.expr(arg) for arg in args]
 
-    def make(f: Frame) -> Invocation:
-        values = tuple([part(f) for part in parts])
+    def make(frame: Frame) -> Invocation:
+        values = tuple([part(frame) for part in parts])
         for value in values:
-            bounded(value)
-        return Invocation(activity, values, (), None, errors=c.errors.field_names)
+            check_size(value)
+        return Invocation(activity, values, (), None, errors=compiler.errors.field_names)
 
     return make
 
 
-def options(c: Compiler, clauses: Node) -> Callable[[Frame], Options]:
+def options(compiler: Compiler, clauses: Node) -> Callable[[Frame], Options]:
     """Return the closure that builds the options of a `Compute`."""
     policy, timeout, deadline, heartbeat, key, once, *limit = clauses
-    parts = [c.maybe(one) for one in (timeout, deadline, heartbeat)]
-    make_policy = _policy(c, policy)
-    token = c.maybe(key)
-    make_place = _place(c, *limit[0]) if limit else lambda _: None
-    if policy is None and token is None and not once and not any(parts) and not limit:
+    parts = [compiler.maybe(clause) for clause in (timeout, deadline, heartbeat)]
+    make_policy = _policy(compiler, policy)
+    make_key = compiler.maybe(key)
+    make_place = _queue_placement(compiler, *limit[0]) if limit else lambda _: None
+    if policy is None and make_key is None and not once and not any(parts) and not limit:
         plain = Options()
-        return lambda f: plain
+        return lambda frame: plain
     labels = ("a timeout", "a deadline", "a heartbeat")
 
-    def make(f: Frame) -> Options:
-        within, by, heartbeat_timeout = [
-            None if part is None else positive(part(f), label)
+    def make(frame: Frame) -> Options:
+        attempt_timeout, total_deadline, heartbeat_timeout = [
+            None if part is None else require_positive(part(frame), label)
             for part, label in zip(parts, labels, strict=True)
         ]
-        idempotency_key = None if token is None else _idempotency_key(f, token(f))
+        idempotency_key = None if make_key is None else _idempotency_key(frame, make_key(frame))
         return Options(
-            make_policy(f),
-            within,
-            by,
+            make_policy(frame),
+            attempt_timeout,
+            total_deadline,
             heartbeat_timeout,
             once,
             idempotency_key,
-            place=make_place(f),
+            place=make_place(frame),
         )
 
     return make
 
 
-def _place(c: Compiler, queue: str, by: Node | None) -> Callable[[Frame], Place]:
-    key = c.maybe(by)
-    return lambda f: Place(queue) if key is None else Place(queue, _queue_key(f, key(f)))
+def _queue_placement(compiler: Compiler, queue: str, by: Node | None) -> Callable[[Frame], Place]:
+    key = compiler.maybe(by)
+    return lambda frame: (
+        Place(queue) if key is None else Place(queue, _queue_key(frame, key(frame)))
+    )
 
 
-def _queue_key(f: Frame, text: str) -> str:
-    if text and f[0].shared.rules.keys_are_data:
+def _queue_key(frame: Frame, text: str) -> str:
+    if text and frame[0].shared.rules.keys_are_data:
         return queue_key(text)
-    return _plain_key(text, "the key of a queue")
+    return _check_plain_key(text, "the key of a queue")
 
 
-def _idempotency_key(f: Frame, text: str) -> str:
-    if not f[0].shared.rules.keys_are_data:
-        return _plain_key(text, "an idempotency key")
+def _idempotency_key(frame: Frame, text: str) -> str:
+    if not frame[0].shared.rules.keys_are_data:
+        return _check_plain_key(text, "an idempotency key")
     try:
         return check_idempotency_key(text)
     except UsageError as error:
         raise WorkflowFailed("BadKey", str(error)) from None
 
 
-def _plain_key(text: str, what: str) -> str:
+def _check_plain_key(text: str, what: str) -> str:
     if not 1 <= len(text) <= KEY_MAX or "/" in text or not text.isprintable():
         raise WorkflowFailed("BadKey", f"{what} has 1 to {KEY_MAX} printable characters and no `/`")
     return text
 
 
-def _policy(c: Compiler, policy: Node | None) -> Callable[[Frame], RetryPolicy]:
+def _policy(compiler: Compiler, policy: Node | None) -> Callable[[Frame], RetryPolicy]:
     if policy is None:
-        return lambda f: ONCE
+        return lambda frame: ONCE
     attempts, first, longest, factor, jitter, only, *more = policy
     never = tuple(more[0]) if more else ()
     if first is None:
         fixed = RetryPolicy(
             attempts, factor_percent=factor, jitter_percent=jitter, only=tuple(only), never=never
         )
-        return lambda f: fixed
-    from_, to = c.expr(first), c.expr(longest)
+        return lambda frame: fixed
+    from_, to = compiler.expr(first), compiler.expr(longest)
     names = tuple(only)
-    return lambda f: RetryPolicy(
+    return lambda frame: RetryPolicy(
         attempts,
-        _require_type(from_(f), timedelta),
-        _require_type(to(f), timedelta),
+        _require_type(from_(frame), timedelta),
+        _require_type(to(frame), timedelta),
         factor,
         jitter,
         names,
@@ -333,20 +339,22 @@ def _call_within(
 ) -> tuple[Pure, Callable[[Frame, Any], None]]:
     """Return the closures of a `call` with a timeout, which races the child against a timer."""
 
-    def accept(f: Frame, won: Won[Any]) -> None:
+    def accept(frame: Frame, won: Won[Any]) -> None:
         if won.index:
             raise WorkflowFailed("Timeout", f"workflow {name} did not end in time")
-        accept_result(f, won.value)
+        accept_result(frame, won.value)
 
-    return lambda f: Race(key, call=call(f), after=Sleep(positive(limit(f)))), accept
+    return lambda frame: Race(
+        key, call=call(frame), after=Sleep(require_positive(limit(frame)))
+    ), accept
 
 
-def _named_arguments(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
-    parts = [(name, c.expr(value)) for name, value in pairs]
+def _named_arguments(compiler: Compiler, pairs: Node) -> Callable[[Frame], dict[str, Any]]:
+    parts = [(name, compiler.expr(value)) for name, value in pairs]
 
-    def make(f: Frame) -> dict[str, Any]:
-        arguments = {name: part(f) for name, part in parts}
-        bounded(arguments)
+    def make(frame: Frame) -> dict[str, Any]:
+        arguments = {name: part(frame) for name, part in parts}
+        check_size(arguments)
         return arguments
 
     return make
@@ -356,12 +364,12 @@ def _named_arguments(c: Compiler, pairs: Node) -> Callable[[Frame], dict[str, An
 def callback(name: str, timeout: Pure | None, heartbeat: Pure | None) -> Pure:
     """Return the closure that opens a callback."""
 
-    def step(f: Frame) -> Callback[Any]:
+    def step(frame: Frame) -> Callback[Any]:
         effect: Callback[Any] = Callback(name)
         if timeout is not None:
-            effect = effect.timeout(positive(timeout(f)))
+            effect = effect.timeout(require_positive(timeout(frame)))
         if heartbeat is not None:
-            effect = effect.heartbeat(positive(heartbeat(f), "a heartbeat"))
+            effect = effect.heartbeat(require_positive(heartbeat(frame), "a heartbeat"))
         return effect
 
     return step
@@ -370,44 +378,48 @@ def callback(name: str, timeout: Pure | None, heartbeat: Pure | None) -> Pure:
 def store_callback(slot: int, kind: Node) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that stores an open callback."""
 
-    def accept(f: Frame, result: Pending[Any]) -> None:
-        f[slot] = OpenCallback(result, kind)
+    def accept(frame: Frame, result: Pending[Any]) -> None:
+        frame[slot] = OpenCallback(result, kind)
 
     return accept
 
 
-def wait(c: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any], None] | None]:
+def wait(compiler: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any], None] | None]:
     """Return the closure that waits for a signal, an update or a callback, and its ``accept`` closure."""
     match source:
         case ["signal", name, slot]:
-            kind: Any = Payload(c.unit, "signal", name)
-            return lambda f: ReceiveSignal(name, kind), None if slot is None else store(slot)
+            kind: Any = Payload(compiler.unit, "signal", name)
+            return lambda frame: ReceiveSignal(name, kind), None if slot is None else store(slot)
         case ["signal", name, slot, condition]:
-            return _matching(c, name, slot, condition), store(slot)
+            return _receive_matching(compiler, name, slot, condition), store(slot)
         case ["update", name, slot, result]:
-            return update(c, name, slot, c.maybe(result)), store(slot)
-        case ["callback", place, slot]:
-            return lambda f: f[place].pending.wait(), _accept_callback(c, place, slot)
+            return update(compiler, name, slot, compiler.maybe(result)), store(slot)
+        case ["callback", callback_slot, slot]:
+            return lambda frame: frame[callback_slot].pending.wait(), _accept_callback(
+                compiler, callback_slot, slot
+            )
         case _:
             raise AssertionError(f"decode admits no source {source!r:.40}")
 
 
-def _accept_callback(c: Compiler, place: int, slot: int | None) -> Callable[[Frame, Any], None]:
-    def accept(f: Frame, result: Any) -> None:
-        waiting: OpenCallback = f[place]
-        _decode_into(c, slot, waiting.kind, "callback")(f, result)
+def _accept_callback(
+    compiler: Compiler, callback_slot: int, slot: int | None
+) -> Callable[[Frame, Any], None]:
+    def accept(frame: Frame, result: Any) -> None:
+        waiting: OpenCallback = frame[callback_slot]
+        _decode_into(compiler, slot, waiting.kind, "callback")(frame, result)
 
     return accept
 
 
-def update(c: Compiler, name: str, slot: int, result: Pure | None) -> Pure:
+def update(compiler: Compiler, name: str, slot: int, result: Pure | None) -> Pure:
     """Return the closure that receives an update. If computing the response fails, the update is rejected."""
-    kind: Any = Payload(c.unit, "update", name)
+    kind: Any = Payload(compiler.unit, "update", name)
 
-    def step(f: Frame) -> Update[Any]:
+    def step(frame: Frame) -> Update[Any]:
         def handler(value: Any) -> Any:
             # Only the owner calls this, so it must not change the run's state.
-            scratch = fork_frame(f)
+            scratch = fork_frame(frame)
             scratch[slot] = value
             if result is None:
                 return None
@@ -420,34 +432,37 @@ def update(c: Compiler, name: str, slot: int, result: Pure | None) -> Pure:
 
 
 def receive(
-    c: Compiler, slot: int | None, name: str, within: Pure, block: Node | None
+    compiler: Compiler, slot: int | None, name: str, within: Pure, block: Node | None
 ) -> tuple[int, Any, Any]:
     """Compile an `await` with a timeout, with or without an `else`."""
     accept = None if slot is None else store(slot)
-    kind: Any = Payload(c.unit, "signal", name)
+    kind: Any = Payload(compiler.unit, "signal", name)
 
-    def step(f: Frame) -> ReceiveSignal[Any]:
-        return ReceiveSignal(name, kind).timeout(within(f))
+    def step(frame: Frame) -> ReceiveSignal[Any]:
+        return ReceiveSignal(name, kind).timeout(within(frame))
 
     if block is None:
-        return STEP, step, _or_timeout(name, accept)
-    in_time, otherwise = c.instrument.way(0, nothing), c.instrument.way(1, c.flow(block))
-    return FLOW, _receive_or(step, accept, in_time, otherwise), None
+        return STEP, step, _accept_or_time_out(name, accept)
+    in_time, otherwise = (
+        compiler.instrument.record_branch(0, noop),
+        compiler.instrument.record_branch(1, compiler.flow(block)),
+    )
+    return FLOW, _receive_or_else(step, accept, in_time, otherwise), None
 
 
-def _matching(
-    c: Compiler, name: str, slot: int, condition: Node
+def _receive_matching(
+    compiler: Compiler, name: str, slot: int, condition: Node
 ) -> Callable[..., Generator[Effect[Any], Any, Any]]:
     """Return a generator function that receives signals until one meets the condition.
 
     With ``immediately``, it only considers signals that are already in the mailbox.
     """
-    kind: Any = Payload(c.unit, "signal", name)
-    test = c.expr(condition)
+    kind: Any = Payload(compiler.unit, "signal", name)
+    test = compiler.expr(condition)
 
-    def run(f: Frame, *, immediately: bool = False) -> Generator[Effect[Any], Any, Any]:
+    def run(frame: Frame, *, immediately: bool = False) -> Generator[Effect[Any], Any, Any]:
         while True:
-            scratch = fork_frame(f)
+            scratch = fork_frame(frame)
             effect: ReceiveSignal[Any] = ReceiveSignal(name, kind)
             scratch[slot] = yield effect.timeout(timedelta(0)) if immediately else effect
             with ErrorBoundary(scratch[0]):
@@ -458,48 +473,53 @@ def _matching(
 
 
 def receive_where(
-    c: Compiler, slot: int, name: str, condition: Node, timeout: Node | None, block: Node | None
+    compiler: Compiler,
+    slot: int,
+    name: str,
+    condition: Node,
+    timeout: Node | None,
+    block: Node | None,
 ) -> Flow:
     """Compile an `await` with a condition. A single timer covers all the signals that it skips."""
-    matching, within = _matching(c, name, slot, condition), c.maybe(timeout)
-    accept, in_time, otherwise = _or_timeout(name, store(slot)), nothing, None
+    matching, within = _receive_matching(compiler, name, slot, condition), compiler.maybe(timeout)
+    accept, in_time, otherwise = _accept_or_time_out(name, store(slot)), noop, None
     if block is not None:
-        accept, in_time = store(slot), c.instrument.way(0, nothing)
-        otherwise = c.instrument.way(1, c.flow(block))
+        accept, in_time = store(slot), compiler.instrument.record_branch(0, noop)
+        otherwise = compiler.instrument.record_branch(1, compiler.flow(block))
 
-    def run(f: Frame) -> Steps:
-        span = None if within is None else within(f)
-        f[0].left = f[0].limit
+    def run(frame: Frame) -> Steps:
+        span = None if within is None else within(frame)
+        frame[0].left = frame[0].limit
         if span is None or span <= timedelta(0):
-            result = yield from matching(f, immediately=span is not None)
+            result = yield from matching(frame, immediately=span is not None)
         else:
-            won = yield Race(None, signal=matching(f), after=Sleep(span))
+            won = yield Race(None, signal=matching(frame), after=Sleep(span))
             result = None if won.index else won.value
-        accept(f, result)
+        accept(frame, result)
         if result is None and otherwise is not None:
-            signal: int | None = yield from otherwise(f)
-            return signal
-        in_time(f)
+            jump: int | None = yield from otherwise(frame)
+            return jump
+        in_time(frame)
         return None
 
     return run
 
 
-def _or_timeout(
+def _accept_or_time_out(
     name: str, accept: Callable[[Frame, Any], None] | None
 ) -> Callable[[Frame, Any], None]:
     """Return an ``accept`` closure that fails with ``Timeout`` if no signal arrived in time."""
 
-    def accept_result(f: Frame, result: Any) -> None:
+    def accept_result(frame: Frame, result: Any) -> None:
         if result is None:
             raise WorkflowFailed("Timeout", f"no signal {name} came in time")
         if accept is not None:
-            accept(f, result)
+            accept(frame, result)
 
     return accept_result
 
 
-def _receive_or(
+def _receive_or_else(
     step: Callable[[Frame], ReceiveSignal[Any]],
     accept: Callable[[Frame, Any], None] | None,
     in_time: Pure,
@@ -507,16 +527,16 @@ def _receive_or(
 ) -> Flow:
     """Return the flow of an `await` with an `else`."""
 
-    def run(f: Frame) -> Steps:
-        meter = f[0]
-        effect = step(f)
+    def run(frame: Frame) -> Steps:
+        meter = frame[0]
+        effect = step(frame)
         meter.left = meter.limit
         result = yield effect
         if accept is not None:
-            accept(f, result)
+            accept(frame, result)
         if result is None:
-            return (yield from otherwise(f))
-        in_time(f)
+            return (yield from otherwise(frame))
+        in_time(frame)
         return None
 
     return run

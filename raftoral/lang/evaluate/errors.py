@@ -36,8 +36,8 @@ class Caught(WorkflowFailed):
         for field in fields:
             try:
                 self._checked |= decoder.fields(details, [field], name)
-            except TypeMismatch as misfit:
-                self._checked[field[0]] = misfit
+            except TypeMismatch as mismatch:
+                self._checked[field[0]] = mismatch
 
     def field(self, name: str) -> Any:
         """Return a declared field. Fails with ``BadValue`` if it is missing or has the wrong type."""
@@ -49,7 +49,9 @@ class Caught(WorkflowFailed):
     def valid_fields(self) -> dict[str, Any]:
         """Return the declared fields that are valid."""
         return {
-            name: one for name, one in self._checked.items() if not isinstance(one, TypeMismatch)
+            name: value
+            for name, value in self._checked.items()
+            if not isinstance(value, TypeMismatch)
         }
 
 
@@ -59,10 +61,10 @@ class Errors:
     def __init__(self, declared: Node, decoder: Decoder) -> None:
         self._fields, self._decoder = dict(declared), decoder
         self.field_names = {
-            name: [each[0] for each in fields] for name, fields in declared if fields
+            name: [field[0] for field in fields] for name, fields in declared if fields
         }
 
-    def caught(self, error: WorkflowFailed, name: str) -> WorkflowFailed:
+    def bind_caught(self, error: WorkflowFailed, name: str) -> WorkflowFailed:
         """Return the error as bound by a `catch` for ``name``."""
         fields = self._fields.get(name)
         return Caught(error, name, fields, self._decoder) if fields else error
@@ -85,5 +87,5 @@ def handler_of(
 
 def _names(error: WorkflowFailed) -> Iterator[str]:
     yield error.name
-    bases = (each.rpartition(".")[2] for each in error.classes)
+    bases = (class_name.rpartition(".")[2] for class_name in error.classes)
     yield from (name for name in bases if name != "Cancelled")

@@ -1,4 +1,8 @@
-"""Compile expressions to closures over a frame."""
+"""Compile expressions to closures over a frame.
+
+A frame is a list: the `Meter` at index 0, then one slot per variable. The meter holds the fuel, a budget of pure
+operations between two effects.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,9 @@ from raftoral.lang.evaluate.frames import (
     Meter,
     Pure,
     Shared,
-    bounded,
+    check_size,
 )
-from raftoral.lang.evaluate.patterns import tester
+from raftoral.lang.evaluate.patterns import compile_pattern
 from raftoral.lang.ir import Node, decode_value
 from raftoral.lang.primitives import BULK, PRIMITIVES
 
@@ -35,7 +39,7 @@ class Function:
 
     def __init__(self, slots: int) -> None:
         self.slots = slots
-        self.body: Pure = nothing
+        self.body: Pure = noop
 
     def __call__(self, meter: Meter, args: list[Any]) -> Any:
         """Call the function and return its result."""
@@ -44,7 +48,7 @@ class Function:
         return meter.result if self.body(frame) == RETURN else None
 
 
-def nothing(_: Frame) -> None:
+def noop(_: Frame) -> None:
     """Do nothing."""
     return
 
@@ -63,7 +67,7 @@ def constant_value(node: Node, slots: int) -> Value:
     try:
         frame = [Meter(100_000, Shared({})), *[None] * slots]
         value: Value = expression(node, context)(frame)
-        bounded(value)
+        check_size(value)
     except Exhausted:
         raise WorkflowFailed("FuelExhausted", "too many steps for a constant") from None
     return value
@@ -78,62 +82,62 @@ def expression(node: Node, context: ExpressionContext) -> Pure:
     match node:
         case ["const", plain]:
             value = decode_value(plain)
-            return lambda f: value
+            return lambda frame: value
         case ["local", slot]:
-            return lambda f: f[slot]
+            return lambda frame: frame[slot]
         case ["cell", slot]:
-            return lambda f: f[slot].value
+            return lambda frame: frame[slot].value
         case ["self", name]:
-            return lambda f: f[0].shared.own[name]
+            return lambda frame: frame[0].shared.own[name]
         case ["token", callback]:
             get = inner(callback)
-            return lambda f: get(f).pending.token
+            return lambda frame: get(frame).pending.token
         case ["field", ["local", slot], name]:
-            return lambda f: f[slot][name]
+            return lambda frame: frame[slot][name]
         case ["field", base, name]:
             get = inner(base)
-            return lambda f: get(f)[name]
+            return lambda frame: get(frame)[name]
         case ["maybe", base, name]:
             get = inner(base)
-            return lambda f: None if (record := get(f)) is None else record[name]
+            return lambda frame: None if (record := get(frame)) is None else record[name]
         case ["error_field", base, name]:
             return error_field(inner(base), name)
         case ["is_none", operand]:
             get = inner(operand)
-            return lambda f: get(f) is None
+            return lambda frame: get(frame) is None
         case ["is", operand, pattern]:
-            get, test = inner(operand), tester(pattern)
-            return lambda f: test(f, get(f))
+            get, test = inner(operand), compile_pattern(pattern)
+            return lambda frame: test(frame, get(frame))
         case ["not", operand]:
             get = inner(operand)
-            return lambda f: not get(f)
+            return lambda frame: not get(frame)
         case ["and", left, right]:
             a, b = inner(left), inner(right)
-            return lambda f: a(f) and b(f)
+            return lambda frame: a(frame) and b(frame)
         case ["or", left, right]:
             a, b = inner(left), inner(right)
-            return lambda f: a(f) or b(f)
+            return lambda frame: a(frame) or b(frame)
         case ["if", condition, then, otherwise]:
             c, a, b = inner(condition), inner(then), inner(otherwise)
-            return lambda f: a(f) if c(f) else b(f)
+            return lambda frame: a(frame) if c(frame) else b(frame)
         case ["otherwise", left, right]:
             a, b = inner(left), inner(right)
-            return lambda f: b(f) if (value := a(f)) is None else value
+            return lambda frame: b(frame) if (value := a(frame)) is None else value
         case ["list", items]:
             parts = [inner(item) for item in items]
-            return lambda f: [part(f) for part in parts]
+            return lambda frame: [part(frame) for part in parts]
         case ["map", pairs]:
             entries = [(key, inner(value)) for key, value in pairs]
-            return lambda f: {key: get(f) for key, get in entries}
+            return lambda frame: {key: get(frame) for key, get in entries}
         case ["update", base, pairs]:
             get = inner(base)
             entries = [(key, inner(value)) for key, value in pairs]
-            return lambda f: get(f) | {key: one(f) for key, one in entries}
+            return lambda frame: get(frame) | {key: get_field(frame) for key, get_field in entries}
         case ["each", index, slot, source, condition, item]:
             when = None if condition is None else inner(condition)
-            return each(index, slot, inner(source), when, inner(item))
+            return comprehension(index, slot, inner(source), when, inner(item))
         case ["do", "at.list", [items, ["do", "neg.int", _] as index]]:
-            return from_end(inner(items), inner(index))
+            return index_from_end(inner(items), inner(index))
         case ["do", operation, args]:
             return primitive(operation, [inner(arg) for arg in args])
         case ["call", number, args]:
@@ -141,7 +145,7 @@ def expression(node: Node, context: ExpressionContext) -> Pure:
         case ["error", name, message, pairs]:
             return make_error(name, inner(message), [(key, inner(value)) for key, value in pairs])
         case ["decode", kind, value]:
-            return decoded(context.decoder, kind, inner(value))
+            return decode_closure(context.decoder, kind, inner(value))
         case _:
             raise CorruptionError(f"unknown expression {node[0]!r:.30}")
 
@@ -151,34 +155,34 @@ def primitive(name: str, args: list[Pure]) -> Pure:
     function = PRIMITIVES[name][1]
     if name in BULK:
 
-        def bulk(f: Frame) -> Any:
-            values = [arg(f) for arg in args]
-            meter = f[0]
+        def bulk(frame: Frame) -> Any:
+            values = [arg(frame) for arg in args]
+            meter = frame[0]
             for value in values:
                 if type(value) in SIZED:
-                    meter.spend(weight(value))
+                    meter.spend(fuel_cost(value))
             result = function(*values)
             if type(result) in SIZED:
-                meter.spend(weight(result))
+                meter.spend(fuel_cost(result))
             return result
 
         return bulk
     match args:
         case [a]:
-            return lambda f: function(a(f))
+            return lambda frame: function(a(frame))
         case [a, b]:
-            return lambda f: function(a(f), b(f))
+            return lambda frame: function(a(frame), b(frame))
         case _:
-            return lambda f: function(*[arg(f) for arg in args])
+            return lambda frame: function(*[arg(frame) for arg in args])
 
 
-def from_end(items: Pure, index: Pure) -> Pure:
+def index_from_end(items: Pure, index: Pure) -> Pure:
     """Return the closure of ``xs[-n]``. Without a literal minus sign, a negative index is out of range."""
     at = PRIMITIVES["at.list"][1]
 
-    def run(f: Frame) -> Any:
-        values, position = items(f), index(f)
-        if -len(values) <= position < 0 and f[0].shared.rules.counts_from_end:
+    def run(frame: Frame) -> Any:
+        values, position = items(frame), index(frame)
+        if -len(values) <= position < 0 and frame[0].shared.rules.counts_from_end:
             return values[position]
         return at(values, position)
 
@@ -188,7 +192,7 @@ def from_end(items: Pure, index: Pure) -> Pure:
 SIZED: Final = frozenset({str, list, dict})
 
 
-def weight(value: Any) -> int:
+def fuel_cost(value: Any) -> int:
     """Return the fuel cost of a value: one per element, and one per 64 characters of a string.
 
     Fails with ``TooLarge`` for a value too large to store, since a few shared objects can form a huge tree.
@@ -198,11 +202,11 @@ def weight(value: Any) -> int:
     cost = 0
     todo = [value]
     while todo:
-        one = todo.pop()
-        cost += len(one)
+        container = todo.pop()
+        cost += len(container)
         if cost > NODES_MAX:
             raise WorkflowFailed("TooLarge", f"a value may have {NODES_MAX:,} parts")
-        for part in one.values() if type(one) is dict else one:
+        for part in container.values() if type(container) is dict else container:
             kind = type(part)
             if kind is list or kind is dict:
                 todo.append(part)
@@ -218,67 +222,71 @@ def items_of(source: Any) -> Iterable[tuple[Any, Any]]:
     return enumerate(source)
 
 
-def each(index: int | None, slot: int, source: Pure, condition: Pure | None, item: Pure) -> Pure:
+def comprehension(
+    index: int | None, slot: int, source: Pure, condition: Pure | None, item: Pure
+) -> Pure:
     """Return the closure of a comprehension."""
 
-    def run(f: Frame) -> list[Any]:
-        items = source(f)
-        f[0].spend(len(items))
+    def run(frame: Frame) -> list[Any]:
+        items = source(frame)
+        frame[0].spend(len(items))
         result = []
-        for one in items:
-            f[slot] = one
-            if condition is None or condition(f):
-                result.append(item(f))
+        for element in items:
+            frame[slot] = element
+            if condition is None or condition(frame):
+                result.append(item(frame))
         return result
 
     if index is None:
         return run
 
-    def numbered(f: Frame) -> list[Any]:
-        items = source(f)
-        f[0].spend(len(items))
+    def numbered(frame: Frame) -> list[Any]:
+        items = source(frame)
+        frame[0].spend(len(items))
         result = []
-        for number, one in items_of(items):
-            f[index] = number
-            f[slot] = one
-            if condition is None or condition(f):
-                result.append(item(f))
+        for number, element in items_of(items):
+            frame[index] = number
+            frame[slot] = element
+            if condition is None or condition(frame):
+                result.append(item(frame))
         return result
 
     return numbered
 
 
-def decoded(decoder: Decoder, kind: Node, value: Pure) -> Pure:
+def decode_closure(decoder: Decoder, kind: Node, value: Pure) -> Pure:
     """Return the closure of a `decode`, which costs fuel in proportion to the size of the value."""
 
-    def run(f: Frame) -> Any:
-        given = value(f)
-        f[0].spend(bounded(given))
+    def run(frame: Frame) -> Any:
+        given = value(frame)
+        frame[0].spend(check_size(given))
         try:
             return decoder.value(given, kind, "value")
-        except TypeMismatch as misfit:
-            raise WorkflowFailed("BadValue", str(misfit)) from None
+        except TypeMismatch as mismatch:
+            raise WorkflowFailed("BadValue", str(mismatch)) from None
 
     return run
 
 
 def call(function: Function, args: list[Pure]) -> Pure:
     """Return the closure of a call."""
-    return lambda f: function(f[0], [arg(f) for arg in args])
+    return lambda frame: function(frame[0], [arg(frame) for arg in args])
 
 
 def make_error(name: str, message: Pure, pairs: list[tuple[str, Pure]]) -> Pure:
     """Return the closure that builds an error."""
-    return lambda f: WorkflowFailed(name, message(f), {key: get(f) for key, get in pairs})
+    return lambda frame: WorkflowFailed(
+        name, message(frame), {key: get(frame) for key, get in pairs}
+    )
 
 
 def error_field(base: Pure, name: str) -> Pure:
     """Return the closure that reads a field of an error."""
     if name in ("name", "message", "attempts"):
-        return lambda f: getattr(base(f), name)
+        return lambda frame: getattr(base(frame), name)
 
-    def read(f: Frame) -> Any:
-        error = base(f)
+    def read(frame: Frame) -> Any:
+        error = base(frame)
         return error.field(name) if isinstance(error, Caught) else error.details.get(name)
 
     return read

@@ -1,4 +1,9 @@
-"""Compile blocks, and control-flow statements that contain effects, to generator functions over a frame."""
+"""Compile blocks, and control-flow statements that contain effects, to generator functions over a frame.
+
+Such a generator function is a flow. It yields effects, and returns None or the code of the jump that ended it, such
+as `BREAK`. A frame is a list: the meter at index 0, then one slot per variable. The meter holds the fuel, a budget of
+pure operations that each effect refills.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +56,10 @@ def as_flow(kind: int, run: Any) -> Flow:
         flow: Flow = run
         return flow
 
-    def pure(f: Frame) -> Steps:
+    def pure(frame: Frame) -> Steps:
         yield from ()  # Makes this a generator.
-        signal: int | None = run(f)
-        return signal
+        jump: int | None = run(frame)
+        return jump
 
     return pure
 
@@ -63,37 +68,37 @@ def pure_block(steps: tuple[tuple[int, Pure], ...], lines: Lines, *, count: bool
     """Return the closure of a block without effects. ``count`` tracks the position; functions do not."""
     if not count:
 
-        def in_function(f: Frame) -> int | None:
-            meter = f[0]
+        def in_function(frame: Frame) -> int | None:
+            meter = frame[0]
             for number, step in steps:
                 meter.left -= 1
                 if meter.left < 0:
                     raise Exhausted
                 try:
-                    signal: int | None = step(f)
+                    jump: int | None = step(frame)
                 except WorkflowFailed as error:
                     lines.mark(error, number)
                     raise
-                if signal is not None:
-                    return signal
+                if jump is not None:
+                    return jump
             return None
 
         return in_function
 
-    def run(f: Frame) -> int | None:
-        meter = f[0]
+    def run(frame: Frame) -> int | None:
+        meter = frame[0]
         for number, step in steps:
             meter.left -= 1
             if meter.left < 0:
                 raise Exhausted
             meter.at = number
             try:
-                signal: int | None = step(f)
+                jump: int | None = step(frame)
             except WorkflowFailed as error:
                 lines.mark(error, number)
                 raise
-            if signal is not None:
-                return signal
+            if jump is not None:
+                return jump
         return None
 
     return run
@@ -102,8 +107,8 @@ def pure_block(steps: tuple[tuple[int, Pure], ...], lines: Lines, *, count: bool
 def flow_block(steps: tuple[tuple[int, int, Any, Any], ...], lines: Lines) -> Flow:
     """Return the generator function of a block with effects."""
 
-    def run(f: Frame) -> Steps:
-        meter = f[0]
+    def run(frame: Frame) -> Steps:
+        meter = frame[0]
         for kind, number, step, accept in steps:
             meter.left -= 1
             if meter.left < 0:
@@ -111,18 +116,18 @@ def flow_block(steps: tuple[tuple[int, int, Any, Any], ...], lines: Lines) -> Fl
             meter.at = number
             try:
                 if kind == STEP:
-                    effect = step(f)
+                    effect = step(frame)
                     meter.left = meter.limit
                     result = yield effect
                     if accept is not None:
-                        accept(f, result)
+                        accept(frame, result)
                     continue
-                signal: int | None = step(f) if kind == PURE else (yield from step(f))
+                jump: int | None = step(frame) if kind == PURE else (yield from step(frame))
             except WorkflowFailed as error:
                 lines.mark(error, number)
                 raise
-            if signal is not None:
-                return signal
+            if jump is not None:
+                return jump
         return None
 
     return run
@@ -131,12 +136,12 @@ def flow_block(steps: tuple[tuple[int, int, Any, Any], ...], lines: Lines) -> Fl
 def if_flow(arms: tuple[tuple[Pure, Flow], ...], otherwise: Flow | None) -> Flow:
     """Return the generator function of an `if` or `match` with effects."""
 
-    def run(f: Frame) -> Steps:
+    def run(frame: Frame) -> Steps:
         for test, block in arms:
-            if test(f):
-                return (yield from block(f))
+            if test(frame):
+                return (yield from block(frame))
         if otherwise is not None:
-            return (yield from otherwise(f))
+            return (yield from otherwise(frame))
         return None
 
     return run
@@ -147,21 +152,21 @@ def for_flow(
 ) -> Flow:
     """Return the generator function of a `for` with effects. Each iteration has its own scope."""
 
-    def run(f: Frame) -> Steps:
-        meter = f[0]
+    def run(frame: Frame) -> Steps:
+        meter = frame[0]
         seen: set[str] = set()
-        for number, (key, item) in enumerate(items_of(source(f))):
+        for number, (key, item) in enumerate(items_of(source(frame))):
             meter.spend(1)
             if index is not None:
-                f[index] = key
-            f[slot] = item
-            name = str(number) if by is None else iteration_key(by(f), seen, len(stem) + 2)
+                frame[index] = key
+            frame[slot] = item
+            name = str(number) if by is None else iteration_key(by(frame), seen, len(stem) + 2)
             with scope(f"{stem}[{name}]"):
-                signal = yield from body(f)
-            if signal == BREAK:
+                jump = yield from body(frame)
+            if jump == BREAK:
                 break
-            if signal is not None and signal != CONTINUE:
-                return signal
+            if jump is not None and jump != CONTINUE:
+                return jump
         return None
 
     return run
@@ -187,65 +192,69 @@ def iteration_key(value: Any, seen: set[str], reserved: int = 0) -> str:
 def while_flow(stem: str, condition: Pure, limit: Pure, body: Flow) -> Flow:
     """Return the generator function of a `while` with effects. Each iteration has its own scope."""
 
-    def run(f: Frame) -> Steps:
-        meter = f[0]
-        iterations, maximum = 0, limit(f)
-        while condition(f):
+    def run(frame: Frame) -> Steps:
+        meter = frame[0]
+        iterations, maximum = 0, limit(frame)
+        while condition(frame):
             if iterations >= maximum:
                 raise loop_limit_error(maximum)
             meter.spend(1)
             with scope(f"{stem}[{iterations}]"):
-                signal = yield from body(f)
+                jump = yield from body(frame)
             iterations += 1
-            if signal == BREAK:
+            if jump == BREAK:
                 break
-            if signal is not None and signal != CONTINUE:
-                return signal
+            if jump is not None and jump != CONTINUE:
+                return jump
         return None
 
     return run
 
 
-def catching(
+def try_flow(
     body: Flow, handlers: tuple[tuple[frozenset[str], int | None, Flow], ...], errors: Errors
 ) -> Flow:
     """Return the generator function of a `try` with its `catch` blocks."""
-    names = [each for each, _, _ in handlers]
+    names = [caught_names for caught_names, _, _ in handlers]
 
-    def run(f: Frame) -> Steps:
+    def run(frame: Frame) -> Steps:
         original: BaseException
         try:
-            return (yield from body(f))
+            return (yield from body(frame))
         except WorkflowFailed as failed:
             original = failure = failed
         except Cancelled as stop:
             original, failure = stop, WorkflowFailed("Cancelled", stop.reason)
         if is_uncatchable(failure):
             raise original
-        found = handler_of(failure, names)
-        if found is None:
+        matched = handler_of(failure, names)
+        if matched is None:
             raise original
-        _, slot, handler = handlers[found[0]]
+        _, slot, handler = handlers[matched[0]]
         if slot is not None:
-            f[slot] = errors.caught(failure, found[1]) if f[0].shared.checks_errors else failure
+            frame[slot] = (
+                errors.bind_caught(failure, matched[1])
+                if frame[0].shared.checks_errors
+                else failure
+            )
         # Run the handler outside `except`, so that its errors have no implicit `__context__`.
-        return (yield from handler(f))
+        return (yield from handler(frame))
 
     return run
 
 
-def cleanup(block: Flow, *, unwinding: bool = True) -> Flow:
+def shield_from_cancel(block: Flow, *, unwinding: bool = True) -> Flow:
     """Return the generator function of a block that a cancellation does not interrupt.
 
     ``unwinding`` is whether it runs because of an error or a cancellation.
     """
 
-    def run(f: Frame) -> Steps:
+    def run(frame: Frame) -> Steps:
         scopes = current_scopes.get()
         scopes.cleanup += 1
         scopes.unwinding += unwinding
         try:
-            return (yield from block(f))
+            return (yield from block(frame))
         finally:
             scopes.cleanup -= 1
             scopes.unwinding -= unwinding
@@ -255,25 +264,28 @@ def cleanup(block: Flow, *, unwinding: bool = True) -> Flow:
 
 def finally_(body: Flow, final: Flow) -> Flow:
     """Return the generator function of a block with a `finally`."""
-    after_success, after_error = cleanup(final, unwinding=False), cleanup(final)
+    after_success, after_error = (
+        shield_from_cancel(final, unwinding=False),
+        shield_from_cancel(final),
+    )
 
-    def run(f: Frame) -> Steps:
-        meter = f[0]
+    def run(frame: Frame) -> Steps:
+        meter = frame[0]
         failure: BaseException
         try:
-            signal = yield from body(f)
+            jump = yield from body(frame)
         except (RaftoralError, Cancelled) as failed:
             failure = failed
         else:
             result = meter.result
-            yield from after_success(f)
+            yield from after_success(frame)
             if current_scopes.get().cancel_deferred:
                 yield CancellationPoint()
             meter.result = result
-            return signal
+            return jump
         if is_uncatchable(failure):
             raise failure
-        yield from after_error(f)
+        yield from after_error(frame)
         raise failure
 
     return run

@@ -29,7 +29,9 @@ NODES_MAX: Final = 256 * 1024
 DEPTH_MAX: Final = 64
 FUEL_EXHAUSTED: Final = "FuelExhausted"
 
+# Jump codes. A compiled block returns one of these if a jump ended it, and None if it ran to its end.
 BREAK, CONTINUE, RETURN, GIVE = 1, 2, 3, 4
+# How to run a compiled statement: call it (PURE), yield the effect that it returns (STEP), or `yield from` it (FLOW).
 PURE, STEP, FLOW = 0, 1, 2
 
 
@@ -110,7 +112,7 @@ def is_uncatchable(failure: BaseException) -> bool:
     return isinstance(failure, WorkflowFailed) and failure.name == FUEL_EXHAUSTED
 
 
-def bounded(value: Any) -> int:
+def check_size(value: Any) -> int:
     """Count the elements of a value. Fails with ``TooLarge`` if a history could not store it.
 
     Values are shared, so a short program can build a small graph that expands to a huge tree.

@@ -33,98 +33,106 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-def statement(c: Compiler, node: Node) -> tuple[int, Any, Any]:
+def statement(compiler: Compiler, node: Node) -> tuple[int, Any, Any]:
     """Compile a statement with branches to (kind, closure, accept)."""
-    instrument = c.instrument
+    instrument = compiler.instrument
     match node:
         case ["saga", block]:
-            return FLOW, saga(c.flow(block)), None
+            return FLOW, saga(compiler.flow(block)), None
         case ["undo"]:
             return FLOW, _undo, None
         case ["parallel", slot, key, limits, arms]:
-            bounds = Bounds(c, limits)
+            bounds = Bounds(compiler, limits)
             flows = [
-                (name, instrument.way(way, c.flow(block)))
-                for way, (_, name, block) in enumerate(arms)
+                (name, instrument.record_branch(branch_number, compiler.flow(block)))
+                for branch_number, (_, name, block) in enumerate(arms)
             ]
             return STEP, parallel(key, bounds, flows), _accept_named(slot, bounds)
         case ["fan", slot, key, index, item, source, by, limits, block]:
-            bounds = Bounds(c, limits)
-            items = instrument.either(c.expr(source))
-            step = fan(key, index, item, items, c.maybe(by), bounds, c.flow(block))
+            bounds = Bounds(compiler, limits)
+            items = instrument.record_condition(compiler.expr(source))
+            step = for_each(
+                key, index, item, items, compiler.maybe(by), bounds, compiler.flow(block)
+            )
             return STEP, step, _accept_list(slot, bounds)
         case ["race", slot, key, arm_nodes]:
-            arms_ = [_race_arm(c, arm, instrument, number) for number, arm in enumerate(arm_nodes)]
+            arms_ = [
+                _race_arm(compiler, arm, instrument, number) for number, arm in enumerate(arm_nodes)
+            ]
             return FLOW, race(slot, key, arms_), None
         case _:
             raise CorruptionError(f"unknown statement {node[0]!r:.30}")
 
 
-def branch(body: Flow, f: Frame) -> Generator[Effect[Any], Any, Any]:
+def branch(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Any]:
     """Return the generator of a branch with its own frame. Its result is the value of `give`."""
-    flow = _branch(body, f)
-    meter: Meter = f[0]
-    meter.shared.places[flow] = f
+    flow = _branch(body, frame)
+    meter: Meter = frame[0]
+    meter.shared.places[flow] = frame
     return flow
 
 
-def _branch(body: Flow, f: Frame) -> Generator[Effect[Any], Any, Any]:
-    meter: Meter = f[0]
+def _branch(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Any]:
+    meter: Meter = frame[0]
     with ErrorBoundary(meter):
-        signal = yield from body(f)
-    return meter.result if signal == GIVE else None
+        jump = yield from body(frame)
+    return meter.result if jump == GIVE else None
 
 
 # ------------------------------------------------------------------ bounds
 class Bounds:
     """A group's options: concurrency limit, required successes, tolerated failures, and `outcomes`."""
 
-    def __init__(self, c: Compiler, limits: Node) -> None:
+    def __init__(self, compiler: Compiler, limits: Node) -> None:
         limit, least, tolerate, *outcomes = limits
-        self.limit = c.maybe(limit)
-        self.least = c.maybe(least)
+        self.limit = compiler.maybe(limit)
+        self.least = compiler.maybe(least)
         self.share: int | None = None
         self.failures: Pure | None = None
         if tolerate is not None:
             if tolerate[0] == "share":
                 self.share = tolerate[1]
             else:
-                self.failures = c.expr(tolerate[1])
+                self.failures = compiler.expr(tolerate[1])
         self.returns_outcomes = bool(outcomes)
-        self.errors = c.errors if outcomes and errors_read(c.unit.body, c.unit.functions) else None
+        self.errors = (
+            compiler.errors
+            if outcomes and errors_read(compiler.unit.body, compiler.unit.functions)
+            else None
+        )
         self.tolerant = self.returns_outcomes or least is not None or tolerate is not None
 
-    def apply(self, f: Frame, group: Any) -> Effect[Any]:
+    def apply(self, frame: Frame, group: Any) -> Effect[Any]:
         """Apply these options to a group effect."""
-        effect: Effect[Any] = self._limited(f, self._tolerated(f, group))
+        effect: Effect[Any] = self._apply_limit(frame, self._apply_tolerance(frame, group))
         return effect
 
-    def _limited(self, f: Frame, group: Any) -> Any:
+    def _apply_limit(self, frame: Frame, group: Any) -> Any:
         if self.limit is None:
             return group
-        return group.limit(_at_least(self.limit(f), 1, "a limit of branches"))
+        return group.limit(_require_at_least(self.limit(frame), 1, "a limit of branches"))
 
-    def _tolerated(self, f: Frame, group: Any) -> Any:
+    def _apply_tolerance(self, frame: Frame, group: Any) -> Any:
         if not self.tolerant:
             return group
         failures = None
         if self.failures is not None:
-            failures = _at_least(self.failures(f), 0, "a number of failures")
+            failures = _require_at_least(self.failures(frame), 0, "a number of failures")
         if self.least is None:
             return group.tolerate(failures=failures, percent=self.share)
-        least = _at_least(self.least(f), 1, "a number of successes")
+        least = _require_at_least(self.least(frame), 1, "a number of successes")
         return group.enough(least, failures=failures, percent=self.share)
 
-    def values(self, f: Frame, outcomes: Outcomes[Any]) -> list[Any]:
+    def values(self, frame: Frame, outcomes: Outcomes[Any]) -> list[Any]:
         """Return each branch's value, or None for a failed branch. Fails if too many branches failed.
 
         With the `outcomes` option, return each branch's outcome instead, and never fail.
         """
         if self.returns_outcomes:
-            return [_outcome(each, self.errors) for each in outcomes]
-        values = [each.value if each.status == DONE else None for each in outcomes]
-        short = self.least is not None and len(outcomes.values()) < self.least(f)
-        if outcomes.reason == TOO_MANY or short:
+            return [_outcome(outcome, self.errors) for outcome in outcomes]
+        values = [outcome.value if outcome.status == DONE else None for outcome in outcomes]
+        too_few = self.least is not None and len(outcomes.values()) < self.least(frame)
+        if outcomes.reason == TOO_MANY or too_few:
             outcomes.raise_first()
             raise WorkflowFailed("Failed", f"{len(outcomes.values())} branches are not enough")
         return values
@@ -140,12 +148,14 @@ def _outcome(outcome: Outcome[Any], errors: Errors | None) -> Value:
     fields: dict[str, Value] = {"name": name, "message": message}
     if errors is not None:
         error = outcome.error
-        caught = errors.caught(error, error.name) if isinstance(error, WorkflowFailed) else None
+        caught = (
+            errors.bind_caught(error, error.name) if isinstance(error, WorkflowFailed) else None
+        )
         fields["details"] = caught.valid_fields() if isinstance(caught, Caught) else {}
     return ["Failed", fields]
 
 
-def _at_least(value: int, least: int, what: str) -> int:
+def _require_at_least(value: int, least: int, what: str) -> int:
     if value < least:
         raise WorkflowFailed("OutOfRange", f"{what} is {least} or more, not {value}")
     return value
@@ -155,26 +165,28 @@ def _at_least(value: int, least: int, what: str) -> int:
 def parallel(key: str | None, bounds: Bounds, flows: list[tuple[str, Flow]]) -> Pure:
     """Return the closure that builds a `Parallel` of named branches."""
 
-    def step(f: Frame) -> Effect[Any]:
-        branches: dict[str, Any] = {name: branch(flow, fork_frame(f)) for name, flow in flows}
-        return bounds.apply(f, Parallel(key, **branches))
+    def step(frame: Frame) -> Effect[Any]:
+        branches: dict[str, Any] = {name: branch(flow, fork_frame(frame)) for name, flow in flows}
+        return bounds.apply(frame, Parallel(key, **branches))
 
     return step
 
 
 def _accept_named(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
-    def accept(f: Frame, result: Any) -> None:
+    def accept(frame: Frame, result: Any) -> None:
         values = result
         if bounds.tolerant:
-            found = bounds.values(f, result)
-            values = {each.name: value for each, value in zip(result, found, strict=True)}
+            branch_values = bounds.values(frame, result)
+            values = {
+                outcome.name: value for outcome, value in zip(result, branch_values, strict=True)
+            }
         if slot is not None:
-            f[slot] = values
+            frame[slot] = values
 
     return accept
 
 
-def fan(
+def for_each(
     key: str,
     index: int | None,
     slot: int,
@@ -185,20 +197,20 @@ def fan(
 ) -> Pure:
     """Return the closure that builds a `ForEach`."""
 
-    def step(f: Frame) -> Effect[Any]:
-        items = [*items_of(source(f))]
+    def step(frame: Frame) -> Effect[Any]:
+        items = [*items_of(source(frame))]
         if len(items) > BRANCHES_MAX:
-            _check_large_fan_out(len(items), bounds, f[0].shared.rules)
-        f[0].spend(len(items))
+            _check_large_fan_out(len(items), bounds, frame[0].shared.rules)
+        frame[0].spend(len(items))
         seen: set[str] = set()
         iterations: list[tuple[str, Frame]] = []
         for number, (name, item) in enumerate(items):
-            frame = fork_frame(f)
-            frame[slot] = item
+            branch_frame = fork_frame(frame)
+            branch_frame[slot] = item
             if index is not None:
-                frame[index] = name
+                branch_frame[index] = name
             iterations.append(
-                (str(number) if by is None else iteration_key(by(frame), seen), frame)
+                (str(number) if by is None else iteration_key(by(branch_frame), seen), branch_frame)
             )
         group: ForEach[Any] = ForEach(
             key,
@@ -206,7 +218,7 @@ def fan(
             lambda iteration: branch(body, iteration[1]),
             by=lambda iteration: iteration[0],
         )
-        return bounds.apply(f, group)
+        return bounds.apply(frame, group)
 
     return step
 
@@ -224,44 +236,49 @@ def _check_large_fan_out(iterations: int, bounds: Bounds, rules: Rules) -> None:
 
 
 def _accept_list(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
-    def accept(f: Frame, result: Any) -> None:
-        values = bounds.values(f, result) if bounds.tolerant else result
+    def accept(frame: Frame, result: Any) -> None:
+        values = bounds.values(frame, result) if bounds.tolerant else result
         if slot is not None:
-            f[slot] = values
+            frame[slot] = values
 
     return accept
 
 
 # ------------------------------------------------------------------ race
 def _race_arm(
-    c: Compiler, arm: Node, instrument: Instrumentation, number: int
+    compiler: Compiler, arm: Node, instrument: Instrumentation, number: int
 ) -> tuple[str, Any, Any, Flow | None]:
     """Compile a race arm to (name, closure that builds its effect, accept, block to run if it wins)."""
     match arm:
         case ["branch", name, block]:
-            flow = c.flow(block)
+            flow = compiler.flow(block)
             return (
                 name,
-                lambda f: branch(flow, fork_frame(f)),
-                instrument.way(number, _discard),
+                lambda frame: branch(flow, fork_frame(frame)),
+                instrument.record_branch(number, _discard),
                 None,
             )
         case ["after" | "until" as word, pause, block]:
-            time, timer = c.expr(pause), Sleep if word == "after" else SleepUntil
+            time, timer = compiler.expr(pause), Sleep if word == "after" else SleepUntil
             return (
                 "after",
-                lambda f: timer(time(f)),
+                lambda frame: timer(time(frame)),
                 _discard,
-                instrument.way(number, c.flow(block)),
+                instrument.record_branch(number, compiler.flow(block)),
             )
         case ["on", name, source, block]:
-            make, accept = effects.wait(c, source)
-            return name, make, accept or _discard, instrument.way(number, c.flow(block))
+            make, accept = effects.wait(compiler, source)
+            return (
+                name,
+                make,
+                accept or _discard,
+                instrument.record_branch(number, compiler.flow(block)),
+            )
         case _:
             raise CorruptionError(f"unknown arm {arm[0]!r:.30}")
 
 
-def _discard(f: Frame, value: Any) -> None:
+def _discard(frame: Frame, value: Any) -> None:
     """Discard the value of an arm that does not bind it."""
 
 
@@ -270,25 +287,25 @@ def race(
 ) -> Flow:
     """Return the flow of a race: wait for the winner, then run its block in the current frame."""
 
-    def run(f: Frame) -> Steps:
-        meter: Meter = f[0]
-        arms = {name: make(f) for name, make, _, _ in compiled}
+    def run(frame: Frame) -> Steps:
+        meter: Meter = frame[0]
+        arms = {name: make(frame) for name, make, _, _ in compiled}
         effect: Race[Any] = Race(key, **arms)
         meter.left = meter.limit
         won: Won[Any] = yield effect
         _, _, accept, block = compiled[won.index]
-        accept(f, won.value)
+        accept(frame, won.value)
         if block is None:
             if slot is not None:
-                f[slot] = won.value
+                frame[slot] = won.value
             return None
         if slot is not None:
-            f[slot] = None
-        signal = yield from block(f)
-        if signal == GIVE and slot is not None:
-            f[slot] = meter.result
+            frame[slot] = None
+        jump = yield from block(frame)
+        if jump == GIVE and slot is not None:
+            frame[slot] = meter.result
             return None
-        return signal
+        return jump
 
     return run
 
@@ -297,14 +314,14 @@ def race(
 def saga(body: Flow) -> Flow:
     """Return the flow of a saga. A failure that escapes it compensates its completed steps."""
 
-    def run(f: Frame) -> Steps:
-        return (yield from Saga(body(f)))
+    def run(frame: Frame) -> Steps:
+        return (yield from Saga(body(frame)))
 
     return run
 
 
-def _undo(f: Frame) -> Steps:
-    meter: Meter = f[0]
+def _undo(frame: Frame) -> Steps:
+    meter: Meter = frame[0]
     meter.left = meter.limit
     yield from undo_now()
     return None

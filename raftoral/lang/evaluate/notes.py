@@ -17,6 +17,7 @@ class Notes:
     """Coverage data: the statement numbers ``reached``, and the (statement, branch) pairs ``taken``."""
 
     counts_ways: ClassVar[bool] = True
+    """Whether to record if a `while` loop is entered, which evaluates its condition one more time."""
 
     reached: set[int] = field(default_factory=set)
     taken: set[tuple[int, int]] = field(default_factory=set)
@@ -24,9 +25,9 @@ class Notes:
     def statement(self, number: int, run: Any, accept: Any) -> tuple[Any, Any]:
         """Return a statement's closures, instrumented to record that it was reached."""
 
-        def recording(f: Frame) -> Any:
+        def recording(frame: Frame) -> Any:
             self.reached.add(number)
-            return run(f)
+            return run(frame)
 
         return recording, accept
 
@@ -58,11 +59,11 @@ class Instrumentation:
             return run, accept
         return self._notes.statement(self._number, run, accept)
 
-    def way(self, way: int, run: Any) -> Any:
+    def record_branch(self, branch: int, run: Any) -> Any:
         """Wrap the closure of a block to record that its branch was taken."""
         if self._notes is None:
             return run
-        seen, taken = self._notes.taken, (self._number, way)
+        seen, taken = self._notes.taken, (self._number, branch)
 
         def recording(*given: Any) -> Any:
             seen.add(taken)
@@ -70,42 +71,42 @@ class Instrumentation:
 
         return recording
 
-    def either(self, test: Pure) -> Pure:
+    def record_condition(self, test: Pure) -> Pure:
         """Wrap an expression to record branch 0 if its value is truthy, otherwise branch 1."""
         if self._notes is None:
             return test
         seen, number = self._notes.taken, self._number
 
-        def recording(f: Frame) -> Any:
-            value = test(f)
+        def recording(frame: Frame) -> Any:
+            value = test(frame)
             seen.add((number, 0 if value else 1))
             return value
 
         return recording
 
-    def before(self, test: Pure, run: Any) -> Any:
+    def record_loop_entry(self, test: Pure, run: Any) -> Any:
         """Wrap the closure of a loop to record its condition before the first iteration."""
         if self._notes is None or not self._notes.counts_ways:
             return run
-        first = self.either(test)
+        first = self.record_condition(test)
 
-        def recording(f: Frame) -> Any:
-            fuel = f[0].left
-            first(f)  # The test is pure, so evaluating it twice only affects the fuel.
-            f[0].left = fuel
-            return run(f)
+        def recording(frame: Frame) -> Any:
+            fuel = frame[0].left
+            first(frame)  # The test is pure, so evaluating it twice only affects the fuel.
+            frame[0].left = fuel
+            return run(frame)
 
         return recording
 
-    def passed(self, way: int, flow: Flow) -> Flow:
+    def record_success(self, branch: int, flow: Flow) -> Flow:
         """Wrap a flow to record that it finished without a failure."""
         if self._notes is None:
             return flow
-        seen, taken = self._notes.taken, (self._number, way)
+        seen, taken = self._notes.taken, (self._number, branch)
 
-        def recording(f: Frame) -> Steps:
-            signal = yield from flow(f)
+        def recording(frame: Frame) -> Steps:
+            jump = yield from flow(frame)
             seen.add(taken)
-            return signal
+            return jump
 
         return recording

@@ -17,30 +17,32 @@ if TYPE_CHECKING:
 Test: TypeAlias = "Callable[[Frame, Any], bool]"
 
 
-def tester(node: Node) -> Test:
+def compile_pattern(node: Node) -> Test:
     """Return the test for a pattern. It assigns the pattern's variables as it matches."""
     match node:
         case ["any"]:
-            return lambda f, value: True
+            return lambda frame, value: True
         case ["bind", slot]:
             return _bind(slot)
         case ["is", [plain]]:
-            one = decode_value(plain)
-            return lambda f, value: same(value, one)
+            literal = decode_value(plain)
+            return lambda frame, value: same(value, literal)
         case ["is", plains]:
             values = tuple(decode_value(plain) for plain in plains)
-            return lambda f, value: any(same(value, one) for one in values)
+            return lambda frame, value: any(same(value, literal) for literal in values)
         case ["or", options]:
-            tests = tuple(tester(option) for option in options)
-            return lambda f, value: any(test(f, value) for test in tests)
+            tests = tuple(compile_pattern(option) for option in options)
+            return lambda frame, value: any(test(frame, value) for test in tests)
         case ["case", name, []]:
-            return lambda f, value: value == name or (type(value) is list and value[0] == name)
+            return lambda frame, value: value == name or (type(value) is list and value[0] == name)
         case ["case", name, fields]:
             inside = _fields(fields)
-            return lambda f, value: type(value) is list and value[0] == name and inside(f, value[1])
+            return lambda frame, value: (
+                type(value) is list and value[0] == name and inside(frame, value[1])
+            )
         case ["record", fields]:
             within = _fields(fields)
-            return lambda f, value: value is not None and within(f, value)
+            return lambda frame, value: value is not None and within(frame, value)
         case ["error_fields", name, fields]:
             return _error_fields(name, fields)
         case _:
@@ -48,8 +50,8 @@ def tester(node: Node) -> Test:
 
 
 def _bind(slot: int) -> Test:
-    def bind(f: Frame, value: Any) -> bool:
-        f[slot] = value
+    def bind(frame: Frame, value: Any) -> bool:
+        frame[slot] = value
         return True
 
     return bind
@@ -58,17 +60,17 @@ def _bind(slot: int) -> Test:
 def _error_fields(error: str, fields: Node) -> Test:
     inside = _fields(fields)
 
-    def test(f: Frame, details: Any) -> bool:
+    def test(frame: Frame, details: Any) -> bool:
         for name, _ in fields:
             if name not in (details or ()):
                 raise WorkflowFailed(
                     "BadValue", f"the field {name} of {error} is missing or does not fit"
                 )
-        return inside(f, details)
+        return inside(frame, details)
 
     return test
 
 
 def _fields(fields: Node) -> Test:
-    tests = tuple((name, tester(pattern)) for name, pattern in fields)
-    return lambda f, value: all(test(f, value[name]) for name, test in tests)
+    tests = tuple((name, compile_pattern(pattern)) for name, pattern in fields)
+    return lambda frame, value: all(test(frame, value[name]) for name, test in tests)

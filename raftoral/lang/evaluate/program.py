@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.lang.boundary import Decoder
 from raftoral.lang.evaluate import effects, flows, groups, pure
 from raftoral.lang.evaluate.errors import Errors
-from raftoral.lang.evaluate.expressions import ExpressionContext, Function, expression, nothing
+from raftoral.lang.evaluate.expressions import ExpressionContext, Function, expression, noop
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, FLOW, PURE, Flow, Frame, Pure
 from raftoral.lang.evaluate.notes import Instrumentation
 from raftoral.lang.ir import query_slots
@@ -126,18 +126,22 @@ class Compiler:
             case ["fail", error]:
                 return PURE, pure.fail(expr(error)), None
             case ["require", condition, error]:
-                return PURE, pure.require(instrument.either(expr(condition)), expr(error)), None
+                return (
+                    PURE,
+                    pure.require(instrument.record_condition(expr(condition)), expr(error)),
+                    None,
+                )
             case ["break"]:
-                return PURE, lambda f: BREAK, None
+                return PURE, lambda frame: BREAK, None
             case ["continue"]:
-                return PURE, lambda f: CONTINUE, None
+                return PURE, lambda frame: CONTINUE, None
             case ["if", arms, otherwise]:
                 return self.if_(arms, otherwise, count=count)
             case ["match", subject, slot, cases]:
                 return self.match(expr(subject), slot, cases, count=count)
             case ["for", stem, index, slot, source, by, body]:
                 kind, run = self.block(body, count=count)
-                items = instrument.either(expr(source))
+                items = instrument.record_condition(expr(source))
                 if kind == PURE:
                     return kind, pure.for_(index, slot, items, run), None
                 return kind, flows.for_flow(stem, index, slot, items, self.maybe(by), run), None
@@ -145,9 +149,13 @@ class Compiler:
                 kind, run = self.block(body, count=count)
                 test, maximum = expr(condition), expr(limit)
                 if kind == PURE:
-                    return kind, instrument.before(test, pure.while_(test, maximum, run)), None
+                    return (
+                        kind,
+                        instrument.record_loop_entry(test, pure.while_(test, maximum, run)),
+                        None,
+                    )
                 loop = flows.while_flow(f"while#{number}", test, maximum, run)
-                return kind, instrument.before(test, loop), None
+                return kind, instrument.record_loop_entry(test, loop), None
             case ["try", body, catches, final]:
                 return self.try_(body, catches, final, count=count)
             case ["parallel" | "fan" | "race" | "saga" | "undo", *_]:
@@ -160,18 +168,18 @@ class Compiler:
         instrument = self.instrument
         tests = []
         runs = []
-        for way, (condition, body) in enumerate(arms):
+        for branch_number, (condition, body) in enumerate(arms):
             tests.append(self.expr(condition))
             kind, run = self.block(body, count=count)
-            runs.append((kind, instrument.way(way, run)))
+            runs.append((kind, instrument.record_branch(branch_number, run)))
         last = None
         if otherwise is not None or instrument:
-            kind, run = (PURE, nothing) if otherwise is None else self.block(otherwise, count=count)
-            last = kind, instrument.way(len(runs), run)
+            kind, run = (PURE, noop) if otherwise is None else self.block(otherwise, count=count)
+            last = kind, instrument.record_branch(len(runs), run)
         if all(kind == PURE for kind, _ in runs) and (last is None or last[0] == PURE):
             pairs = tuple(zip(tests, [run for _, run in runs], strict=True))
-            return PURE, pure.if_(pairs, nothing if last is None else last[1]), None
-        flow_arms = tuple(zip(tests, [flows.as_flow(*one) for one in runs], strict=True))
+            return PURE, pure.if_(pairs, noop if last is None else last[1]), None
+        flow_arms = tuple(zip(tests, [flows.as_flow(*compiled) for compiled in runs], strict=True))
         return FLOW, flows.if_flow(flow_arms, None if last is None else flows.as_flow(*last)), None
 
     def match(self, subject: Pure, slot: int, cases: Node, *, count: bool) -> tuple[int, Any, Any]:
@@ -179,20 +187,20 @@ class Compiler:
         instrument = self.instrument
         tests = []
         runs = []
-        for way, (test, guard, body) in enumerate(cases):
+        for branch_number, (test, guard, body) in enumerate(cases):
             tests.append(pure.case(test, slot, self.maybe(guard)))
             kind, block = self.block(body, count=count)
-            runs.append((kind, instrument.way(way, block)))
+            runs.append((kind, instrument.record_branch(branch_number, block)))
         first = pure.let(slot, subject)
         if all(kind == PURE for kind, _ in runs):
-            choose = pure.if_(tuple(zip(tests, [run for _, run in runs], strict=True)), nothing)
-            return PURE, lambda f: first(f) or choose(f), None
-        flow_arms = tuple(zip(tests, [flows.as_flow(*one) for one in runs], strict=True))
+            choose = pure.if_(tuple(zip(tests, [run for _, run in runs], strict=True)), noop)
+            return PURE, lambda frame: first(frame) or choose(frame), None
+        flow_arms = tuple(zip(tests, [flows.as_flow(*compiled) for compiled in runs], strict=True))
         flow = flows.if_flow(flow_arms, None)
 
-        def run(f: Frame) -> Steps:
-            first(f)
-            return flow(f)
+        def run(frame: Frame) -> Steps:
+            first(frame)
+            return flow(frame)
 
         return FLOW, run, None
 
@@ -203,13 +211,15 @@ class Compiler:
         instrument = self.instrument
         flow = flows.as_flow(*self.block(body, count=count))
         handlers = []
-        for way, (names, slot, block) in enumerate(catches, 1):
+        for branch_number, (names, slot, block) in enumerate(catches, 1):
             handler = flows.as_flow(*self.block(block, count=count))
             if _always_fails(block):
-                handler = flows.cleanup(handler)
-            handlers.append((frozenset(names), slot, instrument.way(way, handler)))
+                handler = flows.shield_from_cancel(handler)
+            handlers.append(
+                (frozenset(names), slot, instrument.record_branch(branch_number, handler))
+            )
         if handlers:
-            flow = flows.catching(instrument.passed(0, flow), tuple(handlers), self.errors)
+            flow = flows.try_flow(instrument.record_success(0, flow), tuple(handlers), self.errors)
         if final is not None:
             flow = flows.finally_(flow, flows.as_flow(*self.block(final, count=count)))
         return FLOW, flow, None
@@ -226,8 +236,8 @@ def _ends_in_failure(block: Node) -> bool:
             return True
         case [["if" | "match" | "try", *_] as last]:
             final = last[3] if last[0] == "try" else None
-            ways = [each for each in _blocks_of(last) if each is not final]
-            return all(map(_ends_in_failure, ways))
+            branches = [inner for inner in _blocks_of(last) if inner is not final]
+            return all(map(_ends_in_failure, branches))
         case _:
             return False
 

@@ -1,4 +1,8 @@
-"""Compile statements without effects to closures over a frame."""
+"""Compile statements without effects to closures over a frame.
+
+A frame is a list: the fuel meter at index 0, then one slot per variable. A closure returns None to go on with the
+next statement, or a jump code (`BREAK`, `CONTINUE`, `RETURN`, `GIVE`) that the enclosing statements act on.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.lang.evaluate.expressions import items_of
 from raftoral.lang.evaluate.frames import BREAK, CONTINUE, GIVE, RETURN, Frame, Pure
-from raftoral.lang.evaluate.patterns import tester
+from raftoral.lang.evaluate.patterns import compile_pattern
 
 if TYPE_CHECKING:
     from raftoral.lang.ir import Node
@@ -34,8 +38,8 @@ def failure(value: Any) -> BaseException:
 def let(slot: int, value: Pure) -> Pure:
     """Return the closure of `let`, `var` and assignment."""
 
-    def run(f: Frame) -> None:
-        f[slot] = value(f)
+    def run(frame: Frame) -> None:
+        frame[slot] = value(frame)
 
     return run
 
@@ -43,8 +47,8 @@ def let(slot: int, value: Pure) -> Pure:
 def return_(value: Pure) -> Pure:
     """Return the closure of `return`."""
 
-    def run(f: Frame) -> int:
-        f[0].result = value(f)
+    def run(frame: Frame) -> int:
+        frame[0].result = value(frame)
         return RETURN
 
     return run
@@ -53,8 +57,8 @@ def return_(value: Pure) -> Pure:
 def fail(error: Pure) -> Pure:
     """Return the closure of `fail`."""
 
-    def run(f: Frame) -> None:
-        raise failure(error(f))
+    def run(frame: Frame) -> None:
+        raise failure(error(frame))
 
     return run
 
@@ -62,9 +66,9 @@ def fail(error: Pure) -> Pure:
 def require(condition: Pure, error: Pure) -> Pure:
     """Return the closure of `require`."""
 
-    def run(f: Frame) -> None:
-        if not condition(f):
-            raise failure(error(f))
+    def run(frame: Frame) -> None:
+        if not condition(frame):
+            raise failure(error(frame))
 
     return run
 
@@ -72,11 +76,11 @@ def require(condition: Pure, error: Pure) -> Pure:
 def if_(arms: tuple[tuple[Pure, Pure], ...], otherwise: Pure) -> Pure:
     """Return the closure of an `if` or `match` without effects."""
 
-    def run(f: Frame) -> Any:
+    def run(frame: Frame) -> Any:
         for test, block in arms:
-            if test(f):
-                return block(f)
-        return otherwise(f)
+            if test(frame):
+                return block(frame)
+        return otherwise(frame)
 
     return run
 
@@ -84,8 +88,8 @@ def if_(arms: tuple[tuple[Pure, Pure], ...], otherwise: Pure) -> Pure:
 def give(value: Pure) -> Pure:
     """Return the closure of `give`."""
 
-    def run(f: Frame) -> int:
-        f[0].result = value(f)
+    def run(frame: Frame) -> int:
+        frame[0].result = value(frame)
         return GIVE
 
     return run
@@ -94,18 +98,18 @@ def give(value: Pure) -> Pure:
 def for_(index: int | None, slot: int, source: Pure, body: Pure) -> Pure:
     """Return the closure of a `for` without effects."""
 
-    def run(f: Frame) -> int | None:
-        meter = f[0]
-        for number, item in items_of(source(f)):
+    def run(frame: Frame) -> int | None:
+        meter = frame[0]
+        for number, item in items_of(source(frame)):
             meter.spend(1)
             if index is not None:
-                f[index] = number
-            f[slot] = item
-            signal: int | None = body(f)
-            if signal == BREAK:
+                frame[index] = number
+            frame[slot] = item
+            jump: int | None = body(frame)
+            if jump == BREAK:
                 break
-            if signal is not None and signal != CONTINUE:
-                return signal
+            if jump is not None and jump != CONTINUE:
+                return jump
         return None
 
     return run
@@ -114,19 +118,19 @@ def for_(index: int | None, slot: int, source: Pure, body: Pure) -> Pure:
 def while_(condition: Pure, limit: Pure, body: Pure) -> Pure:
     """Return the closure of a `while` without effects."""
 
-    def run(f: Frame) -> int | None:
-        meter = f[0]
-        iterations, maximum = 0, limit(f)
-        while condition(f):
+    def run(frame: Frame) -> int | None:
+        meter = frame[0]
+        iterations, maximum = 0, limit(frame)
+        while condition(frame):
             if iterations >= maximum:
                 raise loop_limit_error(maximum)
             iterations += 1
             meter.spend(1)
-            signal: int | None = body(f)
-            if signal == BREAK:
+            jump: int | None = body(frame)
+            if jump == BREAK:
                 break
-            if signal is not None and signal != CONTINUE:
-                return signal
+            if jump is not None and jump != CONTINUE:
+                return jump
         return None
 
     return run
@@ -139,7 +143,7 @@ def loop_limit_error(maximum: int) -> WorkflowFailed:
 
 def case(pattern: Node, slot: int, guard: Pure | None) -> Pure:
     """Return the test for one case. The pattern's variables are bound before the guard is evaluated."""
-    test = tester(pattern)
+    test = compile_pattern(pattern)
     if guard is None:
-        return lambda f: test(f, f[slot])
-    return lambda f: test(f, f[slot]) and guard(f)
+        return lambda frame: test(frame, frame[slot])
+    return lambda frame: test(frame, frame[slot]) and guard(frame)

@@ -23,7 +23,7 @@ from raftoral.lang.evaluate.frames import (
     ErrorBoundary,
     Meter,
     Shared,
-    bounded,
+    check_size,
 )
 from raftoral.lang.evaluate.program import load
 from raftoral.lang.ir import INPUT
@@ -66,7 +66,7 @@ class Evaluation:
         self._frame: Frame = [Meter(unit.fuel, self._shared), *[None] * unit.slots]
         for slot, field in enumerate(unit.inputs, 1):
             self._frame[slot] = values[field[0]]
-        self.generator: Generator[Effect[Any], Any, Value] = steps_of(program.body, self._frame)
+        self.generator: Generator[Effect[Any], Any, Value] = run_body(program.body, self._frame)
 
     def __iter__(self) -> Generator[Effect[Any], Any, Value]:
         """Return the generator, so that Python workflows can ``yield from`` an evaluation."""
@@ -100,21 +100,21 @@ class Evaluation:
 
     def new_input(self, given: object) -> Value:
         """Return the stored input for the next generation. Raises `InvalidInput` if it is invalid."""
-        return dict(decode_input(self._unit, PLAIN_VALUES.data(given)))
+        return dict(decode_input(self._unit, PLAIN_VALUES.encode(given)))
 
     def variables(self, generator: Any = None) -> dict[str, object]:
         """Return the variables in scope at the current statement. A checkpoint shows its recorded value."""
         frame = self._frame_of(generator)
         at = max(frame[0].at, 0)
-        found = {}
+        by_name = {}
         for name, slot, is_cell, first, last in self._unit.variables:
             if first <= at <= last:
                 value = frame[slot]
-                found[name] = visible(getattr(value, "value", None) if is_cell else value)
-        return found
+                by_name[name] = display_value(getattr(value, "value", None) if is_cell else value)
+        return by_name
 
 
-def visible(value: Any) -> object:
+def display_value(value: Any) -> object:
     """Return a value for display in a debugger. An error becomes its name, message and fields."""
     if isinstance(value, WorkflowFailed):
         return {"name": value.name, "message": value.message, **value.details}
@@ -169,19 +169,19 @@ def _run_query(program: Program, query: str, cells: Mapping[str, Value]) -> Valu
     with ErrorBoundary(meter):
         frame = [meter, *(cells[name] for name in names)]
         value: Value = expr(frame + [None] * (slots + 1 - len(frame)))
-        bounded(value)
+        check_size(value)
         return value
 
 
-def steps_of(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Value]:
+def run_body(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Value]:
     """Run a workflow's body in its frame. Returns its result or raises `WorkflowFailed`."""
     meter: Meter = frame[0]
     scopes = current_scopes.get(None)
     meter.shared.own["id"] = "" if scopes is None else scopes.run_id
     with ErrorBoundary(meter):
-        signal = yield from body(frame)
-        if signal != RETURN:
+        jump = yield from body(frame)
+        if jump != RETURN:
             return None
         result: Value = meter.result
-        bounded(result)
+        check_size(result)
         return result

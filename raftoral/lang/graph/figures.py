@@ -21,8 +21,8 @@ from raftoral.lang.graph.flow import (
     Lanes,
     Node,
     Step,
-    gives,
-    leaves,
+    always_exits,
+    may_give,
 )
 
 if TYPE_CHECKING:
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
 
     from raftoral.lang.graph.svg import Canvas
 
-LETTER: Final = 7.25
+CHAR_WIDTH: Final = 7.25
 """The width of a character at 12 px."""
-SMALL: Final = 6.65
+SMALL_CHAR_WIDTH: Final = 6.65
 """The width of a character at 11 px."""
 GAP: Final = 26
 """The vertical gap between two figures, which leaves space for an arrow."""
 SIDE_GAP: Final = 34
 """The horizontal gap between two branches."""
-LINE: Final = 17
-WORDS_MAX: Final = 46
+LINE_HEIGHT: Final = 17
+LINE_CHARS_MAX: Final = 46
 LINES_MAX: Final = 4
 
 Paint: TypeAlias = "Callable[[Canvas, float, float], None]"
@@ -59,43 +59,47 @@ class Figure:
     always: bool = False
     """Whether the figure is reached regardless of how the previous one ends."""
     place: str = ""
+    """The condition under which a run has reached the figure, such as ``line:column`` of its statement."""
 
 
-def short(text: str, limit: int = WORDS_MAX) -> str:
+def truncate(text: str, limit: int = LINE_CHARS_MAX) -> str:
     """Truncate a string to ``limit`` characters, with an ellipsis."""
     return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
 
-def lines_of(text: str, limit: int = WORDS_MAX) -> list[str]:
+def wrap(text: str, limit: int = LINE_CHARS_MAX) -> list[str]:
     """Wrap a string to at most `LINES_MAX` lines."""
-    found = textwrap.wrap(text, limit, subsequent_indent="  ", break_on_hyphens=False) or [""]
-    if len(found) > LINES_MAX:
-        found = [*found[: LINES_MAX - 1], short(found[LINES_MAX - 1] + " " * limit, limit).rstrip()]
-    return found
+    lines = textwrap.wrap(text, limit, subsequent_indent="  ", break_on_hyphens=False) or [""]
+    if len(lines) > LINES_MAX:
+        lines = [
+            *lines[: LINES_MAX - 1],
+            truncate(lines[LINES_MAX - 1] + " " * limit, limit).rstrip(),
+        ]
+    return lines
 
 
 def sequence(flow: Flow) -> Figure:
     """Stack the figures of a flow vertically, with arrows between them."""
-    return _stacked([_figure(node) for node in flow], ends=leaves(flow))
+    return _stack([_figure(node) for node in flow], ends=always_exits(flow))
 
 
-def _stacked(figures: list[Figure], *, ends: bool) -> Figure:
+def _stack(figures: list[Figure], *, ends: bool) -> Figure:
     if not figures:
         return Figure(0, 0, 0, ends=False, paint=lambda canvas, x, y: None)
-    axis = max(one.axis for one in figures)
-    right = max(one.width - one.axis for one in figures)
-    height = sum(one.height for one in figures) + GAP * (len(figures) - 1)
+    axis = max(figure.axis for figure in figures)
+    right = max(figure.width - figure.axis for figure in figures)
+    height = sum(figure.height for figure in figures) + GAP * (len(figures) - 1)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
-        then = [*(one.place for one in figures[1:]), canvas.then]
-        for number, one in enumerate(figures):
-            canvas.needs, canvas.then = one.place, then[number]
+        then = [*(figure.place for figure in figures[1:]), canvas.then]
+        for number, figure in enumerate(figures):
+            canvas.needs, canvas.then = figure.place, then[number]
             if number and not figures[number - 1].ends:
-                _edge_to(canvas, one)([(x + axis, y - GAP), (x + axis, y)])
-            elif one.always:
+                _edge_to(canvas, figure)([(x + axis, y - GAP), (x + axis, y)])
+            elif figure.always:
                 canvas.line([(x + axis, y - GAP), (x + axis, y)], "back")
-            one.paint(canvas, x + axis - one.axis, y)
-            y += one.height + GAP
+            figure.paint(canvas, x + axis - figure.axis, y)
+            y += figure.height + GAP
 
     return Figure(axis + right, height, axis, ends, paint, framed=figures[0].framed)
 
@@ -106,10 +110,10 @@ def _edge_to(canvas: Canvas, figure: Figure) -> Callable[[list[tuple[float, floa
 
 
 def _figure(node: Node) -> Figure:
-    return replace(_unplaced(node), place=node.place)
+    return replace(_lay_out(node), place=node.place)
 
 
-def _marked(figure: Figure, place: str, kind: str) -> Figure:
+def _tag(figure: Figure, place: str, kind: str) -> Figure:
     """Tag a figure with its place, so that a web page can find it."""
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
@@ -119,12 +123,12 @@ def _marked(figure: Figure, place: str, kind: str) -> Figure:
     return replace(figure, paint=paint, place=place)
 
 
-def _unplaced(node: Node) -> Figure:
+def _lay_out(node: Node) -> Figure:
     match node:
         case Step():
-            return _marked(_step(node), node.place, "step")
+            return _tag(_step(node), node.place, "step")
         case End():
-            return _marked(_end(node), node.place, f"stop {node.kind}")
+            return _tag(_end(node), node.place, f"stop {node.kind}")
         case Choice():
             return _choice(node)
         case Frame():
@@ -141,51 +145,53 @@ def _unplaced(node: Node) -> Figure:
 def _step(step: Step) -> Figure:
     """Return a box with a coloured edge that shows a step's kind and text, with its clauses below."""
     plain = step.kind == "let"
-    kicker = "" if plain else step.kind
-    indent = len(kicker) * SMALL + 10 if kicker else 0
-    text = lines_of(step.text)
-    small = [line for one in step.clauses for line in lines_of(one, WORDS_MAX + 6)]
+    keyword = "" if plain else step.kind
+    indent = len(keyword) * SMALL_CHAR_WIDTH + 10 if keyword else 0
+    text = wrap(step.text)
+    small = [line for row in step.clauses for line in wrap(row, LINE_CHARS_MAX + 6)]
     undo = f"compensated by {step.undo}" if step.undo else ""
     small += [undo] if undo else []
-    widths = [indent + len(one) * LETTER for one in text] + [len(one) * SMALL for one in small]
+    widths = [indent + len(row) * CHAR_WIDTH for row in text] + [
+        len(row) * SMALL_CHAR_WIDTH for row in small
+    ]
     width = max([*widths, 90]) + 30
-    height = 13 + LINE * (len(text) + len(small))
+    height = 13 + LINE_HEIGHT * (len(text) + len(small))
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         canvas.box(x, y, width, height, f"step {step.kind}", hint=f"{step.kind} {step.text}")
-        if kicker:
-            canvas.text(x + 16, y + 19.5, kicker, f"kicker {step.kind}")
+        if keyword:
+            canvas.text(x + 16, y + 19.5, keyword, f"kicker {step.kind}")
         y += 19.5
-        for one in text:
-            canvas.text(x + 16 + indent, y, one, "faint code" if plain else "code")
-            y += LINE
-        for one in small:
-            canvas.text(x + 16, y, one, "small undo" if one is undo else "small")
-            y += LINE
+        for row in text:
+            canvas.text(x + 16 + indent, y, row, "faint code" if plain else "code")
+            y += LINE_HEIGHT
+        for row in small:
+            canvas.text(x + 16, y, row, "small undo" if row is undo else "small")
+            y += LINE_HEIGHT
 
     return Figure(width, height, width / 2, ends=False, paint=paint)
 
 
 def _end(end: End) -> Figure:
-    text = lines_of(f"{end.kind} {end.text}".strip())
-    width = max(len(one) for one in text) * LETTER + 36
-    height = 11 + LINE * len(text)
+    text = wrap(f"{end.kind} {end.text}".strip())
+    width = max(len(line) for line in text) * CHAR_WIDTH + 36
+    height = 11 + LINE_HEIGHT * len(text)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         hint = f"{end.kind} {end.text}"
         canvas.pill(x, y, width, height, f"end {end.kind}", hint=hint, radius=14)
-        for number, one in enumerate(text):
+        for number, line in enumerate(text):
             at = x + width / 2 if len(text) == 1 else x + 18
             style = "code middle" if len(text) == 1 else "code"
-            canvas.text(at, y + 18.5 + LINE * number, one, style)
+            canvas.text(at, y + 18.5 + LINE_HEIGHT * number, line, style)
 
     return Figure(width, height, width / 2, ends=True, paint=paint)
 
 
 def _head(label: str, style: str) -> Figure:
     """Return the small label at the top of a lane or an error handler."""
-    text = short(label, 40)
-    width = len(text) * SMALL + 24
+    text = truncate(label, 40)
+    width = len(text) * SMALL_CHAR_WIDTH + 24
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         canvas.pill(x, y, width, 24, f"head {style}", hint=label)
@@ -196,19 +202,19 @@ def _head(label: str, style: str) -> Figure:
 
 # ------------------------------------------------------------------ choices
 def _diamond(choice: Choice) -> Figure:
-    text = short(choice.text, 44)
-    kicker = "await " if choice.waits else ""
-    inner = len(text) * LETTER + len(kicker) * SMALL
+    text = truncate(choice.text, 44)
+    keyword = "await " if choice.waits else ""
+    inner = len(text) * CHAR_WIDTH + len(keyword) * SMALL_CHAR_WIDTH
     width, height = max(inner / 0.72 + 16, 110), 50.0
     if choice.waits:
         width, height = inner + 44, 32.0
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
-        hint = f"{kicker}{choice.text}"
+        hint = f"{keyword}{choice.text}"
         if choice.waits:
             canvas.box(x, y, width, height, "step await", hint=hint)
             canvas.text(x + 18, y + 20.5, "await", "kicker await")
-            canvas.text(x + 18 + len(kicker) * SMALL + 3, y + 20.5, text, "code")
+            canvas.text(x + 18 + len(keyword) * SMALL_CHAR_WIDTH + 3, y + 20.5, text, "code")
         else:
             canvas.diamond(x, y, width, height, hint=hint)
             canvas.text(x + width / 2, y + height / 2 + 4, text, "code middle")
@@ -218,13 +224,13 @@ def _diamond(choice: Choice) -> Figure:
 
 def _choice(choice: Choice) -> Figure:
     """Return a diamond with the main branch straight below it, and the other branches to its right."""
-    head = _marked(_diamond(choice), choice.place, "step" if choice.waits else "test")
+    head = _tag(_diamond(choice), choice.place, "step" if choice.waits else "test")
     branches = list(choice.branches)
     straight = next(
-        (branch for branch in branches if not leaves(branch.flow) and branch.flow), None
+        (branch for branch in branches if not always_exits(branch.flow) and branch.flow), None
     )
     straight = straight or next(
-        (branch for branch in branches if not leaves(branch.flow)), branches[0]
+        (branch for branch in branches if not always_exits(branch.flow)), branches[0]
     )
     aside = [branch for branch in branches if branch is not straight]
     main = sequence(straight.flow)
@@ -232,19 +238,21 @@ def _choice(choice: Choice) -> Figure:
     drop = GAP + 8 if main.height else 14
 
     axis = max(head.axis, main.axis)
-    inside = max(head.width - head.axis, main.width - main.axis, len(straight.label) * SMALL + 10)
-    labels = [short(branch.label, 30) for branch in aside]
+    inside = max(
+        head.width - head.axis, main.width - main.axis, len(straight.label) * SMALL_CHAR_WIDTH + 10
+    )
+    labels = [truncate(branch.label, 30) for branch in aside]
     # Place each branch to the right of the previous ones, and of the label on its edge.
     at, tip_at = axis + inside + SIDE_GAP, axis + head.width - head.axis
     centres: list[float] = []
     for side, label in zip(sides, labels, strict=True):
-        label_width = len(label) * SMALL + 22
+        label_width = len(label) * SMALL_CHAR_WIDTH + 22
         centres.append(max(at + side.axis, tip_at + label_width))
         tip_at = centres[-1]
         at = max(tip_at + side.width - side.axis + SIDE_GAP, tip_at + 12)
     width = max(at - SIDE_GAP, tip_at + 4)
     tallest = max([main.height, *(side.height for side in sides)])
-    ends = all(leaves(branch.flow) for branch in branches)
+    ends = all(always_exits(branch.flow) for branch in branches)
     height = head.height + drop + tallest + (0 if ends else 16)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
@@ -260,9 +268,9 @@ def _choice(choice: Choice) -> Figure:
             _edge_to(canvas, main)([(middle, top), (middle, top + drop)])
         else:
             canvas.line([(middle, top), (middle, under)])
-        canvas.text(middle + 6, top + 13, short(straight.label, 30), "label")
+        canvas.text(middle + 6, top + 13, truncate(straight.label, 30), "label")
         main.paint(canvas, middle - main.axis, top + drop)
-        if not leaves(straight.flow):
+        if not always_exits(straight.flow):
             canvas.leaves(straight.place or empty)
             canvas.line([(middle, under), (middle, y + height)])
         tip = middle + head.width - head.axis
@@ -273,23 +281,23 @@ def _choice(choice: Choice) -> Figure:
             if side.height:
                 _edge_to(canvas, side)([from_, (centre, start), (centre, top + drop)])
                 side.paint(canvas, centre - side.axis, top + drop)
-            if not leaves(branch.flow):
+            if not always_exits(branch.flow):
                 canvas.leaves(branch.place or empty)
                 bottom = top + drop + side.height
                 points = [(centre, bottom), (centre, y + height - 8), (middle, y + height - 8)]
                 canvas.line(points if side.height else [from_, (centre, start), *points[1:]])
-        if not ends and any(not leaves(branch.flow) for branch in aside):
+        if not ends and any(not always_exits(branch.flow) for branch in aside):
             canvas.dot(middle, y + height - 8)
 
     return Figure(width, height, axis, ends, paint)
 
 
 # ------------------------------------------------------------------ frames
-def _framed(inner: Figure, title: str, style: str, *, back: bool = False) -> Figure:
+def _add_frame(inner: Figure, title: str, style: str, *, back: bool = False) -> Figure:
     """Put a figure in a titled frame. ``back`` adds the edge that loops back to its top."""
-    text = short(title, 64)
+    text = truncate(title, 64)
     left = 30 if back else 18
-    width = max(inner.width + left + 18, len(text) * SMALL + 40)
+    width = max(inner.width + left + 18, len(text) * SMALL_CHAR_WIDTH + 40)
     shift = max(left, (width - inner.width) / 2 if inner.width + left + 18 < width else left)
     head, tail = 40.0, 22.0 if back else 18.0
     height = head + inner.height + tail
@@ -313,7 +321,7 @@ def _frame(frame: Frame) -> Figure:
     if not frame.flow:
         inner = _step(Step("let", "nothing"))
     loop = frame.kind == "loop"
-    figure = _framed(inner, frame.text, frame.kind, back=loop and not inner.ends)
+    figure = _add_frame(inner, frame.text, frame.kind, back=loop and not inner.ends)
     if frame.kind in ("loop", "fan"):
         figure = replace(figure, ends=False)
     if frame.kind == "finally":
@@ -332,11 +340,13 @@ def _frame(frame: Frame) -> Figure:
 def _lanes(lanes: Lanes) -> Figure:
     """Return lanes side by side between two bars."""
     columns = [_lane(branch, lanes.place) for branch in lanes.lanes]
-    gives_ = [gives(branch.flow) for branch in lanes.lanes]
-    tall = max(one.height for one in columns)
-    wide = sum(one.width for one in columns) + 14 * (len(columns) - 1)
-    text = short(f"{lanes.kind}: {lanes.text}", 64)
-    width = max(wide, 2 * (len(text) * SMALL + 14))  # Keep the title left of the incoming line.
+    gives_ = [may_give(branch.flow) for branch in lanes.lanes]
+    tall = max(lane_figure.height for lane_figure in columns)
+    wide = sum(lane_figure.width for lane_figure in columns) + 14 * (len(columns) - 1)
+    text = truncate(f"{lanes.kind}: {lanes.text}", 64)
+    width = max(
+        wide, 2 * (len(text) * SMALL_CHAR_WIDTH + 14)
+    )  # Keep the title left of the incoming line.
     head, pad = 26.0, 12.0
     height = head + 6 + pad + tall + pad + 6
 
@@ -364,10 +374,10 @@ def _lanes(lanes: Lanes) -> Figure:
 def _lane(branch: Branch, around: str) -> Figure:
     kind = "step arm" if branch.label.startswith(("on ", "after ")) else "test"
     figures = [
-        _marked(_head(branch.label, "lane"), around, kind),
+        _tag(_head(branch.label, "lane"), around, kind),
         *(_figure(node) for node in branch.flow),
     ]
-    inner = _stacked(figures, ends=leaves(branch.flow))
+    inner = _stack(figures, ends=always_exits(branch.flow))
     return Figure(
         inner.width + 24,
         inner.height + 20,
@@ -380,22 +390,22 @@ def _lane(branch: Branch, around: str) -> Figure:
 
 def _guard(guard: Guard) -> Figure:
     """Return a framed `try` block, with its error handlers to the right."""
-    body = _framed(sequence(guard.flow), "try", "try")
+    body = _add_frame(sequence(guard.flow), "try", "try")
     catches = []
     for branch in guard.catches:
         figures = [
-            _marked(_head(branch.label, "catch"), branch.place, "test"),
+            _tag(_head(branch.label, "catch"), branch.place, "test"),
             *(_figure(node) for node in branch.flow),
         ]
-        catches.append(_stacked(figures, ends=leaves(branch.flow)))
+        catches.append(_stack(figures, ends=always_exits(branch.flow)))
     lefts = []
     at = body.width + SIDE_GAP + 10
-    for one in catches:
+    for handler in catches:
         lefts.append(at)
-        at += one.width + SIDE_GAP
+        at += handler.width + SIDE_GAP
     drop = 44.0
-    ends = body.ends and all(one.ends for one in catches)
-    tallest = max([body.height, *(drop + one.height for one in catches)])
+    ends = body.ends and all(handler.ends for handler in catches)
+    tallest = max([body.height, *(drop + handler.height for handler in catches)])
     height = tallest + (0 if ends else 18)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
@@ -404,14 +414,14 @@ def _guard(guard: Guard) -> Figure:
         if not body.ends:
             canvas.leaves(guard.place)
             canvas.line([(middle, y + body.height), (middle, y + height)])
-        for branch, one, left in zip(guard.catches, catches, lefts, strict=True):
-            centre, canvas.needs = x + left + one.axis, branch.place
+        for branch, handler, left in zip(guard.catches, catches, lefts, strict=True):
+            centre, canvas.needs = x + left + handler.axis, branch.place
             canvas.arrow([(x + body.width, y + 20), (centre, y + 20), (centre, y + drop)], "error")
-            one.paint(canvas, x + left, y + drop)
-            if not one.ends:
+            handler.paint(canvas, x + left, y + drop)
+            if not handler.ends:
                 canvas.leaves(branch.place)
                 under = y + height - 8
-                canvas.line([(centre, y + drop + one.height), (centre, under), (middle, under)])
+                canvas.line([(centre, y + drop + handler.height), (centre, under), (middle, under)])
                 canvas.dot(middle, under)
 
     return Figure(at - SIDE_GAP, height, body.axis, ends, paint, framed=True)

@@ -110,46 +110,46 @@ _Nested: TypeAlias = (
 )
 
 
-def leaves(flow: Flow) -> bool:
+def always_exits(flow: Flow) -> bool:
     """Return whether control never reaches the end of ``flow``."""
-    return any(map(_leaves, flow))
+    return any(map(_always_exits, flow))
 
 
-def gives(flow: Flow) -> bool:
+def may_give(flow: Flow) -> bool:
     """Return whether a branch may end with `give`."""
-    return any(_gives(node) for node in flow)
+    return any(_may_give(node) for node in flow)
 
 
-def _gives(node: Node) -> bool:
+def _may_give(node: Node) -> bool:
     match node:
         case End(kind):
             return kind == "give"
         case Choice(_, branches):
-            return any(gives(branch.flow) for branch in branches)
+            return any(may_give(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
-            return kind != "fan" and gives(flow)
+            return kind != "fan" and may_give(flow)
         case Guard(flow, catches):
-            return gives(flow) or any(gives(branch.flow) for branch in catches)
+            return may_give(flow) or any(may_give(branch.flow) for branch in catches)
         case Step() | Lanes():  # A `give` in a nested lane only ends that lane.
             return False
         case _:
             assert_never(node)
 
 
-def _leaves(node: Node) -> bool:
+def _always_exits(node: Node) -> bool:
     match node:
         case Step():
             return False
         case End():
             return True
         case Choice(_, branches):
-            return all(leaves(branch.flow) for branch in branches)
+            return all(always_exits(branch.flow) for branch in branches)
         case Frame(kind, _, flow):
-            return kind in ("saga", "finally") and leaves(flow)
+            return kind in ("saga", "finally") and always_exits(flow)
         case Lanes():
             return False
         case Guard(flow, catches):
-            return leaves(flow) and all(leaves(branch.flow) for branch in catches)
+            return always_exits(flow) and all(always_exits(branch.flow) for branch in catches)
         case _:
             assert_never(node)
 
@@ -159,16 +159,19 @@ def flow_of(workflow: ast.WorkflowDef, source: Source) -> Flow:
     return () if workflow.block is None else _Reader(source).block(workflow.block)
 
 
-def brief(flow: Flow) -> Flow:
+def simplify(flow: Flow) -> Flow:
     """Return a simplified flow, without variables, checkpoints, log lines, clauses and arguments."""
     quiet = ("let", "checkpoint", "log")
-    return tuple(_brief(one) for one in flow if not (isinstance(one, Step) and one.kind in quiet))
+    return tuple(
+        _simplify(node) for node in flow if not (isinstance(node, Step) and node.kind in quiet)
+    )
 
 
-def _brief(node: Node) -> Node:
+def _simplify(node: Node) -> Node:
     def shorter(branches: tuple[Branch, ...]) -> tuple[Branch, ...]:
         return tuple(
-            Branch(each.label, brief(each.flow), place=_first(each.flow)) for each in branches
+            Branch(branch.label, simplify(branch.flow), place=_first_place(branch.flow))
+            for branch in branches
         )
 
     match node:
@@ -179,14 +182,14 @@ def _brief(node: Node) -> Node:
         case Choice():
             return replace(node, branches=shorter(node.branches))
         case Frame():
-            return replace(node, flow=brief(node.flow))
+            return replace(node, flow=simplify(node.flow))
         case Lanes():
             return replace(node, lanes=shorter(node.lanes))
         case Guard():
-            return replace(node, flow=brief(node.flow), catches=shorter(node.catches))
+            return replace(node, flow=simplify(node.flow), catches=shorter(node.catches))
 
 
-def _first(flow: Flow) -> str:
+def _first_place(flow: Flow) -> str:
     return flow[0].place if flow else ""
 
 
@@ -216,16 +219,16 @@ class _Reader:
         return self._between(node.span.start, node.span.end)
 
     def _between(self, start: int, end: int) -> str:
-        start, end = self._balanced(start, end)
+        start, end = self._balance_parentheses(start, end)
         text = self._text[start:end].strip()
         if "\n" not in text:
             return text
-        plain = STRING_OR_COMMENT.sub(lambda found: found[0] * (found[0][0] != "#"), text)
+        plain = STRING_OR_COMMENT.sub(lambda token: token[0] * (token[0][0] != "#"), text)
         return _COMMA.sub(r"\1", " ".join(plain.split()))
 
-    def _balanced(self, start: int, end: int) -> tuple[int, int]:
+    def _balance_parentheses(self, start: int, end: int) -> tuple[int, int]:
         """Widen a span to balance its parentheses: the span of `(a + b) * c` starts at `a`."""
-        quiet = STRING_OR_COMMENT.sub(lambda found: " " * len(found[0]), self._text[start:end])
+        quiet = STRING_OR_COMMENT.sub(lambda token: " " * len(token[0]), self._text[start:end])
         depth = lowest = 0
         for character in quiet:
             depth += (character == "(") - (character == ")")
@@ -240,18 +243,18 @@ class _Reader:
         return "{}:{}".format(*self._source.place(node.span.start))
 
     def block(self, block: ast.Block) -> Flow:
-        found: list[Node] = []
+        nodes: list[Node] = []
         self._depth += 1
         if self._depth > DEPTH_MAX:
             raise UsageError(f"blocks nested deeper than {DEPTH_MAX} levels cannot be drawn or run")
         for statement in block.statements:
             place = self._place(statement)
-            found += (replace(node, place=place) for node in self.statement(statement))
+            nodes += (replace(node, place=place) for node in self.statement(statement))
         self._depth -= 1
-        return tuple(found)
+        return tuple(nodes)
 
-    def statement(self, one: ast.Stmt) -> Sequence[Node]:
-        match one:
+    def statement(self, stmt: ast.Stmt) -> Sequence[Node]:
+        match stmt:
             case ast.Let(_, name, _, value) | ast.Assign(_, name, value):
                 kind: Kind = "checkpoint" if name.text in self._checkpoints else "let"
                 return [Step(kind, f"{name.text} = {self.text(value)}")]
@@ -259,17 +262,17 @@ class _Reader:
                 self._checkpoints.add(name.text)
                 return [Step("checkpoint", f"{name.text} = {self.text(value)}")]
             case ast.ComputeStmt():
-                return [self._compute(one)]
+                return [self._compute(stmt)]
             case ast.ChildStmt():
-                word: Kind = "start" if one.detached else "call"
-                return [Step(word, self.text(one).removeprefix(f"{word} "))]
+                word: Kind = "start" if stmt.detached else "call"
+                return [Step(word, self.text(stmt).removeprefix(f"{word} "))]
             case ast.CallbackStmt(_, name, type_, clauses):
                 words = f"{name.text}: {self.text(type_)}"
                 return [Step("callback", words, tuple(map(self.text, clauses)))]
             case ast.Sleep(_, value, until):
                 return [Step("sleep", f"until {self.text(value)}" if until else self.text(value))]
             case ast.Await():
-                return [self._await(one)]
+                return [self._await(stmt)]
             case ast.Log(_, value):
                 return [Step("log", self.text(value))]
             case ast.Give(_, value):
@@ -279,24 +282,24 @@ class _Reader:
             case ast.SignalDef() | ast.QueryDef() | ast.UpdateDef():
                 return []  # Declarations are not steps.
             case ast.Require(_, condition, otherwise):
-                error = (End("fail", self.text(otherwise), place=f"{self._place(one)}!"),)
+                error = (End("fail", self.text(otherwise), place=f"{self._place(stmt)}!"),)
                 return [Choice(self.text(condition), (Branch("yes", ()), Branch("no", error)))]
             case ast.Return(_, value):
                 return [End("return", self.text(value))]
             case ast.Fail(_, error_):
                 return [End("fail", self.text(error_))]
             case ast.Restart():
-                return [End("restart", self.text(one).removeprefix("restart "))]
+                return [End("restart", self.text(stmt).removeprefix("restart "))]
             case ast.Break():
                 return [End("break", "")]
             case ast.Continue():
                 return [End("continue", "")]
             case _:
-                return self._nested(one)
+                return self._nested(stmt)
 
-    def _nested(self, one: _Nested) -> Sequence[Node]:
+    def _nested(self, stmt: _Nested) -> Sequence[Node]:
         """Return the nodes of a statement that contains blocks."""
-        match one:
+        match stmt:
             case ast.If(_, arms, otherwise_):
                 rest: Flow = () if otherwise_ is None else self.block(otherwise_)
                 if len(arms) > 2:
@@ -307,7 +310,9 @@ class _Reader:
                 for arm in reversed(arms):
                     then = self.block(arm.block)
                     if arm is not arms[-1]:
-                        rest = (replace(rest[0], place=f"{self._place(one)} -{_first(then)}"),)
+                        rest = (
+                            replace(rest[0], place=f"{self._place(stmt)} -{_first_place(then)}"),
+                        )
                     yes_no = (Branch("yes", then), Branch("no", rest))
                     rest = (Choice(self.text(arm.condition), yes_no),)
                 return rest
@@ -319,9 +324,9 @@ class _Reader:
                 words = f"while {self.text(condition)}{most}"
                 return [Frame("loop", words, self.block(block))]
             case ast.For():
-                return [self._for(one)]
+                return [self._for(stmt)]
             case ast.Try(_, block, catches, final):
-                caught = tuple(Branch(self._caught(c), self.block(c.block)) for c in catches)
+                caught = tuple(Branch(self._catch_label(c), self.block(c.block)) for c in catches)
                 nodes: list[Node] = [Guard(self.block(block), caught)]
                 if final is not None:
                     nodes.append(Frame("finally", "finally", self.block(final)))
@@ -330,32 +335,32 @@ class _Reader:
                 return [Frame("saga", "saga: compensated on failure", self.block(block))]
             case ast.Parallel(_, _, _, _, _, name, branches):
                 lanes = tuple(Branch(b.name.text, self.block(b.block)) for b in branches)
-                words = self._with_options("all of them", one)
+                words = self._with_options("all of them", stmt)
                 return [Lanes("parallel", words + (f", as {name.text}" if name else ""), lanes)]
             case ast.Race(_, name, arms_):
                 lanes = tuple(self._arm(arm) for arm in arms_)
                 words = "the first one wins" + (f", as {name.text}" if name else "")
                 return [Lanes("race", words, lanes)]
             case _:
-                assert_never(one)
+                assert_never(stmt)
 
-    def _compute(self, one: ast.ComputeStmt) -> Step:
-        trailing = [*one.clauses, *([] if one.compensate is None else [one.compensate])]
-        end = trailing[0].span.start if trailing else one.span.end
-        call = self._between(one.activity.span.start, end)
-        words = call if one.name is None else f"{one.name.text} = {call}"
-        undo = "" if one.compensate is None else one.compensate.activity.text
-        return Step("compute", words, tuple(map(self.text, one.clauses)), undo)
+    def _compute(self, stmt: ast.ComputeStmt) -> Step:
+        trailing = [*stmt.clauses, *([] if stmt.compensate is None else [stmt.compensate])]
+        end = trailing[0].span.start if trailing else stmt.span.end
+        call = self._between(stmt.activity.span.start, end)
+        words = call if stmt.name is None else f"{stmt.name.text} = {call}"
+        undo = "" if stmt.compensate is None else stmt.compensate.activity.text
+        return Step("compute", words, tuple(map(self.text, stmt.clauses)), undo)
 
-    def _await(self, one: ast.Await) -> Node:
-        words = one.source.text + ("" if one.name is None else f" as {one.name.text}")
-        words += "" if one.where is None else f" where {self.text(one.where)}"
-        if one.timeout is None:
+    def _await(self, stmt: ast.Await) -> Node:
+        words = stmt.source.text + ("" if stmt.name is None else f" as {stmt.name.text}")
+        words += "" if stmt.where is None else f" where {self.text(stmt.where)}"
+        if stmt.timeout is None:
             return Step("await", words)
-        limit = self.text(one.timeout)
-        if one.otherwise is None:
+        limit = self.text(stmt.timeout)
+        if stmt.otherwise is None:
             return Step("await", words, (f"timeout {limit}",))
-        late = Branch(f"after {limit}", self.block(one.otherwise))
+        late = Branch(f"after {limit}", self.block(stmt.otherwise))
         return Choice(words, (Branch("received", ()), late), waits=True)
 
     def _case(self, case: ast.Case) -> str:
@@ -363,24 +368,24 @@ class _Reader:
         pattern = self.text(case.pattern)
         return ("otherwise" if pattern == "_" else pattern) + guard
 
-    def _caught(self, catch: ast.Catch) -> str:
+    def _catch_label(self, catch: ast.Catch) -> str:
         names = ", ".join(name.text for name in catch.names) or "any error"
         return names if catch.variable is None else f"{names} as {catch.variable.text}"
 
-    def _for(self, one: ast.For) -> Frame:
-        index = "" if one.index is None else f"{one.index.text}, "
-        words = f"for {index}{one.variable.text} in {self.text(one.source)}"
-        if one.fan is None:
-            return Frame("loop", words, self.block(one.block))
-        fan = one.fan
+    def _for(self, stmt: ast.For) -> Frame:
+        index = "" if stmt.index is None else f"{stmt.index.text}, "
+        words = f"for {index}{stmt.variable.text} in {self.text(stmt.source)}"
+        if stmt.fan is None:
+            return Frame("loop", words, self.block(stmt.block))
+        fan = stmt.fan
         words += ": " + self._with_options("in parallel", fan)
-        return Frame("fan", words, self.block(one.block))
+        return Frame("fan", words, self.block(stmt.block))
 
-    def _with_options(self, words: str, one: ast.Fan | ast.Parallel) -> str:
-        words += "" if one.limit is None else f", {self.text(one.limit)} at a time"
-        words += "" if one.least is None else f", at least {self.text(one.least)}"
-        words += "" if one.tolerate is None else f", {self.text(one.tolerate)} may fail"
-        return words + ("" if one.outcomes is None else ", with outcomes")
+    def _with_options(self, words: str, stmt: ast.Fan | ast.Parallel) -> str:
+        words += "" if stmt.limit is None else f", {self.text(stmt.limit)} at a time"
+        words += "" if stmt.least is None else f", at least {self.text(stmt.least)}"
+        words += "" if stmt.tolerate is None else f", {self.text(stmt.tolerate)} may fail"
+        return words + ("" if stmt.outcomes is None else ", with outcomes")
 
     def _arm(self, arm: ast.Branch | ast.OnArm | ast.AfterArm) -> Branch:
         match arm:

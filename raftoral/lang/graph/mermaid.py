@@ -49,7 +49,7 @@ def mermaid(workflow: ast.WorkflowDef, source: Source) -> str:
     """Return the Mermaid source of a workflow's flowchart."""
     name, inputs = heading(workflow, source)
     writer = _Writer()
-    first = writer.node(f'(["<b>workflow {_quoted(name)}</b><br>{_quoted(inputs)}"])')
+    first = writer.node(f'(["<b>workflow {_quote(name)}</b><br>{_quote(inputs)}"])')
     exits = writer.flow(flow_of(workflow, source), [(first, "")])
     if exits:
         writer.join(exits, writer.node('(["end"])', "good"))
@@ -57,7 +57,7 @@ def mermaid(workflow: ast.WorkflowDef, source: Source) -> str:
     return "\n".join(["flowchart TD", *writer.lines, *lines, ""])
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     """Truncate and escape a string for use in a label."""
     short = visible(text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…")
     for plain, written in (
@@ -94,7 +94,7 @@ class _Writer:
     def join(self, exits: list[_Exit], to: str, arrow: str = "-->") -> None:
         """Write an edge from each of ``exits`` to a node."""
         for name, label in exits:
-            words = f'|"{_quoted(label)}"|' if label else ""
+            words = f'|"{_quote(label)}"|' if label else ""
             self._line(f"{name} {arrow}{words} {to}")
 
     def flow(self, flow: Flow, exits: list[_Exit]) -> list[_Exit]:
@@ -115,19 +115,19 @@ class _Writer:
             case Step(kind, text, clauses, undo):
                 word = "" if kind == "let" else f"<b>{kind}</b> "
                 rest = [*clauses, *([f"compensated by {undo}"] if undo else [])]
-                words = "<br>".join([word + _quoted(text), *map(_quoted, rest)])
+                words = "<br>".join([word + _quote(text), *map(_quote, rest)])
                 name = self.node(f'["{words}"]', _CLASS_OF[kind])
                 self.join(exits, name)
                 return [(name, "")]
             case End(kind, text):
-                words = f"<b>{kind}</b> {_quoted(text)}".strip()
+                words = f"<b>{kind}</b> {_quote(text)}".strip()
                 name = self.node(f'(["{words}"])', _CLASS_OF[kind])
                 self.join(exits, name)
                 if kind == "give":
                     self._give_exits.append((name, ""))
                 return []
             case Choice(text, branches, waits):
-                words = f'["<b>await</b> {_quoted(text)}"]' if waits else f'{{"{_quoted(text)}"}}'
+                words = f'["<b>await</b> {_quote(text)}"]' if waits else f'{{"{_quote(text)}"}}'
                 name = self.node(words, "wait" if waits else "")
                 self.join(exits, name)
                 return [
@@ -147,7 +147,7 @@ class _Writer:
     def _open_subgraph(self, title: str) -> str:
         self._count += 1
         name = f"n{self._count}"
-        self._line(f'subgraph {name}["{_quoted(title)}"]')
+        self._line(f'subgraph {name}["{_quote(title)}"]')
         self._depth += 1
         return name
 
@@ -199,7 +199,7 @@ class _Writer:
         self._close_subgraph()
         self.join(exits, head)
         for branch in catches:
-            name = self.node(f'["{_quoted(branch.label)}"]', "bad")
+            name = self.node(f'["{_quote(branch.label)}"]', "bad")
             self.join([(frame, "")], name, "-.->")
             found += self.flow(branch.flow, [(name, "")])
         self._try = frame

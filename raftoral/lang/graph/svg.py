@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 from xml.sax.saxutils import escape, quoteattr
 
-from raftoral.lang.graph.figures import LETTER, SMALL, Figure, sequence, short
-from raftoral.lang.graph.flow import Flow, flow_of, heading, leaves
+from raftoral.lang.graph.figures import CHAR_WIDTH, SMALL_CHAR_WIDTH, Figure, sequence, truncate
+from raftoral.lang.graph.flow import Flow, always_exits, flow_of, heading
 from raftoral.replay.text import visible
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class Canvas:
             [
                 f'<svg xmlns="http://www.w3.org/2000/svg" width="{w}" height="{h}" '
                 f'viewBox="0 0 {w} {h}" role="img">',
-                f"<title>{_escaped(title)}</title>",
+                f"<title>{_escape(title)}</title>",
                 f"<style>{escape(_STYLE)}{escape(_colours())}</style>" * (not self._for_page),
                 '<defs><marker id="tip" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" '
                 'markerHeight="7" orient="auto"><path class="tip" d="M0 0L8 4L0 8z"/></marker>'
@@ -153,7 +153,7 @@ class Canvas:
             self._shapes.append("</g>")
 
     def _shape(self, words: str, hint: str = "") -> None:
-        title = f"<title>{_escaped(hint)}</title>" if hint else ""
+        title = f"<title>{_escape(hint)}</title>" if hint else ""
         name = words.split(" ", 1)[0]
         self._shapes.append(f"<{words}>{title}</{name}>" if title else f"<{words}/>")
 
@@ -161,7 +161,7 @@ class Canvas:
         """Draw one line of text. ``y`` is its baseline."""
         classes = quoteattr(style)
         self._shapes.append(
-            f'<text x="{x:.1f}" y="{y:.1f}" class={classes}>{_escaped(words)}</text>'
+            f'<text x="{x:.1f}" y="{y:.1f}" class={classes}>{_escape(words)}</text>'
         )
 
     def box(self, x: float, y: float, w: float, h: float, style: str, *, hint: str) -> None:
@@ -241,14 +241,14 @@ def _towards(corner: tuple[float, float], other: tuple[float, float]) -> tuple[f
 
 def svg(workflow: ast.WorkflowDef, source: Source) -> str:
     """Return the SVG diagram of a workflow."""
-    return painted(Canvas(), flow_of(workflow, source), *heading(workflow, source))
+    return paint_diagram(Canvas(), flow_of(workflow, source), *heading(workflow, source))
 
 
-def painted(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
+def paint_diagram(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
     """Return the SVG diagram of a flow, headed by its workflow's name and inputs."""
     body = sequence(flow)
-    top = _start(name, short(inputs, 76))
-    last = not leaves(flow)
+    top = _start(name, truncate(inputs, 76))
+    last = not always_exits(flow)
     axis = max(top.axis, body.axis)
     width = axis + max(top.width - top.axis, body.width - body.axis)
     at = MARGIN + top.height + 26
@@ -269,7 +269,7 @@ def painted(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
 
 
 def _start(name: str, inputs: str) -> Figure:
-    width = max((len(name) + 9) * LETTER * 1.17, len(inputs) * SMALL) + 40
+    width = max((len(name) + 9) * CHAR_WIDTH * 1.17, len(inputs) * SMALL_CHAR_WIDTH) + 40
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
         canvas.pill(x, y, width, 50, "end choice", hint=f"workflow {name} {inputs}")
@@ -279,6 +279,6 @@ def _start(name: str, inputs: str) -> Figure:
     return Figure(width, 50, width / 2, ends=False, paint=paint)
 
 
-def _escaped(text: str) -> str:
+def _escape(text: str) -> str:
     """Escape a string as XML character data, which cannot contain control characters even as references."""
     return escape(visible(text, keep="\n\t"))

@@ -22,26 +22,26 @@ Table: TypeAlias = dict[str, tuple[int, Callable[..., Any]]]
 """Maps a primitive's name to (number of arguments, or -1 for any; function)."""
 
 
-def overflow(what: str) -> WorkflowFailed:
+def overflow_error(what: str) -> WorkflowFailed:
     """Return the ``Overflow`` failure for the operation ``what``."""
     return WorkflowFailed("Overflow", f"the result of {what} is out of range")
 
 
-def checked_int(value: int) -> int:
+def check_int(value: int) -> int:
     """Return ``value``, or fail with ``Overflow`` if it needs more than 64 bits."""
     if INT_MIN <= value <= INT_MAX:
         return value
-    raise overflow("an integer operation")
+    raise overflow_error("an integer operation")
 
 
-def checked_text(value: str) -> str:
+def check_text(value: str) -> str:
     """Return ``value``, or fail with ``TooLarge`` if it is longer than `STRING_MAX`."""
     if len(value) > STRING_MAX:
         raise WorkflowFailed("TooLarge", f"a text may have {STRING_MAX:,} characters")
     return value
 
 
-def checked_list(value: list[Any]) -> list[Any]:
+def check_list(value: list[Any]) -> list[Any]:
     """Return ``value``, or fail with ``TooLarge`` if it has more than `ITEMS_MAX` items."""
     if len(value) > ITEMS_MAX:
         raise WorkflowFailed("TooLarge", f"a list may have {ITEMS_MAX:,} items")
@@ -57,12 +57,12 @@ def exact(operation: Callable[..., Decimal], *args: Any) -> Decimal:
     except decimal.InvalidOperation:
         if operation == EXACT.divide:
             raise WorkflowFailed("DivisionByZero", "zero is divided by zero") from None
-        raise overflow("a decimal operation") from None
+        raise overflow_error("a decimal operation") from None
     except decimal.Overflow:
-        raise overflow("a decimal operation") from None
+        raise overflow_error("a decimal operation") from None
 
 
-def exactly(operation: Callable[..., Decimal]) -> Callable[[Any, Any], Decimal]:
+def exact_primitive(operation: Callable[..., Decimal]) -> Callable[[Any, Any], Decimal]:
     """Wrap a binary operation of the `EXACT` context as a primitive; see `exact`."""
 
     def run(a: Any, b: Any) -> Decimal:
@@ -71,9 +71,9 @@ def exactly(operation: Callable[..., Decimal]) -> Callable[[Any, Any], Decimal]:
     return run
 
 
-def checked_span(millis: int) -> timedelta:
+def to_duration(millis: int) -> timedelta:
     """Convert milliseconds to a duration, or fail with ``Overflow``."""
     try:
         return span_of(millis)
     except OverflowError:
-        raise overflow("a duration") from None
+        raise overflow_error("a duration") from None

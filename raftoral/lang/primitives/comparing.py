@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import InvalidInput, LimitExceeded, WorkflowFailed
 from raftoral.lang.primitives.bounds import DEPTH_MAX, PARTS_MAX
-from raftoral.lang.primitives.money import amounts
+from raftoral.lang.primitives.money import same_currency_amounts
 from raftoral.values import EXACT, Money
 
 if TYPE_CHECKING:
@@ -27,10 +27,10 @@ def same(a: Any, b: Any) -> bool:
         return False
     if type(a) is not list and type(a) is not dict:
         return bool(a == b)
-    return _same_parts(a, b)
+    return _has_same_parts(a, b)
 
 
-def _same_parts(a: Any, b: Any) -> bool:
+def _has_same_parts(a: Any, b: Any) -> bool:
     todo = [(a, b)]
     steps = 0
     while todo:
@@ -53,7 +53,7 @@ def _same_parts(a: Any, b: Any) -> bool:
     return True
 
 
-def _different(a: Any, b: Any) -> bool:
+def _is_different(a: Any, b: Any) -> bool:
     return not same(a, b)
 
 
@@ -61,7 +61,7 @@ def _sort_key(items: list[Any]) -> Callable[[Any], Any] | None:
     """Return the sort key for ``items``. Amounts of money must all have the same currency."""
     if items and type(items[0]) is Money:
         for item in items:
-            amounts(items[0], item)
+            same_currency_amounts(items[0], item)
         return operator.attrgetter("amount")
     return None
 
@@ -91,21 +91,21 @@ def _sort_by(items: list[Any], field: str, descending: bool) -> list[Any]:
 
 
 def _in_list(item: Any, items: list[Any]) -> bool:
-    return any(same(item, one) for one in items)
+    return any(same(item, other) for other in items)
 
 
 def _distinct(items: list[Any]) -> list[Any]:
     kept: list[Any] = []
     seen: set[Any] = set()
     for item in items:
-        token = _token(item)
+        token = _hashable_key(item)
         if token not in seen:
             seen.add(token)
             kept.append(item)
     return kept
 
 
-def _token(value: Any) -> Any:
+def _hashable_key(value: Any) -> Any:
     """Return a hashable key that is equal for exactly those values that are the `same`."""
     if type(value) is list or type(value) is dict:
         return _digest(value)
@@ -117,12 +117,12 @@ def _digest(value: Any) -> str:
     from raftoral.codec import pack  # Imported lazily: checking a program does not need it.
 
     try:
-        return sha256(pack(_normalized(value, 0))).hexdigest()
+        return sha256(pack(_normalize(value, 0))).hexdigest()
     except (LimitExceeded, InvalidInput) as error:
         raise WorkflowFailed("TooLarge", f"the value has no hash: {error}") from None
 
 
-def _normalized(value: Any, depth: int) -> Any:
+def _normalize(value: Any, depth: int) -> Any:
     """Return an equal value whose decimals have no trailing zeros, so that 1.0 and 1.00 hash alike."""
     kind = type(value)
     if kind is Decimal:
@@ -134,13 +134,13 @@ def _normalized(value: Any, depth: int) -> Any:
     if depth >= DEPTH_MAX:
         raise WorkflowFailed("TooLarge", f"a value may be nested {DEPTH_MAX} levels deep")
     if kind is list:
-        return [_normalized(item, depth + 1) for item in value]
-    return {key: _normalized(item, depth + 1) for key, item in value.items()}
+        return [_normalize(item, depth + 1) for item in value]
+    return {key: _normalize(item, depth + 1) for key, item in value.items()}
 
 
 PRIMITIVES: Final[Table] = {
     "eq": (2, same),
-    "ne": (2, _different),
+    "ne": (2, _is_different),
     "eq.plain": (2, operator.eq),
     "ne.plain": (2, operator.ne),
     "lt": (2, operator.lt),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import WorkflowFailed
-from raftoral.lang.primitives.bounds import ITEMS_MAX, checked_int, checked_list, exactly
+from raftoral.lang.primitives.bounds import ITEMS_MAX, check_int, check_list, exact_primitive
 from raftoral.lang.primitives.money import add_money
 from raftoral.lang.primitives.times import add_duration
 from raftoral.values import EXACT
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def _sum_int(items: list[int]) -> int:
-    return checked_int(sum(items))
+    return check_int(sum(items))
 
 
 def _sum_by(add: Callable[[Any, Any], Any]) -> Callable[[list[Any], Any], Any]:
@@ -78,7 +78,7 @@ def _count(items: list[bool]) -> int:
 
 
 def _concat_list(a: list[Any], b: list[Any]) -> list[Any]:
-    return checked_list(a + b)
+    return check_list(a + b)
 
 
 PRIMITIVES: Final[Table] = {
@@ -88,7 +88,7 @@ PRIMITIVES: Final[Table] = {
     "at.map": (2, lambda value, key: value.get(key)),
     "len": (1, len),
     "sum.int": (1, _sum_int),
-    "sum.decimal": (2, _sum_by(exactly(EXACT.add))),
+    "sum.decimal": (2, _sum_by(exact_primitive(EXACT.add))),
     "sum.money": (2, _sum_by(add_money)),
     "sum.duration": (2, _sum_by(add_duration)),
     "range": (2, _range),

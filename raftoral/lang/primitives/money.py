@@ -26,7 +26,7 @@ _NO_MINOR: Final = frozenset(
 _THOUSANDTHS: Final = frozenset(["BHD", "IQD", "JOD", "KWD", "LYD", "OMR", "TND"])
 
 
-def amounts(a: Money, b: Money) -> tuple[Decimal, Decimal]:
+def same_currency_amounts(a: Money, b: Money) -> tuple[Decimal, Decimal]:
     """Return both amounts, or fail with ``CurrencyMismatch`` if their currencies differ."""
     if a.currency != b.currency:
         raise WorkflowFailed(
@@ -37,11 +37,11 @@ def amounts(a: Money, b: Money) -> tuple[Decimal, Decimal]:
 
 def add_money(a: Money, b: Money) -> Money:
     """Return the sum of two amounts in the same currency."""
-    return Money(exact(EXACT.add, *amounts(a, b)), a.currency)
+    return Money(exact(EXACT.add, *same_currency_amounts(a, b)), a.currency)
 
 
 def _sub_money(a: Money, b: Money) -> Money:
-    return Money(exact(EXACT.subtract, *amounts(a, b)), a.currency)
+    return Money(exact(EXACT.subtract, *same_currency_amounts(a, b)), a.currency)
 
 
 def _mul_money(a: Money, b: Any) -> Money:
@@ -53,7 +53,7 @@ def _div_money(a: Money, b: Any) -> Money:
 
 
 def _ratio_money(a: Money, b: Money) -> Decimal:
-    return exact(EXACT.divide, *amounts(a, b))
+    return exact(EXACT.divide, *same_currency_amounts(a, b))
 
 
 def minor_digits(currency: str) -> int:
@@ -66,6 +66,7 @@ def _round_money(money: Money) -> Money:
 
 
 def _split_money(money: Money, parts: int) -> list[Money]:
+    """Split an amount into parts that add up to it exactly. The first parts each get one unit of the remainder."""
     if not 1 <= parts <= ITEMS_MAX:
         raise WorkflowFailed("OutOfRange", f"an amount is split into 1 to {ITEMS_MAX:,} parts")
     exponent = min(int(money.amount.as_tuple().exponent), -minor_digits(money.currency))
@@ -80,7 +81,7 @@ def _split_money(money: Money, parts: int) -> list[Money]:
 
 def _compare_money(test: Callable[[Any, Any], bool]) -> Callable[[Money, Money], bool]:
     def run(a: Money, b: Money) -> bool:
-        return test(*amounts(a, b))
+        return test(*same_currency_amounts(a, b))
 
     return run
 

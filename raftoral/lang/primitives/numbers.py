@@ -7,7 +7,7 @@ from decimal import ROUND_HALF_EVEN, Decimal
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import WorkflowFailed
-from raftoral.lang.primitives.bounds import checked_int, exact, exactly, overflow
+from raftoral.lang.primitives.bounds import check_int, exact, exact_primitive, overflow_error
 from raftoral.values import EXACT, INT_MAX, INT_MIN
 
 if TYPE_CHECKING:
@@ -20,22 +20,22 @@ def _add_int(a: int, b: int) -> int:
     value = a + b
     if INT_MIN <= value <= INT_MAX:
         return value
-    raise overflow("an integer operation")
+    raise overflow_error("an integer operation")
 
 
 def _sub_int(a: int, b: int) -> int:
-    return checked_int(a - b)
+    return check_int(a - b)
 
 
 def _mul_int(a: int, b: int) -> int:
-    return checked_int(a * b)
+    return check_int(a * b)
 
 
 def floordiv_int(a: int, b: int) -> int:
     """Return ``a / b``, rounded down."""
     if b == 0:
         raise WorkflowFailed("DivisionByZero", "a number is divided by zero")
-    return checked_int(a // b)
+    return check_int(a // b)
 
 
 def _mod_int(a: int, b: int) -> int:
@@ -63,7 +63,7 @@ def _round_to_int(number: Decimal | int) -> int:
     """Round to the nearest int, half to even."""
     if isinstance(number, int):
         return number
-    return checked_int(int(number.to_integral_value(ROUND_HALF_EVEN, EXACT)))
+    return check_int(int(number.to_integral_value(ROUND_HALF_EVEN, EXACT)))
 
 
 PRIMITIVES: Final[Table] = {
@@ -72,12 +72,12 @@ PRIMITIVES: Final[Table] = {
     "mul.int": (2, _mul_int),
     "floordiv.int": (2, floordiv_int),
     "mod.int": (2, _mod_int),
-    "neg.int": (1, lambda a: checked_int(-a)),
-    "abs.int": (1, lambda a: checked_int(abs(a))),
-    "add.decimal": (2, exactly(EXACT.add)),
-    "sub.decimal": (2, exactly(EXACT.subtract)),
-    "mul.decimal": (2, exactly(EXACT.multiply)),
-    "div.decimal": (2, exactly(EXACT.divide)),
+    "neg.int": (1, lambda a: check_int(-a)),
+    "abs.int": (1, lambda a: check_int(abs(a))),
+    "add.decimal": (2, exact_primitive(EXACT.add)),
+    "sub.decimal": (2, exact_primitive(EXACT.subtract)),
+    "mul.decimal": (2, exact_primitive(EXACT.multiply)),
+    "div.decimal": (2, exact_primitive(EXACT.divide)),
     "neg.decimal": (1, lambda a: exact(EXACT.minus, a)),
     "abs.decimal": (1, lambda a: exact(EXACT.abs, a)),
     "round.decimal": (2, round_to),

@@ -13,8 +13,8 @@ from raftoral.lang.primitives.bounds import (
     DEPTH_MAX,
     PARTS_MAX,
     STRING_MAX,
-    checked_list,
-    checked_text,
+    check_list,
+    check_text,
 )
 from raftoral.values import format_span
 
@@ -30,7 +30,7 @@ def text(value: Any) -> str:
     """Format ``value`` for display. The result is the same on every node."""
     if type(value) is str:
         return value
-    return checked_text(_format(value))
+    return check_text(_format(value))
 
 
 def _format(value: Any, depth: int = 0) -> str:
@@ -39,9 +39,9 @@ def _format(value: Any, depth: int = 0) -> str:
         if depth >= DEPTH_MAX:
             raise WorkflowFailed("TooLarge", f"a value may be nested {DEPTH_MAX} levels deep")
         if kind is list:
-            return f"[{_joined(_format(item, depth + 1) for item in value)}]"
+            return f"[{_join_bounded(_format(item, depth + 1) for item in value)}]"
         pairs = (f"{key}: {_format(value[key], depth + 1)}" for key in sorted(value))
-        return f"{{{_joined(pairs)}}}"
+        return f"{{{_join_bounded(pairs)}}}"
     if kind is bool:
         return "true" if value else "false"
     if value is None:
@@ -66,10 +66,12 @@ def _case_text(value: Any) -> str:
     if type(value) is not list:
         return text(value)
     name, fields = value
-    return checked_text(f"{name}({_joined(f'{key}: {_format(fields[key], 1)}' for key in fields)})")
+    return check_text(
+        f"{name}({_join_bounded(f'{key}: {_format(fields[key], 1)}' for key in fields)})"
+    )
 
 
-def _joined(parts: Any) -> str:
+def _join_bounded(parts: Any) -> str:
     """Join the parts with commas, failing as soon as the result is too long."""
     kept: list[str] = []
     length = 0
@@ -83,32 +85,32 @@ def _joined(parts: Any) -> str:
 
 def _json_of(value: Any) -> str:
     """Encode as JSON with sorted keys. Decimals, money and times become the strings that decoding accepts."""
-    text = json.dumps(_jsonable(value, [0], 0), ensure_ascii=False, separators=(",", ":"))
-    return checked_text(text)
+    text = json.dumps(_to_jsonable(value, [0], 0), ensure_ascii=False, separators=(",", ":"))
+    return check_text(text)
 
 
-def _jsonable(value: Any, count: list[int], depth: int) -> Any:
+def _to_jsonable(value: Any, count: list[int], depth: int) -> Any:
     count[0] += 1
     if count[0] > PARTS_MAX or depth > DEPTH_MAX:
         raise WorkflowFailed("TooLarge", "the value is too large or too deep for a text")
     kind = type(value)
     if kind is list:
-        return [_jsonable(item, count, depth + 1) for item in value]
+        return [_to_jsonable(item, count, depth + 1) for item in value]
     if kind is dict:
-        return {key: _jsonable(value[key], count, depth + 1) for key in sorted(value)}
+        return {key: _to_jsonable(value[key], count, depth + 1) for key in sorted(value)}
     if kind is bytes:
         return base64.b64encode(value).decode()
     return value if kind in (str, int, bool, type(None)) else _format(value)
 
 
 def _concat(*parts: str) -> str:
-    return checked_text("".join(parts))
+    return check_text("".join(parts))
 
 
 def _join(items: list[str], separator: str) -> str:
     if sum(map(len, items)) + len(items) * len(separator) > STRING_MAX + len(separator):
         raise WorkflowFailed("TooLarge", f"a text may have {STRING_MAX:,} characters")
-    return checked_text(separator.join(items))
+    return check_text(separator.join(items))
 
 
 def _replace(value: str, old: str, new: str) -> str:
@@ -116,13 +118,13 @@ def _replace(value: str, old: str, new: str) -> str:
         raise WorkflowFailed("OutOfRange", "an empty text cannot be replaced")
     if len(new) > len(old) and len(value) + value.count(old) * (len(new) - len(old)) > STRING_MAX:
         raise WorkflowFailed("TooLarge", f"a text may have {STRING_MAX:,} characters")
-    return checked_text(value.replace(old, new))
+    return check_text(value.replace(old, new))
 
 
 def _split(value: str, separator: str) -> list[str]:
     if not separator:
         raise WorkflowFailed("OutOfRange", "a text cannot be split at an empty text")
-    return checked_list(value.split(separator))
+    return check_list(value.split(separator))
 
 
 PRIMITIVES: Final[Table] = {

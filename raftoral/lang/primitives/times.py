@@ -7,7 +7,7 @@ from datetime import UTC
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import WorkflowFailed
-from raftoral.lang.primitives.bounds import checked_span, overflow
+from raftoral.lang.primitives.bounds import overflow_error, to_duration
 from raftoral.lang.primitives.numbers import floordiv_int
 from raftoral.values import millis_of
 
@@ -22,7 +22,7 @@ def add_duration(a: timedelta, b: timedelta) -> timedelta:
     try:
         return a + b
     except OverflowError:
-        raise overflow("a duration") from None
+        raise overflow_error("a duration") from None
 
 
 def _sub_duration(a: timedelta, b: timedelta) -> timedelta:
@@ -30,11 +30,11 @@ def _sub_duration(a: timedelta, b: timedelta) -> timedelta:
 
 
 def _mul_duration(a: timedelta, b: int) -> timedelta:
-    return checked_span(millis_of(a) * b)
+    return to_duration(millis_of(a) * b)
 
 
 def _div_duration(a: timedelta, b: int) -> timedelta:
-    return checked_span(floordiv_int(millis_of(a), b))
+    return to_duration(floordiv_int(millis_of(a), b))
 
 
 def _ratio_duration(a: timedelta, b: timedelta) -> int:
@@ -45,7 +45,7 @@ def _shift(a: datetime, b: timedelta) -> datetime:
     try:
         return a + b
     except OverflowError:
-        raise overflow("a moment") from None
+        raise overflow_error("a moment") from None
 
 
 def _shift_back(a: datetime, b: timedelta) -> datetime:

@@ -11,8 +11,8 @@ from difflib import SequenceMatcher
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.grammar import keywords
-from raftoral.lang.node import changed
-from raftoral.lang.recovery.guesses import GAP
+from raftoral.lang.node import copy_with
+from raftoral.lang.recovery.guesses import PLACEHOLDER
 from raftoral.lang.recovery.habits import LINE_MAX
 from raftoral.lang.recovery.scanner import ITEMS
 from raftoral.lang.source import Span
@@ -24,27 +24,30 @@ if TYPE_CHECKING:
     from raftoral.lang.recovery.guesses import Guess
     from raftoral.lang.source import Source
 
-_LOCAL: Final = frozenset({"RWF0201", "RWF0203", "RWF0204", "RWF0210", "RWF0213", "RWF0214"})
+_LINE_LOCAL_CODES: Final = frozenset(
+    {"RWF0201", "RWF0203", "RWF0204", "RWF0210", "RWF0213", "RWF0214"}
+)
 """Errors that depend only on the names in their own line, not on the surrounding statements."""
 _DEFINITION: Final = re.compile(rf"(?:{'|'.join(ITEMS)})\b")
 _WORD: Final = re.compile(r"[A-Za-z_]\w*")
 
 
 def _is_complete(guess: Guess) -> bool:
-    has_gap = any(GAP in edit.text for edit in guess.edits)
+    """Return whether a guess (a candidate repair) is a plausible, whole fix without placeholders."""
+    has_gap = any(PLACEHOLDER in edit.text for edit in guess.edits)
     return bool(guess.edits) and guess.is_complete and not guess.is_unlikely and not has_gap
 
 
-def refuted(
+def refuted_lines(
     guesses: Mapping[int, Sequence[Guess]], repaired: Source, errors: Sequence[Diagnostic]
 ) -> set[int]:
     """Return the lines whose repair does not type-check.
 
-    The rewrite of a known habit may leave a second error, if that error has its own fix. A token that merely
-    makes the source parse may not. A safe repair is unambiguous, so it is kept whatever else is wrong in its
-    line.
+    A repair of syntax from another language may leave a second error, if that error has its own fix. A token
+    that merely makes the source parse may not. A safe repair is unambiguous, so it is kept whatever else is wrong
+    in its line.
     """
-    found = set()
+    lines = set()
     for error in errors:
         line_guesses = guesses.get(line := repaired.place(error.span.start)[0], ())
         is_blind = any(guess.code == "RWF0001" for guess in line_guesses)
@@ -55,11 +58,11 @@ def refuted(
             and error.code != "RWF0232"
             and (is_blind or not error.fixes)
         ):
-            found.add(line)
-    return found
+            lines.add(line)
+    return lines
 
 
-def independent(
+def independent_errors(
     guesses: Mapping[int, Sequence[Guess]],
     written: Source,
     repaired: Source,
@@ -97,39 +100,39 @@ def independent(
         n = repaired.place(error.span.start)[0] - 1
         if (
             any(definition_starts[n] == definition_starts[m] for m in uncertain_lines)
-            and error.code not in _LOCAL
+            and error.code not in _LINE_LOCAL_CODES
         ):
             continue
         if n not in uncertain_lines and names.isdisjoint(
             _WORD.findall(repaired.text[slice(*error.span)])
         ):
-            yield from _moved(error, written, repaired)
+            yield from _map_to_original(error, written, repaired)
 
 
-def _moved(error: Diagnostic, written: Source, repaired: Source) -> Iterator[Diagnostic]:
+def _map_to_original(error: Diagnostic, written: Source, repaired: Source) -> Iterator[Diagnostic]:
     """Map a diagnostic to the original source, dropping labels and fixes that refer to repaired text."""
 
     def place(span: Span) -> Span | None:
-        start, end = (_offset(offset, written, repaired) for offset in span)
+        start, end = (_original_offset(offset, written, repaired) for offset in span)
         if start is None or end is None or written.text[start:end] != repaired.text[slice(*span)]:
             return None
         return Span(start, end)
 
-    start = _offset(error.span.start, written, repaired)
+    start = _original_offset(error.span.start, written, repaired)
     if start is None:
         return
-    labels = tuple(changed(label, span=at) for label in error.labels if (at := place(label.span)))
+    labels = tuple(copy_with(label, span=at) for label in error.labels if (at := place(label.span)))
     fixes = tuple(
-        changed(fix, edits=tuple(changed(edit, span=place(edit.span)) for edit in fix.edits))
+        copy_with(fix, edits=tuple(copy_with(edit, span=place(edit.span)) for edit in fix.edits))
         for fix in error.fixes
         if all(place(edit.span) for edit in fix.edits)
     )
-    yield changed(
+    yield copy_with(
         error, span=place(error.span) or Span(start, start + 1), labels=labels, fixes=fixes
     )
 
 
-def _offset(offset: int, written: Source, repaired: Source) -> int | None:
+def _original_offset(offset: int, written: Source, repaired: Source) -> int | None:
     number, column = repaired.place(offset)
     old, new, start = written.line(number), repaired.line(number), written.starts[number - 1]
     if old == new:

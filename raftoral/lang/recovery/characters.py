@@ -6,13 +6,13 @@ import unicodedata
 from typing import Final
 
 
-def look_alike(character: str) -> tuple[str, str]:
+def describe_bad_character(character: str) -> tuple[str, str]:
     """Return the message and label for a character that cannot start a token."""
     message = f"unexpected character {character!r}"
     if character.isascii():
         return message, "no token starts with it"
     name = unicodedata.name(character, "unnamed character")
-    intended = next((plain for plain, others in _ALIKE.items() if character in others), "")
+    intended = next((plain for plain, others in _LOOK_ALIKES.items() if character in others), "")
     intended = intended or unicodedata.normalize("NFKC", character)
     message = f"{message}: U+{ord(character):04X} {name}"
     if not intended.strip():
@@ -22,7 +22,7 @@ def look_alike(character: str) -> tuple[str, str]:
     return message, "names may contain only ASCII letters, digits and `_`"
 
 
-_ALIKE: Final = {
+_LOOK_ALIKES: Final = {
     "a": "аα", "c": "с", "d": "ԁ", "e": "е", "h": "һ", "i": "і", "j": "ј", "o": "оο", "p": "рρ",
     "s": "ѕ", "u": "υ", "v": "ν", "x": "х", "y": "у", "A": "АΑ", "B": "ВΒ", "C": "С", "E": "ЕΕ",
     "H": "НΗ", "I": "ІΙ", "J": "Ј", "K": "КΚ", "M": "МΜ", "N": "Ν", "O": "ОΟ", "P": "РΡ", "S": "Ѕ",

@@ -62,7 +62,7 @@ _CLAUSE: Final = re.compile(r"(?<![\w.])(retry|backoff|jitter|timeout|compensate
 _FIRST: Final = re.compile(r"(?:^|[{}] *)(?:else +)?(\w+)\b(?! *[:=.])")
 
 
-def form_at(masked: str, offset: int) -> str:
+def example_at(masked: str, offset: int) -> str:
     """Return help with an example of the clause, statement or definition at an offset, or "" if there is none."""
     start, _ = line_at(masked, offset)
     head = masked[max(start, offset - 300) : offset]

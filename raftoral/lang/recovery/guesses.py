@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lang.diagnostics import Edit, Label, closest_match, minimal_edit, similarity
 from raftoral.lang.grammar import DESCRIPTIONS, RESERVED, keywords
-from raftoral.lang.recovery.characters import look_alike
+from raftoral.lang.recovery.characters import describe_bad_character
 from raftoral.lang.recovery.habits import LINE_MAX, SYNTAX, find_habits, line_at, mask_strings
 from raftoral.lang.recovery.scanner import CLOSE, ITEMS, STATEMENT_START, STATEMENTS
 from raftoral.lang.source import Span
@@ -18,9 +18,14 @@ if TYPE_CHECKING:
 
     from raftoral.lang.recovery.scanner import Scanner, Token
 
-GAP: Final = "_0_"
+PLACEHOLDER: Final = "_0_"
 """Marks a placeholder token in a repair, for a value that the author must supply."""
-_GAPS: Final = {"NAME": GAP, "UNAME": f"A{GAP}", "INT": f"1{GAP}0", "STRING": f'"{GAP}"'}
+_PLACEHOLDERS: Final = {
+    "NAME": PLACEHOLDER,
+    "UNAME": f"A{PLACEHOLDER}",
+    "INT": f"1{PLACEHOLDER}0",
+    "STRING": f'"{PLACEHOLDER}"',
+}
 
 _TOKEN: Final = re.compile(r'"[^"\n]*"|\d[\w.]*|\w+|->|=>|[=!<>]=|\.\.\.?|\?[?.]|//|.?', re.DOTALL)
 _PAIRS: Final = {"(": ")", "[": "]", "{": "}"}
@@ -55,7 +60,7 @@ _OFTEN_MISSING: Final = (
     "case",
     "expect",
 )
-_HEAD: Final = re.compile(
+_BLOCK_HEADER: Final = re.compile(
     r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after"
     r"|fn|workflow|record|enum|error|test|await)\b"
 )
@@ -114,9 +119,9 @@ class Guess(NamedTuple):
         return self.code == "RWF0005"
 
     @staticmethod
-    def shown(line: str) -> str:
+    def format_line(line: str) -> str:
         """Format a repaired line for display, with ``...`` for its placeholders."""
-        return re.sub(rf'["A1]?{GAP}["0]?', "...", line)
+        return re.sub(rf'["A1]?{PLACEHOLDER}["0]?', "...", line)
 
 
 def _edit(start: int, end: int, new: str) -> tuple[Edit, ...]:
@@ -150,10 +155,10 @@ class UnexpectedToken:
     def _indent(self, offset: int) -> int:
         return line_at(self.masked, offset)[0] - self.masked.rfind("\n", 0, offset) - 1
 
-    def _is_first(self, offset: int) -> bool:
+    def _starts_line(self, offset: int) -> bool:
         return offset >= len(self.masked) or line_at(self.masked, offset)[0] == offset
 
-    def _end_of_deeper(self, offset: int) -> int:
+    def _end_of_indented_block(self, offset: int) -> int:
         """Return the end of the line at ``offset`` together with the more deeply indented lines that follow it."""
         end = line_at(self.masked, offset)[1]
         deeper = re.compile(rf"(?:\s*\n[ \t]{{{self._indent(offset) + 1},}}+\S(?:[^\n]*\S)?)*+")
@@ -181,7 +186,7 @@ class UnexpectedToken:
                 "RWF0005",
                 "a `.rwf` file is not YAML, JSON or XML",
                 self._span,
-                self._blanked(0, len(self.masked)),
+                self._blank_out(0, len(self.masked)),
                 help=help_,
             )
         if comment := re.compile(r"/\*.*\n(?s:.*?)\*/").match(
@@ -192,7 +197,7 @@ class UnexpectedToken:
                 "RWF0005",
                 message,
                 Span(comment.start(), comment.start() + 2),
-                self._blanked(*comment.span()),
+                self._blank_out(*comment.span()),
             )
         for line in dict.fromkeys(
             line_at(self.masked, span.start)[0] for span, *_ in self._recent[:3]
@@ -206,7 +211,7 @@ class UnexpectedToken:
                     yield Guess("RWF0005", message, Span(start, end), help=help_)
                 elif new is not None and start <= self._span.end and new != self._text[start:end]:
                     span = minimal_edit(start, self._text[start:end], new).span
-                    gap = _GAPS["INT" if "retry" in new else "NAME"]
+                    gap = _PLACEHOLDERS["INT" if "retry" in new else "NAME"]
                     edits = _edit(
                         start,
                         end,
@@ -222,19 +227,23 @@ class UnexpectedToken:
                         None,
                         safe,
                         True,
-                        GAP not in edits[0].text,
+                        PLACEHOLDER not in edits[0].text,
                     )
-        yield from self._misplaced()
+        yield from self._guess_misplaced()
 
     def _indented_block(self, line: int) -> Iterator[Guess]:
         """Yield repairs for an indented block that starts with a colon, a keyword or nothing instead of a brace."""
         code = self.masked[line : line_at(self.masked, line)[1]]
         if len(code) > LINE_MAX:
             return
-        found = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
-        if not _HEAD.match(code) or found is None:
+        opener = re.search(r":$| +(?i:then|do|begin)\b|:(?= [^:]*$)|(?<![{,(])$", code)
+        if not _BLOCK_HEADER.match(code) or opener is None:
             return
-        start, end, last = line + found.start(), line + found.end(), self._end_of_deeper(line)
+        start, end, last = (
+            line + opener.start(),
+            line + opener.end(),
+            self._end_of_indented_block(line),
+        )
         if end < last == line + len(code):
             edits = _edit(start, end, " {") + _edit(last, last, " }")
             yield Guess(
@@ -261,7 +270,7 @@ class UnexpectedToken:
             edits = (
                 _edit(start, end, " {")
                 + _edit(last, last, f" {CLOSE}")
-                + self._blanked(last, word.end() if word else last)
+                + self._blank_out(last, word.end() if word else last)
             )
             yield Guess(
                 "RWF0005",
@@ -281,19 +290,19 @@ class UnexpectedToken:
             return
         cases = re.compile(r"^ *case .*?\{\s*+(?!fail |return )(?=[^}])", re.MULTILINE)
         edits = _edit(*head.span(1), "")
-        for case in cases.finditer(self.masked, head.end(), self._end_of_deeper(line)):
+        for case in cases.finditer(self.masked, head.end(), self._end_of_indented_block(line)):
             edits += _edit(case.end(), case.end(), head[1])
         message = f"`match` is a statement, not an expression: move `{head[1]}...` into each case"
         yield Guess(
             "RWF0005", message, Span(*head.span(1)), edits, is_confident=True, is_complete=True
         )
 
-    def _misplaced(self) -> Iterator[Guess]:
+    def _guess_misplaced(self) -> Iterator[Guess]:
         for span, word, _, accepted in self._recent[:2]:
             rest = self.masked[span.end : span.end + 80]
             if (
                 word in keywords() - RESERVED
-                and self._is_first(span.start)
+                and self._starts_line(span.start)
                 and re.match(r" *=(?!=)", rest)
             ):
                 message, help_ = (
@@ -318,7 +327,7 @@ class UnexpectedToken:
             if (
                 word in ITEMS
                 and "let" in accepted
-                and self._is_first(span.start)
+                and self._starts_line(span.start)
                 and self._indent(span.start)
             ):
                 yield Guess(
@@ -360,7 +369,7 @@ class UnexpectedToken:
             if (
                 word == self._text[previous.start : previous.end]
                 and word not in ")]}"
-                and not self._is_first(span.start)
+                and not self._starts_line(span.start)
                 and (previous.end < span.start or word in ",:")
             ):
                 yield Guess(
@@ -375,14 +384,14 @@ class UnexpectedToken:
         yield from self._unclosed()
         for span, _, previous, accepted in self._recent[:3]:
             if (
-                self._is_first(span.start)
+                self._starts_line(span.start)
                 or span == self._span
                 or self._text[slice(*span)] in (*CLAUSES, "{")
             ):
-                yield from self._unfinished(span, previous, accepted)
+                yield from self._guess_unfinished(span, previous, accepted)
         for span, word, previous, accepted in self._recent:
-            yield from self._inserted(span, previous, accepted)
-            yield from self._replaced(span, word, accepted)
+            yield from self._guess_insertions(span, previous, accepted)
+            yield from self._guess_replacements(span, word, accepted)
 
     def _unterminated_string(self) -> Iterator[Guess]:
         start, end = line_at(self.masked, self.at)
@@ -425,7 +434,7 @@ class UnexpectedToken:
             elif char == "}":
                 if surplus < 0 and (
                     indent > outer
-                    or (not is_first and self._end_of_deeper(current.start) > current.end)
+                    or (not is_first and self._end_of_indented_block(current.start) > current.end)
                 ):
                     span = Span(current.start, current.end)
                     yield Guess(
@@ -480,11 +489,11 @@ class UnexpectedToken:
                 if token.start >= opening:
                     yield self._closed(opening, token.end)
 
-    def _unfinished(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
+    def _guess_unfinished(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
         """Yield guesses for a missing name, type or value that the author must supply."""
         last, at = self._text[previous.start : previous.end], Span(previous.start, previous.end)
         if not (
-            self._is_first(span.start)
+            self._starts_line(span.start)
             or self.masked[span.start] in ")]},{=("
             or self._text[slice(*span)] in CLAUSES
         ):
@@ -503,17 +512,17 @@ class UnexpectedToken:
                 symbol.strip() in accepted
                 and len(accepted) < 6
                 and "(" not in accepted
-                and (symbol == ":" or not self._is_first(previous.start))
+                and (symbol == ":" or not self._starts_line(previous.start))
             ):
                 message = f"`{symbol.strip()}` and {what} are missing"
                 yield Guess(
                     "RWF0001",
                     message,
                     at,
-                    _edit(at.end, at.end, f"{symbol} {GAP}"),
+                    _edit(at.end, at.end, f"{symbol} {PLACEHOLDER}"),
                     is_confident=True,
                 )
-        for kind in [terminal for terminal in _GAPS if terminal in accepted][:1]:
+        for kind in [terminal for terminal in _PLACEHOLDERS if terminal in accepted][:1]:
             what = {".": "the name of a field", ":": "a type", "->": "a type", "<": "a type"}.get(
                 last, DESCRIPTIONS[kind]
             )
@@ -522,13 +531,13 @@ class UnexpectedToken:
                 "RWF0001",
                 message,
                 at,
-                _edit(at.end, at.end, " " * (last not in ".(<") + _GAPS[kind]),
-                is_confident=self._is_first(span.start),
+                _edit(at.end, at.end, " " * (last not in ".(<") + _PLACEHOLDERS[kind]),
+                is_confident=self._starts_line(span.start),
             )
 
-    def _inserted(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
+    def _guess_insertions(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
         for new in _choices(accepted):
-            if new.isalpha() and self._is_first(span.start):
+            if new.isalpha() and self._starts_line(span.start):
                 at, text = span.start, f"{new} "
             else:
                 is_spaced = new.isalpha() or new in ("=", "==", "->", "{", "}")
@@ -551,7 +560,7 @@ class UnexpectedToken:
                 is_unlikely=is_unlikely,
             )
 
-    def _replaced(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
+    def _guess_replacements(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
         if not word or "\n" in word or not word.isascii():
             return
         message = f"unmatched `{word}`" if word in ")]}" else f"`{word:.30}` is not allowed here"
@@ -600,7 +609,7 @@ class UnexpectedToken:
         """Return a plain diagnosis: the token that the parser found, and what it expected."""
         span, word, last, accepted = self._recent[0]
         if (
-            self._is_first(self.at)
+            self._starts_line(self.at)
             and accepted != {"="}
             and not accepted & {"}", "$END"}
             and (not word or STATEMENT_START.match(self._text, self.at))
@@ -622,7 +631,7 @@ class UnexpectedToken:
                 label="units are ms s m h d w, or a currency such as EUR",
             )
         if word and (not word[0].isascii() or not word[0].isprintable() or word in "$@`~^&\\'!"):
-            message, label = look_alike(word[0])
+            message, label = describe_bad_character(word[0])
             return Guess("RWF0002", message, Span(self.at, self.at + 1), label=label)
         if accepted == {"="} and "let" in self._recent[1][3]:
             span, word, _, accepted = self._recent[
@@ -635,7 +644,7 @@ class UnexpectedToken:
             label=_expected(accepted),
         )
 
-    def _blanked(self, start: int, end: int) -> tuple[Edit, ...]:
+    def _blank_out(self, start: int, end: int) -> tuple[Edit, ...]:
         return _edit(start, end, re.sub(".", " ", self._text[start:end]))
 
     def cuts(self) -> Iterator[tuple[Edit, ...]]:
@@ -649,13 +658,13 @@ class UnexpectedToken:
                     and self._indent(start) < deepest
                     and self.masked[start] not in ")]}{"
                 ):
-                    deepest, end = self._indent(start), self._end_of_deeper(start)
+                    deepest, end = self._indent(start), self._end_of_indented_block(start)
                     more = re.compile(
                         rf"\s*\n[ \t]{{{deepest}}}(?=[)\]{{}}]|else\b|catch\b|finally\b)"
                     )
                     while found := more.match(self.masked, end):
-                        end = self._end_of_deeper(found.end())
-                    yield self._blanked(start, end)
+                        end = self._end_of_indented_block(found.end())
+                    yield self._blank_out(start, end)
                 start = self.masked.rfind("\n", 0, start)
 
 

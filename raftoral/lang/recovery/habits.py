@@ -105,7 +105,7 @@ def _unit(number: str, word: str) -> str:
     return number + ("ms" if word.lower().startswith(("milli", "ms")) else word[0].lower())
 
 
-def _interpolated(text: str, values: str) -> str:
+def _interpolate(text: str, values: str) -> str:
     rest = iter(values.strip("()").split(","))
     return re.sub(r"%[sdv]|\{\}", lambda _: f"{{{next(rest, '').strip()}}}", text)
 
@@ -793,7 +793,7 @@ MEANING: Final = (
     Habit(
         r'("_*")(?: % |\.format(?=\())(\(.*\)|[\w.]+)|fmt\.Sprintf\(("_*"),(.*)\)',
         "interpolate values into a string with braces",
-        lambda a, b, c, d: _interpolated(a + c, b + d),
+        lambda a, b, c, d: _interpolate(a + c, b + d),
     ),
     Habit(
         r"(\d+) *\* *time\.(\w+)|timedelta\((\w+): *(\d+)\)",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.diagnostics import Edit, Fix, Label, Suggestion, minimal_edit, similarity
 from raftoral.lang.fixing import apply_fixes
-from raftoral.lang.node import changed, node
+from raftoral.lang.node import copy_with, node
 from raftoral.lang.recovery.habits import MEANING, Habit, find_habits, mask_strings
 from raftoral.lang.source import Source, Span
 
@@ -59,7 +59,7 @@ def improve_diagnostics(
             for other in same[:3]
             if other.message == diagnostic.message
         )
-        yield changed(best, labels=(*best.labels, *more))
+        yield copy_with(best, labels=(*best.labels, *more))
 
 
 def _is_blocking(diagnostic: Diagnostic) -> bool:
@@ -79,14 +79,14 @@ class _FixTester:
     def best(self, diagnostic: Diagnostic, masked: str) -> tuple[Diagnostic, set[object]]:
         """Return the diagnostic with the fix that resolves the most errors and adds none, and the errors resolved."""
         best = (
-            changed(diagnostic, label=str(diagnostic.label), fixes=())
+            copy_with(diagnostic, label=str(diagnostic.label), fixes=())
             if diagnostic.fixes
             else diagnostic
         )
         resolved: set[object] = set()
         partial = []
         for improved, fix in _candidate_fixes(self.source, masked, diagnostic, self.symbols):
-            if (after := self._after(fix)) is None or _key(self.source, diagnostic) in after:
+            if (after := self._errors_after(fix)) is None or _key(self.source, diagnostic) in after:
                 continue
             if not after.keys() <= self.known:
                 partial += [(improved, fix)] * (fix in improved.fixes)
@@ -95,16 +95,16 @@ class _FixTester:
                 if not after or diagnostic.code not in _UNKNOWN:
                     break
         for improved, fix in () if resolved else partial[:2]:
-            if (whole := self._completed(diagnostic, fix, STEPS_MAX - 1)) is not None:
-                return changed(improved, fixes=(whole,)), self.known - (
-                    self._after(whole) or {}
+            if (whole := self._complete_fix(diagnostic, fix, STEPS_MAX - 1)) is not None:
+                return copy_with(improved, fixes=(whole,)), self.known - (
+                    self._errors_after(whole) or {}
                 ).keys()
         for fix in () if resolved else _conversions(self.source, diagnostic):
-            if (after := self._after(fix)) is not None and after.keys() < self.known:
-                return changed(best, fixes=(fix,)), self.known - after.keys()
+            if (after := self._errors_after(fix)) is not None and after.keys() < self.known:
+                return copy_with(best, fixes=(fix,)), self.known - after.keys()
         return best, resolved
 
-    def _after(self, fix: Fix) -> dict[object, Diagnostic] | None:
+    def _errors_after(self, fix: Fix) -> dict[object, Diagnostic] | None:
         """Return the errors that remain after a fix, keyed by original line number and message."""
         other = Source("", apply_fixes(self.source.text, [fix])[0])
         if (diagnostics := self.reports_of(other.text)) is None:
@@ -119,9 +119,9 @@ class _FixTester:
             )
         return found
 
-    def _completed(self, diagnostic: Diagnostic, fix: Fix, steps: int) -> Fix | None:
+    def _complete_fix(self, diagnostic: Diagnostic, fix: Fix, steps: int) -> Fix | None:
         """Combine a fix with fixes for the errors that it uncovers in its line. Returns None if any remain."""
-        after = self._after(fix)
+        after = self._errors_after(fix)
         if after is None or _key(self.source, diagnostic) in after:
             return None
         new = [item for key, item in after.items() if key not in self.known]
@@ -139,7 +139,7 @@ class _FixTester:
         for more in islice(tries, 3):
             text = Source("", apply_fixes(other.text, [more])[0]).line(line)
             edit = minimal_edit(self.source.starts[line - 1], self.source.line(line), text)
-            if whole := self._completed(
+            if whole := self._complete_fix(
                 diagnostic, Fix(f"write `{text.strip()}`", (edit,)), steps - 1
             ):
                 return whole
@@ -223,13 +223,13 @@ def _candidate_fixes(
 ) -> Iterator[tuple[Diagnostic, Fix]]:
     """Yield candidate fixes, each with the diagnostic to report if it works."""
     yield from (
-        (changed(diagnostic, fixes=(fix,)), fix) for fix in _step_before(source, diagnostic)
+        (copy_with(diagnostic, fixes=(fix,)), fix) for fix in _step_before(source, diagnostic)
     )
     for candidate in symbols if "another name" in diagnostic.message else ():
         if candidate.span == diagnostic.span:
             edits = tuple(Edit(use, f"{candidate.name}_") for use in sorted({*candidate.uses}))
             fix = Fix(f"rename it to `{candidate.name}_`", edits)
-            yield changed(diagnostic, fixes=(fix,)), fix
+            yield copy_with(diagnostic, fixes=(fix,)), fix
     habits = []
     if (
         masked[diagnostic.span.start : diagnostic.span.start + 1] == "_"
@@ -249,7 +249,7 @@ def _candidate_fixes(
         if new is not None and new != source.text[start:end]:
             fix = Fix(message, (minimal_edit(start, source.text[start:end], new),), safe)
             habits.append(
-                (changed(diagnostic, label=message, labels=(), help=(), fixes=(fix,)), fix)
+                (copy_with(diagnostic, label=message, labels=(), help=(), fixes=(fix,)), fix)
             )
     yield from (candidate for candidate in habits if candidate[1].safe)
     suggested = diagnostic.label.word if isinstance(diagnostic.label, Suggestion) else ""
@@ -261,7 +261,7 @@ def _candidate_fixes(
     labels = diagnostic.labels or tuple(
         Label(candidate, f"`{suggested}` is declared here") for candidate in declared[:2]
     )
-    yield from ((changed(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
+    yield from ((copy_with(diagnostic, labels=labels), fix) for fix in diagnostic.fixes)
     yield from (candidate for candidate in habits if not candidate[1].safe)
     for at in (
         candidate.span.start
@@ -269,7 +269,7 @@ def _candidate_fixes(
         if source.text.endswith("let ", 0, candidate.span.start)
     ):
         fix = Fix("declare it with `var`", (Edit(Span(at - 4, at - 1), "var"),))
-        yield changed(diagnostic, fixes=(fix,)), fix
+        yield copy_with(diagnostic, fixes=(fix,)), fix
     # The typo may be in a declaration instead, which would then be unused.
     name = re.match(r"[\w.]*", source.text[slice(*diagnostic.span)])[0]  # type: ignore[index]
     unused = [
@@ -288,11 +288,11 @@ def _candidate_fixes(
         if candidate.kind == "workflow":
             fix = Fix(f"write `{candidate.name}`", (Edit(diagnostic.span, candidate.name),))
             label = Label(candidate.span, "this one is declared")
-            yield changed(diagnostic, labels=(label,), fixes=(fix,)), fix
+            yield copy_with(diagnostic, labels=(label,), fixes=(fix,)), fix
         fix = Fix(f"rename it to `{name}`", (Edit(candidate.span, name),))
         label = Label(candidate.span, f"this is never used; should it be `{name}`?")
         yield (
-            changed(
+            copy_with(
                 diagnostic,
                 label="not declared",
                 labels=(label,),

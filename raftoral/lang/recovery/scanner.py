@@ -68,7 +68,7 @@ class Scanner:
         self.fixed = fixed_texts(parser)
         self.work = 0
 
-    def shifted(self, stack: Stack, kind: str) -> Stack | None:
+    def shift(self, stack: Stack, kind: str) -> Stack | None:
         """Return the stack after shifting a token, or None if the token is not valid here."""
         while entry := self._states[stack[0]].get(kind):
             action, rule = entry
@@ -84,7 +84,7 @@ class Scanner:
     def accepted(self, previous: Token) -> set[str]:
         """Return the terminals that may follow a token: keywords and symbols by their text, others by name."""
         kinds = (kind for kind in self._states[previous.stack[0]] if kind.isupper())
-        return {self.fixed.get(kind, kind) for kind in kinds if self.shifted(previous.stack, kind)}
+        return {self.fixed.get(kind, kind) for kind in kinds if self.shift(previous.stack, kind)}
 
     def read(self, text: str, tokens: list[Token]) -> int | None:
         """Scan on from the last of ``tokens``, appending to them. Returns the offset of the first error, or None."""
@@ -93,13 +93,13 @@ class Scanner:
             self.work += 1
             at = _BLANK.match(text, end).end()  # type: ignore[union-attr]
             if at == len(text):
-                return None if self.shifted(stack, "$END") else at
+                return None if self.shift(stack, "$END") else at
             found = (
                 (CLOSE, "RBRACE")
                 if text[at] == CLOSE
                 else self._lexers[stack[0]].match(text_slice, at)
             )
-            if found is None or (shifted := self.shifted(stack, found[1])) is None:
+            if found is None or (shifted := self.shift(stack, found[1])) is None:
                 return at
             if found[1] == "NAME" and "\n" in text[end:at] and STATEMENT_START.match(text, at):
                 return at

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftoral.lang.diagnostics import Diagnostic, Edit, Fix, Label, minimal_edit
-from raftoral.lang.recovery.forms import form_at
-from raftoral.lang.recovery.guesses import GAP, Guess, UnexpectedToken
+from raftoral.lang.recovery.forms import example_at
+from raftoral.lang.recovery.guesses import PLACEHOLDER, Guess, UnexpectedToken
 from raftoral.lang.recovery.habits import line_at, mask_strings
 from raftoral.lang.recovery.scanner import CLOSE, Scanner, before
 from raftoral.lang.source import Source, Span
@@ -176,7 +176,7 @@ class Explanation:
             if (error_lines := self._judge(text) if self._judge else set()) is None:
                 continue
             error_lines -= {
-                number for number, line in enumerate(text.split("\n"), 1) if GAP in line
+                number for number, line in enumerate(text.split("\n"), 1) if PLACEHOLDER in line
             }
             if not error_lines and not (guess.is_unlikely and fair):
                 return guess
@@ -240,7 +240,7 @@ class Explanation:
                 title = f"write `{lines[group.line].strip()}`"
                 fixes.append(Fix(title, tuple(edits), all(guess.safe for guess in guesses)))
             elif shown := lines[group.line].strip():
-                help_.insert(0, f"write `{first.shown(shown)}`")
+                help_.insert(0, f"write `{first.format_line(shown)}`")
         if not (
             fixes
             or first.help
@@ -252,7 +252,7 @@ class Explanation:
                 if first.is_habit
                 else (self._source.text, group.span.start)
             )
-            help_ += filter(None, [form_at(mask_strings(text), at)])
+            help_ += filter(None, [example_at(mask_strings(text), at)])
         return Diagnostic(
             first.code,
             first.message,

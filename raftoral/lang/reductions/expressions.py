@@ -10,7 +10,15 @@ from lark import Transformer
 from raftoral.lang import ast
 from raftoral.lang.ast import Ident
 from raftoral.lang.reductions import literals
-from raftoral.lang.reductions.tokens import at, dotted, ident, last, maybe, report, span
+from raftoral.lang.reductions.tokens import (
+    at,
+    dotted_ident,
+    ident,
+    last,
+    optional_ident,
+    report,
+    span,
+)
 from raftoral.values import Money, parse_span
 
 if TYPE_CHECKING:
@@ -18,162 +26,182 @@ if TYPE_CHECKING:
 
 
 class Expressions(Transformer[Any, Any]):
-    """One method per grammar rule. ``c`` is the list of the rule's children."""
+    """One method per grammar rule. ``children`` is the list of the rule's children."""
 
-    def single_expr(self, c: list[Any]) -> Any:
-        return c[0]
+    def single_expr(self, children: list[Any]) -> Any:
+        return children[0]
 
-    def if_expr(self, c: list[Any]) -> ast.Choice:
-        return ast.Choice(span(c[0], c[5]), c[1], c[3], c[5])
+    def if_expr(self, children: list[Any]) -> ast.Choice:
+        return ast.Choice(span(children[0], children[5]), children[1], children[3], children[5])
 
     # operators
-    def coalesce(self, c: list[Any]) -> ast.Binary:
-        return ast.Binary(span(c[0], c[1]), "??", c[0], c[1])
+    def coalesce(self, children: list[Any]) -> ast.Binary:
+        return ast.Binary(span(children[0], children[1]), "??", children[0], children[1])
 
-    def or_(self, c: list[Any]) -> ast.Binary:
-        return ast.Binary(span(c[0], c[1]), "or", c[0], c[1])
+    def or_(self, children: list[Any]) -> ast.Binary:
+        return ast.Binary(span(children[0], children[1]), "or", children[0], children[1])
 
-    def and_(self, c: list[Any]) -> ast.Binary:
-        return ast.Binary(span(c[0], c[1]), "and", c[0], c[1])
+    def and_(self, children: list[Any]) -> ast.Binary:
+        return ast.Binary(span(children[0], children[1]), "and", children[0], children[1])
 
-    def not_(self, c: list[Any]) -> ast.Unary:
-        return ast.Unary(span(c[0], c[1]), "not", c[1])
+    def not_(self, children: list[Any]) -> ast.Unary:
+        return ast.Unary(span(children[0], children[1]), "not", children[1])
 
-    def binary(self, c: list[Any]) -> ast.Binary:
-        return ast.Binary(span(c[0], c[2]), c[1].value, c[0], c[2])
+    def binary(self, children: list[Any]) -> ast.Binary:
+        return ast.Binary(
+            span(children[0], children[2]), children[1].value, children[0], children[2]
+        )
 
-    def in_(self, c: list[Any]) -> ast.Binary:
-        return ast.Binary(span(c[0], c[1]), "in", c[0], c[1])
+    def in_(self, children: list[Any]) -> ast.Binary:
+        return ast.Binary(span(children[0], children[1]), "in", children[0], children[1])
 
-    def not_in(self, c: list[Any]) -> ast.Unary:
-        where = span(c[0], c[2])
-        return ast.Unary(where, "not", ast.Binary(where, "in", c[0], c[2]))
+    def not_in(self, children: list[Any]) -> ast.Unary:
+        where = span(children[0], children[2])
+        return ast.Unary(where, "not", ast.Binary(where, "in", children[0], children[2]))
 
-    def is_none(self, c: list[Any]) -> ast.IsNone:
-        return ast.IsNone(span(c[0], c[2]), c[0], c[1] is not None)
+    def is_none(self, children: list[Any]) -> ast.IsNone:
+        return ast.IsNone(span(children[0], children[2]), children[0], children[1] is not None)
 
-    def is_shape(self, c: list[Any]) -> ast.IsShape:
-        return ast.IsShape(span(c[0], c[2]), c[0], c[2], c[1] is not None)
+    def is_shape(self, children: list[Any]) -> ast.IsShape:
+        return ast.IsShape(
+            span(children[0], children[2]), children[0], children[2], children[1] is not None
+        )
 
-    def neg(self, c: list[Any]) -> ast.Unary:
-        return ast.Unary(span(c[0], c[1]), "-", c[1])
+    def neg(self, children: list[Any]) -> ast.Unary:
+        return ast.Unary(span(children[0], children[1]), "-", children[1])
 
     # members, subscripts and calls
-    def member(self, c: list[Any]) -> ast.Member:
-        return ast.Member(span(c[0], c[1]), c[0], ident(c[1]), optional=False)
+    def member(self, children: list[Any]) -> ast.Member:
+        return ast.Member(
+            span(children[0], children[1]), children[0], ident(children[1]), optional=False
+        )
 
-    def opt_member(self, c: list[Any]) -> ast.Member:
-        return ast.Member(span(c[0], c[2]), c[0], ident(c[2]), optional=True)
+    def opt_member(self, children: list[Any]) -> ast.Member:
+        return ast.Member(
+            span(children[0], children[2]), children[0], ident(children[2]), optional=True
+        )
 
-    def index(self, c: list[Any]) -> ast.Subscript:
-        return ast.Subscript(span(c[0], c[2]), c[0], c[1])
+    def index(self, children: list[Any]) -> ast.Subscript:
+        return ast.Subscript(span(children[0], children[2]), children[0], children[1])
 
-    def slice(self, c: list[Any]) -> ast.Slice:
-        return ast.Slice(span(c[0], c[3]), c[0], c[1], c[2])
+    def slice(self, children: list[Any]) -> ast.Slice:
+        return ast.Slice(span(children[0], children[3]), children[0], children[1], children[2])
 
-    def apply(self, c: list[Any]) -> ast.Call:
-        return ast.Call(span(c[0], c[2]), c[0], c[1])
+    def apply(self, children: list[Any]) -> ast.Call:
+        return ast.Call(span(children[0], children[2]), children[0], children[1])
 
-    def args(self, c: list[Any]) -> tuple[ast.Arg, ...]:
-        return tuple(c)
+    def args(self, children: list[Any]) -> tuple[ast.Arg, ...]:
+        return tuple(children)
 
-    def arg(self, c: list[Any]) -> ast.Arg:
-        name = maybe(c[0])
-        return ast.Arg(span(name or c[1], c[1]), name, c[1])
+    def arg(self, children: list[Any]) -> ast.Arg:
+        name = optional_ident(children[0])
+        return ast.Arg(span(name or children[1], children[1]), name, children[1])
 
-    def comp_arg(self, c: list[Any]) -> ast.Arg:
-        comprehension = self._each(c[0], c[1], c[0], last(c[1]))
+    def comp_arg(self, children: list[Any]) -> ast.Arg:
+        comprehension = self._each(children[0], children[1], children[0], last(children[1]))
         return ast.Arg(comprehension.span, None, comprehension)
 
     # atoms
-    def name(self, c: list[Any]) -> ast.Name:
-        return ast.Name(at(c[0]), c[0].value)
+    def name(self, children: list[Any]) -> ast.Name:
+        return ast.Name(at(children[0]), children[0].value)
 
-    def uname(self, c: list[Any]) -> ast.TypeName:
-        return ast.TypeName(at(c[0]), c[0].value)
+    def uname(self, children: list[Any]) -> ast.TypeName:
+        return ast.TypeName(at(children[0]), children[0].value)
 
-    def group(self, c: list[Any]) -> Any:
-        return c[0]
+    def group(self, children: list[Any]) -> Any:
+        return children[0]
 
-    def decode(self, c: list[Any]) -> ast.Decode:
-        return ast.Decode(span(c[0], c[-1]), c[1], c[2])
+    def decode(self, children: list[Any]) -> ast.Decode:
+        return ast.Decode(span(children[0], children[-1]), children[1], children[2])
 
-    def list_of(self, c: list[Any]) -> ast.ListOf:
-        return ast.ListOf(span(c[0], c[-1]), tuple(x for x in c[1:-1] if x is not None))
+    def list_of(self, children: list[Any]) -> ast.ListOf:
+        return ast.ListOf(
+            span(children[0], children[-1]), tuple(x for x in children[1:-1] if x is not None)
+        )
 
-    def comprehension(self, c: list[Any]) -> ast.Comprehension:
-        return self._each(c[1], c[2], c[0], c[3])
+    def comprehension(self, children: list[Any]) -> ast.Comprehension:
+        return self._each(children[1], children[2], children[0], children[3])
 
-    def each(self, c: list[Any]) -> list[Any]:
-        return c
+    def each(self, children: list[Any]) -> list[Any]:
+        return children
 
     def _each(self, item: Any, clause: list[Any], first: Any, end: Any) -> ast.Comprehension:
         (index, variable), source, condition = clause
         return ast.Comprehension(span(first, end), item, index, variable, source, condition)
 
-    def variables(self, c: list[Any]) -> tuple[Ident | None, Ident]:
-        return (None, ident(c[0])) if c[1] is None else (ident(c[0]), ident(c[1]))
+    def variables(self, children: list[Any]) -> tuple[Ident | None, Ident]:
+        return (
+            (None, ident(children[0]))
+            if children[1] is None
+            else (ident(children[0]), ident(children[1]))
+        )
 
-    def map_of(self, c: list[Any]) -> ast.MapOf:
-        return ast.MapOf(span(c[0], c[-1]), tuple(x for x in c[1:-1] if x is not None))
+    def map_of(self, children: list[Any]) -> ast.MapOf:
+        return ast.MapOf(
+            span(children[0], children[-1]), tuple(x for x in children[1:-1] if x is not None)
+        )
 
-    def update(self, c: list[Any]) -> ast.Update:
-        return ast.Update(span(c[0], c[-1]), c[1], tuple(c[2:-1]))
+    def update(self, children: list[Any]) -> ast.Update:
+        return ast.Update(span(children[0], children[-1]), children[1], tuple(children[2:-1]))
 
-    def entry(self, c: list[Any]) -> ast.Entry:
-        key: Token = c[0]
+    def entry(self, children: list[Any]) -> ast.Entry:
+        key: Token = children[0]
         name: Ident | ast.Text = ident(key)
         if key.type == "STRING":
             found = literals.text(name.span, name.span.start + 1, name.span.end - 1)
             name = found if isinstance(found, ast.Text) else Ident(found.span, str(found.value))
-        return ast.Entry(span(key, c[1]), name, c[1])
+        return ast.Entry(span(key, children[1]), name, children[1])
 
     # literals
-    def integer(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), literals.integer_value(c[0]))
+    def integer(self, children: list[Any]) -> ast.Literal:
+        return ast.Literal(at(children[0]), literals.integer_value(children[0]))
 
-    def decimal(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), literals.decimal_value(c[0].value, at(c[0])))
+    def decimal(self, children: list[Any]) -> ast.Literal:
+        return ast.Literal(
+            at(children[0]), literals.decimal_value(children[0].value, at(children[0]))
+        )
 
-    def duration(self, c: list[Any]) -> ast.Literal:
+    def duration(self, children: list[Any]) -> ast.Literal:
         try:
-            return ast.Literal(at(c[0]), parse_span(c[0].value))
+            return ast.Literal(at(children[0]), parse_span(children[0].value))
         except ValueError as error:
-            report("RWF0008", str(error), at(c[0]), "too long")
-            return ast.Literal(at(c[0]), parse_span("0s"))
+            report("RWF0008", str(error), at(children[0]), "too long")
+            return ast.Literal(at(children[0]), parse_span("0s"))
 
-    def money(self, c: list[Any]) -> ast.Literal:
-        text = c[0].value
-        return ast.Literal(at(c[0]), Money(literals.decimal_value(text[:-3], at(c[0])), text[-3:]))
+    def money(self, children: list[Any]) -> ast.Literal:
+        text = children[0].value
+        return ast.Literal(
+            at(children[0]), Money(literals.decimal_value(text[:-3], at(children[0])), text[-3:])
+        )
 
-    def string(self, c: list[Any]) -> ast.Literal | ast.Text:
-        where = at(c[0])
+    def string(self, children: list[Any]) -> ast.Literal | ast.Text:
+        where = at(children[0])
         return literals.text(where, where.start + 1, where.end - 1)
 
-    def long_string(self, c: list[Any]) -> ast.Literal | ast.Text:
-        where = at(c[0])
-        skip = 4 if c[0].value[3:4] == "\n" else 3
+    def long_string(self, children: list[Any]) -> ast.Literal | ast.Text:
+        where = at(children[0])
+        skip = 4 if children[0].value[3:4] == "\n" else 3
         return literals.text(where, where.start + skip, max(where.start + skip, where.end - 3))
 
-    def true(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), True)
+    def true(self, children: list[Any]) -> ast.Literal:
+        return ast.Literal(at(children[0]), True)
 
-    def false(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), False)
+    def false(self, children: list[Any]) -> ast.Literal:
+        return ast.Literal(at(children[0]), False)
 
-    def none(self, c: list[Any]) -> ast.Literal:
-        return ast.Literal(at(c[0]), None)
+    def none(self, children: list[Any]) -> ast.Literal:
+        return ast.Literal(at(children[0]), None)
 
     # patterns
-    def bind_pattern(self, c: list[Any]) -> ast.BindPattern:
-        return ast.BindPattern(at(c[0]), ident(c[0]))
+    def bind_pattern(self, children: list[Any]) -> ast.BindPattern:
+        return ast.BindPattern(at(children[0]), ident(children[0]))
 
-    def alternatives(self, c: list[Any]) -> ast.Alternatives:
-        return ast.Alternatives(span(c[0], c[-1]), tuple(c))
+    def alternatives(self, children: list[Any]) -> ast.Alternatives:
+        return ast.Alternatives(span(children[0], children[-1]), tuple(children))
 
-    def literal_pattern(self, c: list[Any]) -> ast.LiteralPattern:
-        literal = c[-1]
-        where = span(c[0], literal)
+    def literal_pattern(self, children: list[Any]) -> ast.LiteralPattern:
+        literal = children[-1]
+        where = span(children[0], literal)
         if not isinstance(literal, ast.Literal):
             report(
                 "RWF0001",
@@ -182,7 +210,7 @@ class Expressions(Transformer[Any, Any]):
                 "interpolation is not allowed",
             )
             return ast.LiteralPattern(where, ast.Literal(where, ""))
-        if len(c) == 1:
+        if len(children) == 1:
             return ast.LiteralPattern(where, literal)
         match literal.value:
             case bool() | None | str():
@@ -195,18 +223,18 @@ class Expressions(Transformer[Any, Any]):
             case value:
                 return ast.LiteralPattern(where, ast.Literal(where, value))
 
-    def shape_pattern(self, c: list[Any]) -> ast.ShapePattern:
-        name: Ident = c[0]
-        if c[1] is None:
+    def shape_pattern(self, children: list[Any]) -> ast.ShapePattern:
+        name: Ident = children[0]
+        if children[1] is None:
             return ast.ShapePattern(name.span, name, None)
-        fields = tuple(x for x in c[2:-1] if type(x) is ast.FieldPattern)
-        return ast.ShapePattern(span(name, c[-1]), name, fields)
+        fields = tuple(x for x in children[2:-1] if type(x) is ast.FieldPattern)
+        return ast.ShapePattern(span(name, children[-1]), name, fields)
 
-    def shape_name(self, c: list[Any]) -> Ident:
-        return dotted([token for token in c if token is not None])
+    def shape_name(self, children: list[Any]) -> Ident:
+        return dotted_ident([token for token in children if token is not None])
 
-    def field_pattern(self, c: list[Any]) -> ast.FieldPattern:
-        name = ident(c[0])
-        if len(c) == 1 or c[2] is None:
+    def field_pattern(self, children: list[Any]) -> ast.FieldPattern:
+        name = ident(children[0])
+        if len(children) == 1 or children[2] is None:
             return ast.FieldPattern(name.span, name, ast.BindPattern(name.span, name))
-        return ast.FieldPattern(span(name, c[2]), name, c[2])
+        return ast.FieldPattern(span(name, children[2]), name, children[2])

@@ -89,10 +89,10 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
         else:
             parts.append(_interpolation(inner, here.start + 1, here.end - 1))
     parts.append(raw[done:])
-    return _joined(span, parts)
+    return _join_parts(span, parts)
 
 
-def _joined(span: Span, parts: list[str | ast.Expr]) -> ast.Literal | ast.Text:
+def _join_parts(span: Span, parts: list[str | ast.Expr]) -> ast.Literal | ast.Text:
     merged: list[str | ast.Expr] = []
     for part in parts:
         if isinstance(part, str) and merged and isinstance(merged[-1], str):

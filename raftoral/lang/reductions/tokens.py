@@ -48,12 +48,12 @@ def ident(token: Token) -> Ident:
     return Ident(Span(token.start_pos, token.end_pos), token.value)  # type: ignore[arg-type]
 
 
-def maybe(token: Token | None) -> Ident | None:
+def optional_ident(token: Token | None) -> Ident | None:
     """Convert an optional token to an identifier."""
     return None if token is None else ident(token)
 
 
-def dotted(tokens: list[Token]) -> Ident:
+def dotted_ident(tokens: list[Token]) -> Ident:
     """Join name tokens into one dotted identifier."""
     if len(tokens) == 1:
         return ident(tokens[0])

@@ -4,8 +4,8 @@ The members of a group are migrated at different indexes, and at that point it i
 entries are committed. So those entries stay in the log, wrapped in `Legacy`, and Raft decides as usual. The
 members still end up with identical bytes, because of this invariant:
 
-    entries.apply(state.converted(s), e) == state.converted(the result of a8fbda7 applying e to s)
+    entries.apply(state.convert_execution(s), e) == state.convert_execution(the result of a8fbda7 applying e to s)
 
-Therefore `state.converted` depends only on the old state, not on an index, a clock or a setting. Neither function
+Therefore `state.convert_execution` depends only on the old state, not on an index, clock or setting. Neither function
 may ever change its output, since different releases may migrate the members of one group.
 """

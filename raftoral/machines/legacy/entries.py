@@ -1,7 +1,7 @@
-"""Apply a log entry of a8fbda7 to a converted state, with the effect that it had in a8fbda7.
+"""Apply a log entry of the old commit a8fbda7 to a converted state, with the effect that it had in that commit.
 
 Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run
-that a command touched is then stored as `state.converted` would store it.
+that a command touched is then stored as `state.convert_execution` would store it.
 """
 
 from __future__ import annotations
@@ -50,6 +50,7 @@ def apply(context: CommandContext, data: bytes, handlers: Handlers) -> None:
 
 
 def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int) -> None:
+    """Apply a command, or nothing if it is refused. ``depth`` is 1 inside `Many` and 2 inside `Delivered`."""
     with suppress(Refused, UsageError, CorruptionError, ReleaseTooOld):
         overlay = Overlay(context.txn)
         nested = replace(context, txn=overlay)
@@ -82,7 +83,7 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
         case commands.Adopt(events=events):
             if sum(map(len, events)) <= FORK_BYTES_MAX:
                 handlers[commands.Adopt](
-                    context, replace(command, events=[*map(legacy.upgraded, events)])
+                    context, replace(command, events=[*map(legacy.upgrade_event, events)])
                 )
         case commands.OutboxDone(numbers):
             for number in numbers:
@@ -102,14 +103,14 @@ def _settle(context: CommandContext, command: commands.Settle, handlers: Handler
         return
     if (command.epoch, command.base) != (run.epoch, run.length):
         return
-    old = [*map(legacy.original, runs.history(context.txn, run.id))]
-    if command.chain != history.chained(b"", old):
+    old = [*map(legacy.downgrade_event, runs.history(context.txn, run.id))]
+    if command.chain != history.extend_chain(b"", old):
         return
-    events = [*map(legacy.upgraded, command.events)]
+    events = [*map(legacy.upgrade_event, command.events)]
     if _is_too_long([*old, *command.events]) and not history.is_kind(
         events[-1], history.ContinuedAsNew
     ):
-        end_run(context, run, _terminated())
+        end_run(context, run, _termination_event())
     else:
         handlers[commands.Settle](context, replace(command, chain=run.chain, events=events))
 
@@ -118,7 +119,7 @@ def _is_too_long(old: Sequence[bytes]) -> bool:
     return len(old) > EVENTS_MAX or sum(map(len, old)) > BYTES_MAX
 
 
-def _terminated() -> history.RunEnded:
+def _termination_event() -> history.RunEnded:
     message = (
         f"the history would pass its bound of {EVENTS_MAX:,} events or {BYTES_MAX:,} bytes; "
         "restart with what is needed, or split the work into several runs"
@@ -171,7 +172,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
         sum(keyspace.number_of(txn.get(keyspace.count_key(each))) for each in runs.ENDED) - keep
     )
     oldest: list[tuple[int, RunId]] = []
-    for due, _, run_id in runs.removable(txn):
+    for due, _, run_id in runs.expiring_histories(txn):
         ended_at = due - commands.RETENTION_MS
         if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
             break  # Only here: a8fbda7 broke ties by id, but this index breaks them by generation.
@@ -215,13 +216,13 @@ def _rewrite_run(
         is_arrival
         and old is not None
         and len(events) > old.length
-        and _is_too_long([*map(legacy.original, events)])
+        and _is_too_long([*map(legacy.downgrade_event, events)])
     ):
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
-        run = end_run(context, run, _terminated())
+        run = end_run(context, run, _termination_event())
         events = _events(txn, run_id)
     txn.delete(keyspace.event_key(run_id, run.generation, len(events)))
-    for key, value in state.stored(run, events):
+    for key, value in state.encode_run(run, events):
         if txn.get(key) != value:
             txn.put(key, value)
 
@@ -229,4 +230,4 @@ def _rewrite_run(
 def _events(reader: Reader, run_id: RunId) -> list[bytes]:
     """Return a history without `HistoryFull`, which a8fbda7 did not have. It can only be the last event."""
     stored = runs.history(reader, run_id)
-    return [legacy.marked(e) for e in stored if not history.is_kind(e, history.HistoryFull)]
+    return [legacy.mark_as_legacy(e) for e in stored if not history.is_kind(e, history.HistoryFull)]

@@ -1,4 +1,4 @@
-"""Retry a run as a8fbda7 did: it cut the history at a different position, and gave children new ids."""
+"""Retry a run as the old commit a8fbda7 did: it cut the history at another position, and gave children new ids."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
         return
     check_capacity(context.txn)
-    events, dropped = _cut([*map(history.decode, runs.history(context.txn, run.id))])
+    events, dropped = _split_at_failure([*map(history.decode, runs.history(context.txn, run.id))])
     for event in dropped:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
             mail.restore(context.txn, run.id, event)
@@ -52,7 +52,7 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     generations.store_history(context, run, new, events, [context.now] * len(events))
 
 
-def _cut(events: list[Event]) -> tuple[list[Event], list[Event]]:
+def _split_at_failure(events: list[Event]) -> tuple[list[Event], list[Event]]:
     """Return the events that a retry keeps, and the events from the failure on."""
     failed_path, position = _failed_step(events)
     attempts = history.AttemptFailed | history.AttemptClaimed | history.TimerStarted
@@ -75,7 +75,7 @@ def _failed_step(events: list[Event]) -> tuple[str, int]:
         event = events[position]
         if not isinstance(event, ActivityEnded | ChildEnded | CallbackEnded) or event.ok:
             continue
-        if _packed(event.value) != _packed(last.value):
+        if _pack_failure(event.value) != _pack_failure(last.value):
             continue
         if isinstance(event, CallbackEnded):
             for at, other in enumerate(events):
@@ -85,5 +85,5 @@ def _failed_step(events: list[Event]) -> tuple[str, int]:
     return "", end
 
 
-def _packed(value: Value) -> bytes:
+def _pack_failure(value: Value) -> bytes:
     return pack(value, floats=True, bytes_max=history.EVENT_BYTES_MAX)

@@ -1,4 +1,7 @@
-"""Convert a group's state from the format of a8fbda7. See the package docstring for the constraints."""
+"""Convert a group's state from the format of the old commit a8fbda7.
+
+The output may depend only on the old state and must never change, so that all members compute identical bytes.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +28,13 @@ _RUN_FIELDS: Final = runs.Run._fields.index("request") + 1
 _NOBODY_UP: Final = "no member of the group is up"
 
 
-def converted_management(old: Reader) -> Iterator[tuple[bytes, bytes]]:
+def convert_management(old: Reader) -> Iterator[tuple[bytes, bytes]]:
     """Yield the converted state of group 0. No member can roll back, so the upgrade is marked as finished."""
     yield from old.scan(b"")
     yield management.FORMAT, bytes([MIGRATED_TO])
 
 
-def converted(old: Reader) -> Iterator[tuple[bytes, bytes]]:
+def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
     """Yield the converted state of an execution group, holding one run in memory at a time."""
     events: list[bytes] = []
     for key, value in old.scan(b""):
@@ -39,17 +42,17 @@ def converted(old: Reader) -> Iterator[tuple[bytes, bytes]]:
         if section == b"r/":
             name, _, inside = key[2:].partition(b"/")
             if inside.startswith(b"h/"):
-                events.append(legacy.upgraded(value))
+                events.append(legacy.upgrade_event(value))
             elif inside == b"s":  # The record sorts after the events.
                 run = runs.find(old, RunId(name.decode().replace("\x01", "/")))
                 if run is None or run.length != len(events):
                     raise CorruptionError(f"run {name.decode()} has lost some of its events")
-                yield from stored(run, events)
+                yield from encode_run(run, events)
                 events = []
             else:
                 yield key, value
         elif section == keyspace.MESSAGES:
-            yield key, _message(value)
+            yield key, _convert_message(value)
         elif section == keyspace.SCHEDULES:
             schedule = schedules.Schedule("", *unpack_record(value))
             yield key, pack_record(astuple(schedule)[1:])
@@ -70,7 +73,7 @@ def is_zero_count(key: bytes, value: bytes | None) -> bool:
     return key.startswith(keyspace.count_key("")) and value == keyspace.u64(0)
 
 
-def stored(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
+def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
     """Yield the keys and values of a run that differ from a8fbda7: its history, record and retention."""
     times = legacy.estimated_times(events, run.ended_at)
     prefix = keyspace.history_prefix(run.id, run.generation)
@@ -80,7 +83,7 @@ def stored(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
     run = runs.Run(*run[:_RUN_FIELDS])._replace(  # type: ignore[arg-type]
         length=Position(len(events)),
         size=sum(map(len, events)),
-        chain=history.chained(b"", events),
+        chain=history.extend_chain(b"", events),
         warned=False,
         reason=(run.paused or "") if run.owner else reason,
         keys=run.generation,
@@ -92,7 +95,7 @@ def stored(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
         yield keyspace.removable_key(run.ended_age + run.retention, run.generation, run.id), b""
 
 
-def _message(data: bytes) -> bytes:
+def _convert_message(data: bytes) -> bytes:
     kind, *fields = unpack_record(data)
     if kind == "begin":
         return outbox.encode(outbox.Begin(*fields))

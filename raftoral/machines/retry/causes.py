@@ -70,16 +70,16 @@ def final_cleanup(events: Sequence[Event], since: int) -> set[str]:
     marked = cleanup_steps(events)
     if not marked:
         return marked
-    lanes, ordinary, found = _History(events, ()).lanes, _LaterEvents(), set[str]()
+    lanes, ordinary, final = _History(events, ()).lanes, _LaterEvents(), set[str]()
     for at, event in reversed([*enumerate(events)]):
         if isinstance(event, ActivityEnded | ChildRequested) and event.cleanup:
-            if at >= since or not ordinary.follow(lanes[at]):
-                found.add(event.path)
+            if at >= since or not ordinary.has_event_after(lanes[at]):
+                final.add(event.path)
         elif isinstance(event, BranchProgress) and not (
             event.path in marked or event.path.startswith(UNDO)
         ):
             ordinary.add(lanes[at])
-    return found
+    return final
 
 
 def blame_failure(
@@ -95,7 +95,7 @@ def blame_failure(
     def is_related(at: int) -> bool:
         if _are_concurrent(history.lanes[at], history.lanes[last]):
             return is_failure(events[at]) or (not matching and history.is_timeout(at))
-        has_same_name = not matching or _name(events[at]) == _name(events[last])
+        has_same_name = not matching or _failure_name(events[at]) == _failure_name(events[last])
         return at < last and is_failure(events[at]) and has_same_name
 
     return history.blame(len(events), last, {*matching}, is_related)
@@ -115,9 +115,10 @@ class _LaterEvents:
     def add(self, lane: Lane) -> None:
         self._inside.update(lane[:length] for length in range(len(lane) + 1))
 
-    def follow(self, lane: Lane) -> bool:
+    def has_event_after(self, lane: Lane) -> bool:
         """Return whether any of these events follows ``lane`` sequentially, rather than in a concurrent branch."""
         inside = self._inside
+        # For each enclosing group: the events inside the group, minus those inside our own branch of it.
         concurrent = sum(
             inside[lane[: at + 1]] - inside[lane[: at + 2]] for at in range(0, len(lane), 2)
         )
@@ -137,6 +138,7 @@ class _History:
         self._races = self._find_races()
 
     def _lane(self, path: str) -> Lane:
+        """Parse a path into its lane. A branch is written ``group/branch``, or ``group[key]`` in a fan-out."""
         lane: list[str] = []
         scopes, prefix = path.split("/"), ""
         for scope, following in pairwise(scopes):
@@ -169,6 +171,7 @@ class _History:
         return not is_sleep or not self._races.isdisjoint(self.lanes[at][::2])
 
     def _has_effect(self, event: Event) -> bool:
+        """Return whether an event is progress that is visible outside the run and was not compensated."""
         match event:
             case ActivityEnded(path) | ChildEnded(path) | ChildRequested(path) if (
                 path in self._cleanup
@@ -188,7 +191,7 @@ class _History:
         return (
             isinstance(event, ActivityEnded)
             and event.path in self._claimed
-            and (event.attempts <= 1 or _name(event) == "Interrupted")
+            and (event.attempts <= 1 or _failure_name(event) == "Interrupted")
             and _is_in_doubt(event)
         )
 
@@ -196,7 +199,7 @@ class _History:
         """Return which of several equal failures ended the run: the last one whose branch was not cancelled."""
         wanted, cancellations = {*matching}, _LaterEvents()
         for at in reversed(range(len(self._events))):
-            if at in wanted and not cancellations.follow(self.lanes[at]):
+            if at in wanted and not cancellations.has_event_after(self.lanes[at]):
                 return at
             if _is_cancellation(self._events[at]):
                 cancellations.add(self.lanes[at])
@@ -209,7 +212,7 @@ class _History:
             event, lane = self._events[at], self.lanes[at]
             if self._has_effect(event) or self._must_not_repeat(event):
                 effects.add(lane)
-            elif (is_failure(event) or self.is_timeout(at)) and not effects.follow(lane):
+            elif (is_failure(event) or self.is_timeout(at)) and not effects.has_event_after(lane):
                 return at
         return None
 
@@ -229,8 +232,8 @@ class _History:
                 causes.add(at)
             elif is_failure(event):
                 # A later step with an unknown outcome is also a fallback, unless this outcome is unknown too.
-                is_superseded = progress.follow(lane) or (
-                    in_doubt.follow(lane) and not _is_in_doubt(event)
+                is_superseded = progress.has_event_after(lane) or (
+                    in_doubt.has_event_after(lane) and not _is_in_doubt(event)
                 )
                 if at in matching and last is not None and at > last:
                     causes.add(at)
@@ -238,7 +241,11 @@ class _History:
                     handled.add(at)
                 elif not is_superseded and is_related(at):
                     causes.add(at)
-            elif isinstance(event, TimerFired) and not progress.follow(lane) and is_related(at):
+            elif (
+                isinstance(event, TimerFired)
+                and not progress.has_event_after(lane)
+                and is_related(at)
+            ):
                 causes.add(at)
             is_cleanup = (
                 last is not None and at > last and not _are_concurrent(lane, self.lanes[last])
@@ -254,11 +261,12 @@ class _History:
 
 def _are_concurrent(one: Lane, other: Lane) -> bool:
     """Return whether two lanes are in different branches of one group."""
+    # Lanes alternate between group and branch, so a first difference at an odd index is a different branch.
     differing = (at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1])
     return next(differing, 0) % 2 == 1
 
 
-def _name(event: Event) -> Value:
+def _failure_name(event: Event) -> Value:
     failed = isinstance(event, StepEnd) and not event.ok
     return event.value[0] if failed and isinstance(event.value, list) else None  # type: ignore[union-attr]
 
@@ -269,5 +277,5 @@ def _is_in_doubt(event: StepEnd) -> bool:
 
 def _is_cancellation(event: Event) -> bool:
     return isinstance(event, ChildAbandoned) or (
-        isinstance(event, ActivityEnded) and _name(event) == "Cancelled"
+        isinstance(event, ActivityEnded) and _failure_name(event) == "Cancelled"
     )

@@ -5,13 +5,16 @@ Invariants:
 - A completed step that was not compensated is never repeated, unless it cleaned up after the run's end.
 - A repeated attempt keeps its idempotency key.
 - A different call never reuses an idempotency key.
+
+An idempotency key includes a generation. `Run.keys` is the generation to use by default; if it equals the current
+one, the run reuses nothing. A *part* is a result that an activity recorded with `remember` before it ended.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftoral.codec import bare, pack_record, unpack_record
+from raftoral.codec import normalize_packed, pack_record, unpack_record
 from raftoral.machines import keyspace
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import outcome_unknown
@@ -62,14 +65,14 @@ def _find(reader: Reader, run_id: RunId, path: str) -> ReusableStep | None:
     return None if data is None else ReusableStep(*unpack_record(data))
 
 
-def keys_of(reader: Reader, run: Run, path: str, call: bytes) -> int:
+def key_generation(reader: Reader, run: Run, path: str, call: bytes) -> int:
     """Return the generation to use in the idempotency key of a step that makes ``call``."""
     if run.keys == run.generation:
         return run.keys
     record = _find(reader, run.id, path) or _find(reader, run.id, DEFAULT_PATH)
     if record is None:
         return run.keys
-    return record.keys if bare(record.call) == bare(call) else record.other
+    return record.keys if normalize_packed(record.call) == normalize_packed(call) else record.other
 
 
 def call_of(reader: Reader, run: Run, path: str) -> bytes:
@@ -83,7 +86,11 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
     if run.keys == run.generation:
         return b""
     record = _find(reader, run.id, path)
-    return record.answer if record is not None and bare(record.call) == bare(call) else b""
+    return (
+        record.answer
+        if record is not None and normalize_packed(record.call) == normalize_packed(call)
+        else b""
+    )
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
@@ -136,7 +143,7 @@ def store_parts(
                 pass
 
 
-def new_keys(reader: Reader, run: Run) -> bool:
+def has_new_keys(reader: Reader, run: Run) -> bool:
     """Return whether the run was retried with new keys for all steps."""
     return _find(reader, run.id, DEFAULT_PATH) is not None
 
@@ -167,7 +174,7 @@ def record_dropped(
                 if path in undone or (renewed and not is_reusable):
                     record = ReusableStep(b"", 0, next_generation)
                 else:
-                    keys = keys_of(context.txn, run, path, call)
+                    keys = key_generation(context.txn, run, path, call)
                     answer = encode(event, floats=True) if is_reusable else b""
                     record = ReusableStep(call, keys, next_generation, answer)
             case ValueRecorded(path, kind):
@@ -211,18 +218,18 @@ def renew_keys(
     renewed = ReusableStep(b"", 0, run.generation + 1)
     for event in kept:
         if isinstance(event, ActivityEnded) and not event.ok and outcome_unknown(event.value):
-            keys = keys_of(context.txn, run, event.path, event.call)
+            keys = key_generation(context.txn, run, event.path, event.call)
             _put(context, run, event.path, ReusableStep(event.call, keys, run.generation + 1))
     if interrupted is None:
         _put(context, run, DEFAULT_PATH, renewed)
         return
-    for path in _between_attempts(interrupted, run.ended_at):
+    for path in _steps_between_attempts(interrupted, run.ended_at):
         _put(context, run, path, renewed)
-    if not new_keys(context.txn, run):
+    if not has_new_keys(context.txn, run):
         _put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.keys))
 
 
-def _between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
+def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
     """Return the steps that are waiting for their next attempt, and of which no attempt may have taken effect."""
     next_at: dict[str, Millis] = {}
     in_doubt: set[str] = set()

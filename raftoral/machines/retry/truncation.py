@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftoral.codec import bare, pack
+from raftoral.codec import normalize_packed, pack
 from raftoral.errors import UsageError
 from raftoral.machines.retry import causes
 from raftoral.replay.effects.sagas import OUTCOME, UNDO, UNKNOWN
@@ -75,7 +75,7 @@ def open_steps(events: Iterable[Event]) -> dict[str, ExternalOpened]:
     return waiting
 
 
-def compensated(events: Iterable[Event]) -> dict[str, bool]:
+def compensation_results(events: Iterable[Event]) -> dict[str, bool]:
     """Map the path of each step whose compensation has ended to whether it succeeded or was skipped."""
     ended: dict[str, bool] = {}
     for event in events:
@@ -100,7 +100,7 @@ def has_open_timer(events: Iterable[Event]) -> bool:
     return bool(waiting)
 
 
-def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
+def find_cut(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     """Return the cut for retrying a run that ended without completing.
 
     - If a step's failure ended the run, the cut drops that failure, everything after it, and the step's earlier
@@ -121,28 +121,28 @@ def for_retry(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
     end = len(events) - 1
     if _failure_name(last) == "CompensationFailed":
-        if not all(compensated(events).values()):
+        if not all(compensation_results(events).values()):
             return Cut([*range(end)], [], retries_compensations=True)
-        if has_unknown(last.value):
+        if has_unknown_outcome(last.value):
             raise UsageError(
                 "this run has a step of which nobody knows whether it was done; its failure says which. "
                 "See to it, then start the run again with the policy `retry_failed`"
             )
     if thorough:
-        return _before_causes(events, last)
+        return _cut_before_causes(events, last)
     repeated, cut_at = _failed_step(events, last)
     if cut_at == end and last.status == "failed":
         cut_at = _start_of_compensations(events)
-    cut_at = _before_compensated(events, cut_at)
+    cut_at = _move_before_compensated(events, cut_at)
     return _cut_at(events, cut_at, {repeated})
 
 
 def next_capacity(events: Sequence[Event]) -> int:
     """Return the capacity of an ended run's history after a retry: doubled if the full history ended the run."""
-    return capacity_of(events) * (1 if _extended_at(events) is None else 2)
+    return capacity_of(events) * (1 if _history_full_position(events) is None else 2)
 
 
-def _extended_at(events: Sequence[Event]) -> int | None:
+def _history_full_position(events: Sequence[Event]) -> int | None:
     """Return the position of the `HistoryFull` that ended a run, if a retry may raise its limits; else None."""
     match events[0], events[-1]:
         case RunStarted(rules=rules), RunEnded("failed" | "terminated", [name, *_]) if (
@@ -156,19 +156,21 @@ def _extended_at(events: Sequence[Event]) -> int | None:
             return None
 
 
-def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
+def _cut_before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
     """Return the cut before all the causes of the run's end."""
     end = len(events) - 1
-    undone = {path for path, ok in compensated(events).items() if ok}
-    if (full_at := _extended_at(events)) is not None:
+    undone = {path for path, ok in compensation_results(events).items() if ok}
+    if (full_at := _history_full_position(events)) is not None:
         cut_at = full_at
         blame = causes.blame_stop(events, undone, cut_at)
     elif last.status == "failed":
-        failure = _packed(last.value)
+        failure = _comparable_bytes(last.value)
         blame = causes.blame_failure(
             events,
             undone,
-            lambda value: _packed(value) == failure or _matches_encrypted(value, last.value),
+            lambda value: (
+                _comparable_bytes(value) == failure or _matches_encrypted(value, last.value)
+            ),
         )
         cut_at = min(blame.causes) if blame.causes else _start_of_compensations(events)
     else:
@@ -178,9 +180,11 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
     opened = {each.path: at for at, each in enumerate(events) if isinstance(each, CallbackOpened)}
     repeated: set[str] = set()
     handled: set[str] = set()
-    at, seen = end, -1
-    while seen != cut_at:
-        seen = cut_at = _before_compensated(events, cut_at)
+    # Scan backwards over the dropped events. Dropping a compensation or a failed callback moves the cut further
+    # back, which drops more events, so repeat until the cut stays in place.
+    at, previous_cut = end, -1
+    while previous_cut != cut_at:
+        previous_cut = cut_at = _move_before_compensated(events, cut_at)
         while at > cut_at:
             at -= 1
             if not causes.is_failure(event := events[at]):
@@ -192,7 +196,9 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
                 cut_at = min(cut_at, opened.get(event.path, cut_at))  # Its token has been used.
     cleanup &= causes.cleanup_steps(events[cut_at:])
     failed = {getattr(events[at], "path", "") for at in blame.causes}
-    if failed <= causes.cleanup_steps(events) and not any(compensated(events[cut_at:]).values()):
+    if failed <= causes.cleanup_steps(events) and not any(
+        compensation_results(events[cut_at:]).values()
+    ):
         cleanup -= failed  # Only the clean-up itself is attempted again, so it keeps its keys.
     cut = _cut_at(events, cut_at, repeated | cleanup)
     return cut._replace(causes=blame.causes, handled=handled - cleanup, cleanup=cleanup)
@@ -201,7 +207,7 @@ def _before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
 def _cut_at(events: Sequence[Event], position: int, repeated: set[str]) -> Cut:
     """Return the cut at ``position``. The steps in ``repeated`` restart from their first attempt."""
     end = len(events) - 1
-    undone = {path for path, ok in compensated(events[position:end]).items() if ok}
+    undone = {path for path, ok in compensation_results(events[position:end]).items() if ok}
     restarted = repeated | undone
     kept = [
         at
@@ -216,7 +222,7 @@ def _cut_at(events: Sequence[Event], position: int, repeated: set[str]) -> Cut:
     return Cut(kept, sorted({*range(position, end)} - {*kept}), undone)
 
 
-def has_unknown(failure: Value) -> bool:
+def has_unknown_outcome(failure: Value) -> bool:
     """Return whether a `CompensationFailed` names a step whose outcome is unknown."""
     match failure:
         case [_, _, {"steps": dict(steps)}, *_]:
@@ -233,7 +239,7 @@ def _is_end_of(event: Event, steps: Collection[str]) -> bool:
     return isinstance(event, ActivityEnded) and event.path in steps
 
 
-def _before_compensated(events: Sequence[Event], cut_at: int) -> int:
+def _move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
     """Move a cut back from ``cut_at`` until it drops no compensation of a step that it keeps."""
     done = {
         event.path: at
@@ -243,7 +249,7 @@ def _before_compensated(events: Sequence[Event], cut_at: int) -> int:
     for at in range(len(events) - 1, -1, -1):
         if at < cut_at:
             break
-        for path, ok in compensated(events[at : at + 1]).items():
+        for path, ok in compensation_results(events[at : at + 1]).items():
             cut_at = min(cut_at, done.get(path, cut_at)) if ok else cut_at
     return cut_at
 
@@ -254,7 +260,7 @@ def _start_of_compensations(events: Sequence[Event]) -> int:
     Raises `UsageError` if the run did anything else after its compensations, since their cause is then unknown.
     """
     end = len(events) - 1
-    undone = compensated(events)
+    undone = compensation_results(events)
     cleanup = causes.cleanup_steps(events)
     cut_at = end
     for position in reversed(range(end if undone or cleanup else 0)):
@@ -287,12 +293,14 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
             position for position, event in enumerate(events) if isinstance(event, CancelRequested)
         )
         return "", next(cancellations, end)
-    failure = _packed(last.value)
+    failure = _comparable_bytes(last.value)
     for position in range(end - 1, -1, -1):
         event = events[position]
         if not isinstance(event, StepEnd) or event.ok:
             continue
-        if _packed(event.value) != failure and not _matches_encrypted(event.value, last.value):
+        if _comparable_bytes(event.value) != failure and not _matches_encrypted(
+            event.value, last.value
+        ):
             continue
         if isinstance(event, CallbackEnded):
             # Its token has been used and its deadline may have passed, so it must be opened again.
@@ -313,5 +321,5 @@ def _matches_encrypted(failure: Value, end: Value) -> bool:
     return bool(sealed_in(end)) and not sealed_in(failure) and failure[0] == end[0]
 
 
-def _packed(value: Value) -> bytes:
-    return bare(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))
+def _comparable_bytes(value: Value) -> bytes:
+    return normalize_packed(pack(value, floats=True, bytes_max=EVENT_BYTES_MAX))

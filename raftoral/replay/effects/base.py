@@ -98,7 +98,7 @@ Branch: TypeAlias = "Effect[R] | Flow[R]"
 """A concurrent branch: a single effect, or a generator of effects."""
 
 
-def positive(limit: Span, what: str) -> timedelta:
+def positive_span(limit: Span, what: str) -> timedelta:
     """Convert ``limit`` to a positive `timedelta`, or raise a `UsageError` that names ``what``."""
     span = as_span(limit)
     if span <= timedelta(0):

@@ -16,7 +16,7 @@ from raftoral.replay.effects.base import (
     as_span,
     check_idempotency_key,
     check_key,
-    positive,
+    positive_span,
 )
 from raftoral.replay.effects.queues import PRIORITY, place_in
 
@@ -149,14 +149,14 @@ class Compute(Effect[T]):
 
     def timeout(self, limit: Span) -> Compute[T]:
         """Return a copy with a time limit for each attempt. An attempt that exceeds it fails with ``Timeout``."""
-        return self._with(within=positive(limit, "a timeout"))
+        return self._with(within=positive_span(limit, "a timeout"))
 
     def deadline(self, limit: Span) -> Compute[T]:
         """Return a copy with a total time limit for all attempts and the delays between them.
 
         When the limit is reached, the step fails with ``DeadlineExceeded``, even in the middle of an attempt.
         """
-        return self._with(deadline=positive(limit, "a deadline"))
+        return self._with(deadline=positive_span(limit, "a deadline"))
 
     def heartbeat(self, limit: Span) -> Compute[T]:
         """Return a copy with a limit on the time between two heartbeats of an attempt.
@@ -165,7 +165,7 @@ class Compute(Effect[T]):
         ``limit``, the attempt fails with ``HeartbeatTimeout``. The next attempt can read the last details from
         its context.
         """
-        return self._with(heartbeat=positive(limit, "a heartbeat"))
+        return self._with(heartbeat=positive_span(limit, "a heartbeat"))
 
     def at_most_once(self) -> Compute[T]:
         """Return a copy that is never attempted twice, even if the owner is lost.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from raftoral.convert import signature_of
 from raftoral.errors import UsageError
-from raftoral.replay.effects.base import Flow, Span, check_key, positive
+from raftoral.replay.effects.base import Flow, Span, check_key, positive_span
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Workflow(Generic[P, R]):
 
 def _retention_ms(span: Span | None, what: str) -> int:
     """Convert a retention period to milliseconds; 0 if it is None."""
-    return 0 if span is None else max(1, millis_of(positive(span, what)))
+    return 0 if span is None else max(1, millis_of(positive_span(span, what)))
 
 
 def workflow(

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from raftoral.errors import UsageError
 from raftoral.ids import Millis
-from raftoral.replay.effects.base import KEY_LENGTH_MAX, Span, as_span, check_key, positive
+from raftoral.replay.effects.base import KEY_LENGTH_MAX, Span, as_span, check_key, positive_span
 from raftoral.values import millis_of
 
 NO_LIMIT: Final = 2**31
@@ -80,7 +80,7 @@ class Queue:
 
     def __post_init__(self) -> None:
         check_key(self.name, "a queue")
-        object.__setattr__(self, "per", positive(self.per, "the time of a rate"))
+        object.__setattr__(self, "per", positive_span(self.per, "the time of a rate"))
         self.limits.check()
 
     @property

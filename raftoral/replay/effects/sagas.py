@@ -65,7 +65,7 @@ class Compensate(Effect[None]):
     def flow(self) -> Flow[None]:
         """Run the compensation, at the step's path prefixed with `UNDO`."""
         *inside, key = f"{UNDO}{self.path}".split("/")
-        current_scopes.get().moved(inside)
+        current_scopes.get().replace_open(inside)
         if isinstance(self.compensation, InDoubt):
             resolved = yield from self.compensation.resolve(self.path, f"{key}{OUTCOME}")
             if resolved is None:
@@ -205,7 +205,7 @@ class Undo:
     entries: list[Compensate] = field(default_factory=list)
 
     def add(self, path: str, compensation: Compute[Any] | InDoubt) -> None:
-        """Record the compensation for the step at ``path``, or a `InDoubt` if the step's outcome is unknown."""
+        """Record the compensation for the step at ``path``, or an `InDoubt` if the step's outcome is unknown."""
         self.entries.append(Compensate(path, compensation))
 
     def run(self, cause: BaseException | None = None) -> Flow[None]:

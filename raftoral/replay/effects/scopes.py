@@ -55,7 +55,7 @@ class Scopes:
         """Return the path of the step ``key`` in the current scope."""
         return "/".join((*self._open, key)) if self._open else key
 
-    def unnamed(self, kind: str) -> str:
+    def next_unnamed_path(self, kind: str) -> str:
         """Return the path of the next unnamed step of this kind in the current scope, such as ``sleep#0``."""
         stem = self.path(kind)
         count = self._counters.get(stem, 0)
@@ -70,7 +70,7 @@ class Scopes:
         """Close the innermost scope."""
         self._open.pop()
 
-    def moved(self, to: Sequence[str]) -> list[str]:
+    def replace_open(self, to: Sequence[str]) -> list[str]:
         """Replace the open scopes with ``to``. Return the previous ones, so that the caller can restore them."""
         previous, self._open = self._open, list(to)
         return previous

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 
 from raftoral.errors import UsageError
-from raftoral.replay.effects.base import Effect, Span, as_span, check_key, declared, positive
+from raftoral.replay.effects.base import Effect, Span, as_span, check_key, declared, positive_span
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -127,11 +127,11 @@ class Callback(Effect["Pending[T]"], Generic[T]):
 
     def timeout(self, limit: Span) -> Callback[T]:
         """Return a copy with a time limit for the result to arrive."""
-        return self._copy(positive(limit, "a timeout"), self.beat)
+        return self._copy(positive_span(limit, "a timeout"), self.beat)
 
     def heartbeat(self, limit: Span) -> Callback[T]:
         """Return a copy with a limit on the time between two heartbeats."""
-        return self._copy(self.within, positive(limit, "a heartbeat"))
+        return self._copy(self.within, positive_span(limit, "a heartbeat"))
 
     def _copy(self, within: timedelta | None, beat: timedelta | None) -> Callback[T]:
         copy: Callback[T] = Callback.__new__(Callback)

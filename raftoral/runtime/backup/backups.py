@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 from raftoral.errors import NotLeader, RaftoralError, Unavailable, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, Term
 from raftoral.machines import management
-from raftoral.storage.backup import BackupWriter, Head, Place
+from raftoral.storage.backup import BackupWriter, GroupHeader, Head
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
@@ -51,7 +51,7 @@ RETRY_DELAY_S: Final = 0.2
 UNREAD_S: Final = 60.0
 """How long an unread backup, or an export that is not renewed, is kept. Both pin disk space."""
 
-RETRY_S: Final = 30.0
+FETCH_TIMEOUT_S: Final = 30.0
 """How long to keep requesting a chunk from a node that does not respond. Clients wait longer than this."""
 
 log = logging.getLogger("raftoral.backup")
@@ -70,19 +70,19 @@ class _Export:
 
 
 @dataclass(frozen=True, slots=True)
-class _Cut:
+class _ExportRef:
     """A reference to a group's exported state: the node that holds it, and its name there."""
 
-    place: Place
+    place: GroupHeader
     node: NodeId
     name: str
 
 
 @dataclass(slots=True)
 class _Backup:
-    """A backup that is being streamed. ``cuts`` are the states that are still to be read."""
+    """A backup that is being streamed. ``refs`` are the states that are still to be read."""
 
-    cuts: list[_Cut]
+    refs: list[_ExportRef]
     read_at: float
     is_dropped: bool = False
 
@@ -94,13 +94,13 @@ class Backups:
         self._routing = routing
         self._host = host
         self._unique = unique
-        self._states: dict[str, _Export] = {}
-        routing.serve("backup.hold", self._hold)
-        routing.serve("backup.take", self._take)
-        routing.serve("backup.read", self._read)
-        routing.serve("backup.chunk", self._chunk)
-        routing.serve("backup.renew", self._renew)
-        routing.serve("backup.digest", self._digest)
+        self._exports: dict[str, _Export] = {}
+        routing.serve("backup.hold", self._serve_hold)
+        routing.serve("backup.take", self._serve_take)
+        routing.serve("backup.read", self._serve_read)
+        routing.serve("backup.chunk", self._serve_chunk)
+        routing.serve("backup.renew", self._serve_renew)
+        routing.serve("backup.digest", self._serve_digest)
         routing.serve("backup.drop", self._drop)
 
     async def stream(self) -> AsyncGenerator[bytes]:
@@ -113,13 +113,13 @@ class Backups:
         formed = management.cluster(routing.topology)
         if formed is None:
             raise Unavailable("this node has not heard from its cluster yet; try again")
-        cuts = await self._cut_all([MANAGEMENT, *routing.groups()])
+        refs = await self._export_all([MANAGEMENT, *routing.groups()])
         now, size = asyncio.get_running_loop().time, 0
         head = Head(formed[0], self._host.stamp_now(MANAGEMENT), routing.node)
-        backup = _Backup(cuts, now())
+        backup = _Backup(refs, now())
         renewing = asyncio.create_task(self._keep_renewing(backup))
         try:
-            async with aclosing(self._parts(head, backup.cuts)) as parts:
+            async with aclosing(self._parts(head, backup.refs)) as parts:
                 async for part in parts:
                     backup.read_at = now()
                     size += len(part)
@@ -133,49 +133,49 @@ class Backups:
             log.error("a backup failed after %d bytes: %s", size, error)  # noqa: TRY400
             raise
         except (GeneratorExit, asyncio.CancelledError):
-            if backup.cuts:
+            if backup.refs:
                 log.warning("a backup ended after %d bytes: its reader disconnected", size)
             raise
         finally:
             renewing.cancel()
-            await self._drop_all(backup.cuts)
+            await self._drop_all(backup.refs)
 
     # -------------------------------------------------------------- the stream
-    async def _parts(self, head: Head, cuts: list[_Cut]) -> AsyncGenerator[bytes]:
-        """Yield the parts of the file. Each state is dropped, and removed from ``cuts``, once it is read."""
+    async def _parts(self, head: Head, refs: list[_ExportRef]) -> AsyncGenerator[bytes]:
+        """Yield the parts of the file. Each state is dropped, and removed from ``refs``, once it is read."""
         writer = BackupWriter()
         yield writer.head(head)
-        while cuts:
-            yield writer.group(cuts[0].place)
+        while refs:
+            yield writer.group(refs[0].place)
             number = 0
-            while chunk := await self._fetch(cuts[0], number):
+            while chunk := await self._fetch(refs[0], number):
                 yield writer.chunk(chunk)
                 number += 1
-            await self._drop_all([cuts.pop(0)])
+            await self._drop_all([refs.pop(0)])
         yield writer.end()
 
-    async def _fetch(self, cut: _Cut, number: int) -> bytes:
-        """Fetch one chunk of a state, retrying for up to `RETRY_S` if its node is unavailable."""
+    async def _fetch(self, ref: _ExportRef, number: int) -> bytes:
+        """Fetch one chunk of a state, retrying for up to `FETCH_TIMEOUT_S` if its node is unavailable."""
         now, call = asyncio.get_running_loop().time, self._routing.call
-        deadline = now() + RETRY_S
+        deadline = now() + FETCH_TIMEOUT_S
         while True:
             try:
-                chunk = await call(cut.node, "backup.chunk", [cut.name, number])
+                chunk = await call(ref.node, "backup.chunk", [ref.name, number])
             except UsageError as error:
                 if type(error) is not UsageError:
                     raise
                 # Releases up to 0.3 have only this call, which is not safe to retry.
-                chunk = await call(cut.node, "backup.read", [cut.name])
+                chunk = await call(ref.node, "backup.read", [ref.name])
             except Unavailable as error:
                 if now() > deadline:
                     raise Unavailable(
-                        f"node {cut.node} does not send group {cut.place.group} ({error}); start the backup again"
+                        f"node {ref.node} does not send group {ref.place.group} ({error}); start the backup again"
                     ) from None
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
             if chunk is None:
                 raise Unavailable(
-                    f"node {cut.node} no longer has the state of group {cut.place.group}: it was restarted, or "
+                    f"node {ref.node} no longer has the state of group {ref.place.group}: it was restarted, or "
                     f"cut off for {UNREAD_S:g} s; start the backup again"
                 )
             return cast("bytes", chunk)
@@ -187,36 +187,36 @@ class Backups:
             await asyncio.sleep(UNREAD_S / 6)
             await _gather(
                 self._routing.call(
-                    node, "backup.renew", [cut.name for cut in backup.cuts if cut.node == node]
+                    node, "backup.renew", [ref.name for ref in backup.refs if ref.node == node]
                 )
-                for node in sorted({cut.node for cut in backup.cuts})
+                for node in sorted({ref.node for ref in backup.refs})
             )
-        if backup.cuts:
+        if backup.refs:
             backup.is_dropped = True
             log.warning("a backup was dropped because nothing was read for %g s", UNREAD_S)
-            await self._drop_all(backup.cuts)
+            await self._drop_all(backup.refs)
 
     # -------------------------------------------------------------- the consistent cut
-    async def _cut_all(self, groups: list[GroupId]) -> list[_Cut]:
+    async def _export_all(self, groups: list[GroupId]) -> list[_ExportRef]:
         """Export the states of all groups at a consistent cut."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._routing.timeout_s
         while True:
-            cuts: list[_Cut] = []
+            refs: list[_ExportRef] = []
             held, first_error = await _gather(map(self._hold_at_leader, groups))
             if first_error is None:
-                cuts, first_error = await _gather(self._export_at(*each) for each in held)
+                refs, first_error = await _gather(self._export_at(*each) for each in held)
             # A leader that misses this call resumes automatically after a second.
             call = self._routing.call
             await _gather(call(node, "backup.hold", [place.group, 0]) for node, place in held)
             if first_error is None:
-                return cuts
-            await self._drop_all(cuts)
+                return refs
+            await self._drop_all(refs)
             if loop.time() + RETRY_DELAY_S > deadline:
                 raise Unavailable(f"the groups cannot be backed up now: {first_error}")
             await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _hold_at_leader(self, group: GroupId) -> tuple[NodeId, Place]:
+    async def _hold_at_leader(self, group: GroupId) -> tuple[NodeId, GroupHeader]:
         """Suspend proposals at a group's leader. Return the leader and its last entry."""
         routing = self._routing
         candidates = [routing.node] if routing.is_here(group) else routing.reachable_members(group)
@@ -230,18 +230,18 @@ class Backups:
                 candidates = [error.leader]
                 continue
             index, term, *_ = cast("list[int]", last)
-            return node, Place(group, Index(index), Term(term))
+            return node, GroupHeader(group, Index(index), Term(term))
         raise Unavailable(f"no member of group {group} can be reached")
 
-    async def _export_at(self, node: NodeId, place: Place) -> _Cut:
+    async def _export_at(self, node: NodeId, place: GroupHeader) -> _ExportRef:
         name = await self._routing.call(node, "backup.take", [place.group, place.index, place.term])
-        return _Cut(place, node, cast("str", name))
+        return _ExportRef(place, node, cast("str", name))
 
-    async def _drop_all(self, cuts: list[_Cut]) -> None:
-        await _gather(self._routing.call(cut.node, "backup.drop", [cut.name]) for cut in cuts)
+    async def _drop_all(self, refs: list[_ExportRef]) -> None:
+        await _gather(self._routing.call(ref.node, "backup.drop", [ref.name]) for ref in refs)
 
     # -------------------------------------------------------------- serving calls
-    async def _hold(self, group: int, suspend: int) -> Value:
+    async def _serve_hold(self, group: int, suspend: int) -> Value:
         """Suspend or resume a group's proposals, and return its last index and current term."""
         member = self._host.groups.get(GroupId(group))
         if member is None:
@@ -250,7 +250,7 @@ class Backups:
         self._host.schedule()
         return [*last]
 
-    async def _take(self, group: int, index: int, term: int) -> Value:
+    async def _serve_take(self, group: int, index: int, term: int) -> Value:
         """Export a group's state at exactly the given entry, and return a name for the export."""
         gid, now = GroupId(group), asyncio.get_running_loop().time
         deadline = now() + HOLD_S
@@ -262,19 +262,19 @@ class Backups:
             export.close()
             raise Unavailable(f"group {group} committed further entries")
         name = self._unique()
-        self._states[name] = _Export(export, iter(export), now())
+        self._exports[name] = _Export(export, iter(export), now())
         return name
 
-    async def _read(self, name: str) -> Value:
+    async def _serve_read(self, name: str) -> Value:
         """Return the next chunk of a state, or empty bytes after the last one."""
-        state = self._states.get(name)
+        state = self._exports.get(name)
         if state is None:
             raise Unavailable("this node no longer has that state; start the backup again")
-        return await self._chunk(name, state.sent)
+        return await self._serve_chunk(name, state.sent)
 
-    async def _chunk(self, name: str, number: int) -> Value:
+    async def _serve_chunk(self, name: str, number: int) -> Value:
         """Return chunk ``number``, which must be the next or the previous one. None if it is unavailable."""
-        state = self._states.get(name)
+        state = self._exports.get(name)
         if state is None or number not in (state.sent - 1, state.sent):
             return None
         state.read_at = asyncio.get_running_loop().time()
@@ -287,24 +287,24 @@ class Backups:
             state.sent += 1
         return state.last
 
-    async def _renew(self, *names: str) -> Value:
-        for name in self._states.keys() & names:
-            self._states[name].read_at = asyncio.get_running_loop().time()
+    async def _serve_renew(self, *names: str) -> Value:
+        for name in self._exports.keys() & names:
+            self._exports[name].read_at = asyncio.get_running_loop().time()
         return None
 
-    async def _digest(self, name: str) -> Value:
+    async def _serve_digest(self, name: str) -> Value:
         """Return the digest of a state and drop it. Uses at most a tenth of the event loop's time."""
         now = asyncio.get_running_loop().time
         while True:
             started_at = now()
-            if not await self._read(name):
-                digest = self._states[name].export.digest
+            if not await self._serve_read(name):
+                digest = self._exports[name].export.digest
                 await self._drop(name)
                 return digest
             await asyncio.sleep(9 * (now() - started_at))
 
     async def _drop(self, name: str) -> Value:
-        state = self._states.pop(name, None)
+        state = self._exports.pop(name, None)
         if state is not None:
             state.export.close()
         return None
@@ -313,20 +313,20 @@ class Backups:
         """Close the exports that have been neither read nor renewed for `UNREAD_S`."""
         expired_before = asyncio.get_running_loop().time() - UNREAD_S
         for name in [
-            name for name, state in self._states.items() if state.read_at < expired_before
+            name for name, state in self._exports.items() if state.read_at < expired_before
         ]:
-            self._states.pop(name).export.close()
+            self._exports.pop(name).export.close()
 
 
 async def _gather(work: Iterable[Coroutine[None, None, T]]) -> tuple[list[T], RaftoralError | None]:
     """Run all of ``work`` concurrently. Return the successful results and the first `RaftoralError`."""
     done: list[T] = []
     first_error: RaftoralError | None = None
-    for each in await asyncio.gather(*work, return_exceptions=True):
-        if isinstance(each, RaftoralError):
-            first_error = first_error or each
-        elif isinstance(each, BaseException):
-            raise each
+    for result in await asyncio.gather(*work, return_exceptions=True):
+        if isinstance(result, RaftoralError):
+            first_error = first_error or result
+        elif isinstance(result, BaseException):
+            raise result
         else:
-            done.append(each)
+            done.append(result)
     return done, first_error

@@ -27,13 +27,13 @@ from raftoral.system import sync_folder
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from raftoral.storage.backup import Place
+    from raftoral.storage.backup import GroupHeader
     from raftoral.storage.base import NodeStore
 
 
 def make_folder(
     folder: Path,
-    groups: Iterable[tuple[Place, Iterable[bytes]]],
+    groups: Iterable[tuple[GroupHeader, Iterable[bytes]]],
     name: str,
     complete: Collection[GroupId] = (),
 ) -> Identity:
@@ -53,7 +53,7 @@ def make_folder(
     except OSError as error:
         raise StorageFailed(f"cannot write to {folder.parent}: {error.strerror}") from None
     try:
-        identity = _fill(draft, groups, name, complete)
+        identity = _write_store(draft, groups, name, complete)
         draft.rename(folder)  # This can replace an empty folder, but nothing else.
         sync_folder(folder.parent)
     except OSError as error:
@@ -69,9 +69,9 @@ def check_free(folder: Path) -> None:
         raise UsageError(f"{folder} already exists and is not an empty folder; choose a new folder")
 
 
-def _fill(
+def _write_store(
     draft: Path,
-    groups: Iterable[tuple[Place, Iterable[bytes]]],
+    groups: Iterable[tuple[GroupHeader, Iterable[bytes]]],
     name: str,
     complete: Collection[GroupId],
 ) -> Identity:
@@ -113,7 +113,7 @@ def _mark_restored(store: NodeStore, complete: Collection[GroupId]) -> None:
             store.flush(sync=False)
 
 
-def _import_group(store: NodeStore, place: Place, chunks: Iterable[bytes]) -> None:
+def _import_group(store: NodeStore, place: GroupHeader, chunks: Iterable[bytes]) -> None:
     """Import the state of one group as a snapshot."""
     meta = SnapshotMeta(place.index, place.term, ConfState())
     importer = store.group(place.group).importer(meta)

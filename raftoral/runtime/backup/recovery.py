@@ -14,20 +14,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
-from raftoral.groups.group import stamped
+from raftoral.groups.group import split_timestamp
 from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, Term
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import listing, management
 from raftoral.machines.context import CommandContext
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
-from raftoral.machines.rebootstrap import GAP, reconcile
+from raftoral.machines.rebootstrap import COUNTER_GAP, reconcile
 from raftoral.machines.runs import NEVER
 from raftoral.raft.messages import EntryKind
 from raftoral.runtime.backup.rebootstrap import make_folder
-from raftoral.storage.backup import Place
+from raftoral.storage.backup import GroupHeader
 from raftoral.storage.rocks import RocksNodeStore
-from raftoral.storage.snapshots import chunked
+from raftoral.storage.snapshots import encode_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -42,7 +42,7 @@ READ_BYTES_MAX: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class BestCopy:
     """The best surviving copy of a group. ``folder`` is None if there is no copy.
 
     ``at`` is the timestamp of its newest entry, and ``runs`` counts the runs that have not been removed.
@@ -69,7 +69,7 @@ class Recovery:
         """Open and compare the folders. Raises `UsageError` if one is in use or they are of different clusters."""
         self._stack = ExitStack()
         self._stores: dict[Path, NodeStore] = {}
-        self._places: dict[GroupId, Place] = {}
+        self._places: dict[GroupId, GroupHeader] = {}
         self._states: dict[GroupId, Overlay] = {}
         try:
             for folder in folders:
@@ -103,7 +103,7 @@ class Recovery:
                 raise UsageError(f"{folder} and {other} belong to different clusters")
         self._stores[folder] = store
 
-    def _compare(self) -> list[Found]:
+    def _compare(self) -> list[BestCopy]:
         copies: dict[GroupId, list[tuple[Term, Index, Path]]] = {}
         for folder, node in self._stores.items():
             for group in node.groups():
@@ -121,28 +121,28 @@ class Recovery:
             *(self._load_best_copy(group, copies.get(group, [])) for group in groups),
         ]
 
-    def _load_best_copy(self, group: GroupId, copies: list[tuple[Term, Index, Path]]) -> Found:
+    def _load_best_copy(self, group: GroupId, copies: list[tuple[Term, Index, Path]]) -> BestCopy:
         """Choose the best copy of a group and apply its whole log, in memory only."""
         if not copies:
             self._states[group] = Overlay(MemoryKeyValue())
-            self._places[group] = Place(group, Index(GAP), Term(1))
-            return Found(group)
+            self._places[group] = GroupHeader(group, Index(COUNTER_GAP), Term(1))
+            return BestCopy(group)
         term, last, folder = max(copies)
         store = self._stores[folder].group(group)
         machine: StateMachine = Execution() if group != MANAGEMENT else Management()
         self._states[group] = state = Overlay(store.machine)
-        self._places[group] = Place(group, Index(last + GAP), term)
+        self._places[group] = GroupHeader(group, Index(last + COUNTER_GAP), term)
         _apply(store, machine, state)
         runs = 0 if group == MANAGEMENT else sum(listing.counts(state).runs.values())
         voters = store.initial_state()[1].voters
-        return Found(group, folder, machine.clock(state), runs, len(copies), len(voters))
+        return BestCopy(group, folder, machine.clock(state), runs, len(copies), len(voters))
 
-    def _groups(self) -> Iterator[tuple[Place, Iterator[bytes]]]:
+    def _groups(self) -> Iterator[tuple[GroupHeader, Iterator[bytes]]]:
         for group, state in self._states.items():
             place = self._places[group]
             if group != MANAGEMENT:
                 reconcile(CommandContext(state, place.index, Execution().clock(state)))
-            yield place, chunked(state.scan(b""), 0)
+            yield place, encode_chunks(state.scan(b""), 0)
 
 
 def _apply(store: GroupStore, machine: StateMachine, state: Overlay) -> None:
@@ -151,5 +151,5 @@ def _apply(store: GroupStore, machine: StateMachine, state: Overlay) -> None:
     while at < end:
         for _, index, kind, data in store.entries(at, end, READ_BYTES_MAX):
             if kind is EntryKind.NORMAL and data:
-                machine.apply(index, *stamped(data), state)
+                machine.apply(index, *split_timestamp(data), state)
             at = Index(index + 1)

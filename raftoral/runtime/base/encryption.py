@@ -19,7 +19,7 @@ from raftoral.machines import management
 from raftoral.machines.commands import UseCodec
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import sealed_in
-from raftoral.runtime.base.sealing import ENCRYPTED, hidden, hidden_event
+from raftoral.runtime.base.sealing import ENCRYPTED, mask_event, mask_value
 from raftoral.runtime.views import ErrorView
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ class Encryption:
             )
         return sealer
 
-    async def registered_sealer(self) -> Sealer:
+    async def register_sealer(self) -> Sealer:
         """Return `sealer` once the cluster has recorded it. Raises `Unavailable` during an unfinished upgrade."""
         sealer = self.sealer()
         if not management.codec_mark(self._routing.topology):
@@ -93,25 +93,25 @@ class Encryption:
 
     async def seal(self, data: bytes, *, failure: bool = False) -> bytes:
         """Encrypt a packed value or failure for storage."""
-        sealer = await self.registered_sealer()
+        sealer = await self.register_sealer()
         return pack(await (sealer.seal_failure if failure else sealer.seal)(unpack(data)))
 
     async def open(self, value: object) -> Any:
         """Decrypt a stored value or failure if it is encrypted. Raises `CodecFailed` if that fails."""
         return value if sealed_in(value) is None else await self.sealer().open(value)
 
-    async def shown(self, events: list[bytes]) -> list[bytes]:
+    async def decrypt_events(self, events: list[bytes]) -> list[bytes]:
         """Decrypt stored events for display. On a node without the codec, values are shown as "encrypted"."""
         try:
             sealer = self.sealer()
         except CodecFailed:
-            return [*map(hidden_event, events)]
-        return await sealer.shown(events)
+            return [*map(mask_event, events)]
+        return await sealer.decrypt_events(events)
 
-    async def view(self, view: RunView, *, needed: bool = False) -> RunView:
+    async def view(self, view: RunView, *, required: bool = False) -> RunView:
         """Decrypt the values in a run's view.
 
-        If that fails, they are shown as "encrypted" and the view's ``reason`` explains why. With ``needed``,
+        If that fails, they are shown as "encrypted" and the view's ``reason`` explains why. With ``required``,
         `CodecFailed` is raised instead.
         """
         error, reason = view.error, view.reason
@@ -122,16 +122,16 @@ class Encryption:
         try:
             result, plain, *cells = [await self.open(each) for each in values]
         except CodecFailed as problem:
-            if needed:
+            if required:
                 raise
-            result, plain, *cells = map(hidden, values)
+            result, plain, *cells = map(mask_value, values)
             reason = str(problem)
         if sealed_in(failure):
             error = ErrorView.of(as_error(plain))
         attributes = dict(zip(view.attributes, cells, strict=True))
         return replace(view, result=result, error=error, attributes=attributes, reason=reason)
 
-    def searched(self, cells: dict[str, bytes]) -> list[dict[str, bytes]]:
+    def to_index_form(self, cells: dict[str, bytes]) -> list[dict[str, bytes]]:
         """Return each form of packed checkpoint values under which an encrypted run can be indexed.
 
         One of the `plain_cells` is encrypted too if it was set before the run's version made it searchable.

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 def escape_record(record: logging.LogRecord) -> bool:
     """Logging filter that escapes a record's arguments and traceback, except for newlines and tabs."""
     if isinstance(record.args, tuple):
-        record.args = tuple(map(_escaped, record.args))
+        record.args = tuple(map(_escape, record.args))
     if record.exc_info and (error := record.exc_info[1]) is not None:
         # Formatters print this text in place of their own rendering of `exc_info`.
         trace = "".join(format_exception(error)).rstrip("\n")
@@ -23,5 +23,5 @@ def escape_record(record: logging.LogRecord) -> bool:
     return True
 
 
-def _escaped(value: object) -> object:
+def _escape(value: object) -> object:
     return visible(value, keep="\n\t") if isinstance(value, str) else value

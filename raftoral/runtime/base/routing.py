@@ -1,5 +1,6 @@
 """Routes requests from any node to the group that handles them.
 
+A run id hashes to a *slot*, and group 0 (the management group) records which group each slot belongs to.
 This module maps runs to groups, proposes commands to a group's log, and sends read requests to its members. Every
 user request carries a unique id, so a proposal with an unknown outcome can safely be retried. A state machine's
 refusal is raised as the corresponding error class.
@@ -26,10 +27,10 @@ from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId, RunId
 from raftoral.machines import management
 from raftoral.machines.commands import By
-from raftoral.machines.placement import home_of, slot_of
+from raftoral.machines.placement import preferred_owner, slot_of
 from raftoral.replay.history import sealed_in
 from raftoral.runtime.base.encryption import PRIVATE_CALLS, Encryption
-from raftoral.runtime.peer_records import checking_arguments
+from raftoral.runtime.peer_records import with_argument_check
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
@@ -125,8 +126,11 @@ class Routing:
         if group is None:
             return NO_NODE
         conf = group.raw.conf
-        if conf.learners and (home := home_of(run_id, conf.members())) in conf.learners:
-            return home
+        if (
+            conf.learners
+            and (preferred := preferred_owner(run_id, conf.members())) in conf.learners
+        ):
+            return preferred
         return group.leader or NO_NODE
 
     def state(self, group: GroupId) -> Reader:
@@ -140,7 +144,7 @@ class Routing:
     def reachable_members(self, group: GroupId) -> list[NodeId]:
         """Return the other members of a group that this node is connected to."""
         connected = set(self._transport.connected())
-        placement = management.placed(self.topology, group)
+        placement = management.last_placement(self.topology, group)
         members = placement[1] if placement else management.groups(self.topology).get(group, [])
         return [node for node in members if node != self.node and node in connected]
 
@@ -204,12 +208,12 @@ class Routing:
         remaining = list(groups)
         while remaining:
             assigned = self._assign_groups(remaining, unavailable)
-            found = await asyncio.gather(
+            results = await asyncio.gather(
                 *(fetch(node, assigned_groups) for node, assigned_groups in assigned.items()),
                 return_exceptions=True,
             )
             remaining = []
-            for (node, assigned_groups), response in zip(assigned.items(), found, strict=True):
+            for (node, assigned_groups), response in zip(assigned.items(), results, strict=True):
                 if isinstance(response, Unavailable):
                     unavailable.add(node)
                     remaining += assigned_groups
@@ -220,25 +224,25 @@ class Routing:
         return responses
 
     async def call_all(
-        self, method: str, here: Callable[..., Awaitable[Value]], body: list[Value]
+        self, method: str, local_handler: Callable[..., Awaitable[Value]], body: list[Value]
     ) -> dict[NodeId, list[Any]]:
         """Call every node, and return the lists they respond with. Omits unresponsive nodes and older releases."""
 
         async def fetch(node: NodeId) -> Value:
             if node == self.node:
-                return await here(*body)
+                return await local_handler(*body)
             async with asyncio.timeout(BROADCAST_TIMEOUT_S):
                 return await self.call(node, method, body)
 
         nodes = [each.id for each in management.nodes(self.topology)]
         responses = await asyncio.gather(*map(fetch, nodes), return_exceptions=True)
-        found = {}
+        by_node = {}
         for node, response in zip(nodes, responses, strict=True):
             if isinstance(response, list):
-                found[node] = response
+                by_node[node] = response
             elif not isinstance(response, (RaftoralError, TimeoutError)):
                 raise cast("BaseException", response)
-        return found
+        return by_node
 
     def _assign_groups(
         self, groups: Iterable[GroupId], unavailable: set[NodeId]
@@ -289,7 +293,7 @@ class Routing:
     ) -> Value:
         """Call a method on one node, with encryption if it is one of `PRIVATE_CALLS`."""
         if method in PRIVATE_CALLS and self.encryption.is_on:
-            sealer = await self.encryption.registered_sealer()
+            sealer = await self.encryption.register_sealer()
             sealed: Any = await sealer.seal(body)
             response = await self._transport.call(node, method, sealed, self.timeout_s + extra_s)
             outcome = await sealer.open(response)
@@ -311,7 +315,7 @@ class Routing:
 
     def serve(self, method: str, handler: Callable[..., Awaitable[Value]]) -> None:
         """Register the handler of a peer method. It is called with the request's list of arguments."""
-        handler = checking_arguments(method, handler)
+        handler = with_argument_check(method, handler)
 
         async def handle(_sender: NodeId, body: Value) -> Value:
             if method in PRIVATE_CALLS and (self.encryption.is_on or sealed_in(body)):
@@ -324,7 +328,7 @@ class Routing:
 
     def serve_peer(self, method: str, handler: Callable[..., Awaitable[Value]]) -> None:
         """Like `serve`, but pass the calling node as the handler's first argument."""
-        handler = checking_arguments(method, handler)
+        handler = with_argument_check(method, handler)
 
         async def handle(sender: NodeId, body: Value) -> Value:
             if not isinstance(body, list):
@@ -346,7 +350,7 @@ def from_wire(groups: int | list[int]) -> list[GroupId]:
 
 
 # ------------------------------------------------------------------ refusals
-_BY_CODE: Final = errors.plain_kinds()
+_BY_CODE: Final = errors.message_only_errors()
 
 
 def refusal_of(result: Result) -> RaftoralError:

@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import (
     DIGEST_BYTES,
     Sealed,
-    bare,
     is_tagged,
     may_be_sealed,
+    normalize_packed,
     pack,
     pack_sealed,
     unpack_trusted,
 )
 from raftoral.errors import CodecFailed, UsageError
-from raftoral.machines.retry.truncation import has_unknown
+from raftoral.machines.retry.truncation import has_unknown_outcome
 from raftoral.replay import history
 from raftoral.replay.effects.sagas import UNKNOWN
 from raftoral.replay.history import SEALED_FAILURE, sealed_in
@@ -68,13 +68,15 @@ class Sealer:
             self.immediate._call_codec = _call_inline  # noqa: SLF001
 
     def _digest(self, data: bytes) -> bytes:
-        digest = self._codec.digest(bare(data) if is_tagged(data) else data)[:DIGEST_BYTES]
+        digest = self._codec.digest(normalize_packed(data) if is_tagged(data) else data)[
+            :DIGEST_BYTES
+        ]
         if len(digest) < DIGEST_BYTES:
             raise CodecFailed(f"a codec's digest must have at least {DIGEST_BYTES} bytes")
         return digest
 
     def bare(self, data: bytes) -> bytes:
-        """Return what `raftoral.codec.bare` would return for this packed value after sealing."""
+        """Return what `raftoral.codec.normalize_packed` would return for this packed value after sealing."""
         return pack(Sealed(self._digest(data), b""))
 
     async def seal(self, value: object) -> Sealed:
@@ -91,7 +93,7 @@ class Sealer:
             details[history.PARTS_TO_REDO] = redo
         if failure[2].get("outcome") == "unknown":
             details["outcome"] = "unknown"
-        if has_unknown(failure):
+        if has_unknown_outcome(failure):
             details["steps"] = {"": [UNKNOWN]}
         return [failure[0], ENCRYPTED, details]
 
@@ -123,11 +125,13 @@ class Sealer:
                 pass
         fields: list[Any] = [*event]
         failure = _failure_field(event)
-        for at, name in _sealed_fields(event._fields):
+        for index, name in _sealed_fields(event._fields):
             if name == "call":
-                fields[at] = pack(await self._seal_packed(fields[at]))
+                fields[index] = pack(await self._seal_packed(fields[index]))
             else:
-                fields[at] = await (self.seal_failure if name == failure else self.seal)(fields[at])
+                fields[index] = await (self.seal_failure if name == failure else self.seal)(
+                    fields[index]
+                )
         return history.encode(type(event)(*fields))
 
     async def open_event(self, data: bytes) -> bytes:
@@ -143,7 +147,7 @@ class Sealer:
                 fields[name] = await self.open(value)
         return history.encode(type(event)(**fields), floats=True)
 
-    async def shown(self, events: list[bytes]) -> list[bytes]:
+    async def decrypt_events(self, events: list[bytes]) -> list[bytes]:
         """Decrypt stored events for display, without the secrets of callback tokens."""
         return [history.without_secrets(await self.open_event(data)) for data in events]
 
@@ -184,19 +188,19 @@ async def _call_inline(transform: Callable[[bytes], Awaitable[bytes]], data: byt
         raise CodecFailed(f"the codec raised {type(error).__name__}; try again") from None
 
 
-def hidden(value: Any) -> Any:
+def mask_value(value: Any) -> Any:
     """Replace a sealed value or failure with a placeholder, for readers without the key."""
     if sealed_in(value) is None:
         return value
     return ENCRYPTED if isinstance(value, Sealed) else [value[0], ENCRYPTED, {}]
 
 
-def hidden_event(data: bytes) -> bytes:
+def mask_event(data: bytes) -> bytes:
     """Replace the sealed values in an event with placeholders, for readers without the key."""
     event = history.decode(data)
     if not any(map(sealed_in, event)):
         return data
-    fields = {name: hidden(value) for name, value in event._asdict().items()}
+    fields = {name: mask_value(value) for name, value in event._asdict().items()}
     placeholders = {"call": pack([ENCRYPTED, [], {}]), "input": [ENCRYPTED]}
     fields |= {name: value for name, value in placeholders.items() if name in fields}
     return history.encode(type(event)(**fields))
@@ -214,22 +218,22 @@ def with_events(view: HistoryView, events: list[bytes], stored: list[bytes]) -> 
     return replace(view, events=events, sha256=sha256(b"".join(events)).hexdigest(), stored=stored)
 
 
-def readable(view: HistoryView, codec: Codec | None = None) -> HistoryView:
+def decrypt_history(view: HistoryView, codec: Codec | None = None) -> HistoryView:
     """Decrypt a history with ``codec``, or else with the key file in ``RAFTORAL_ENCRYPTION``.
 
     Raises `UsageError` if the history is encrypted and cannot be decrypted.
     """
     stored = view.stored or view.events
-    if not is_encrypted(stored) or view.events[0] not in (stored[0], hidden_event(stored[0])):
+    if not is_encrypted(stored) or view.events[0] not in (stored[0], mask_event(stored[0])):
         return view
-    what = f"the values of run {view.run_id} are encrypted"
+    problem = f"the values of run {view.run_id} are encrypted"
     if codec is None:
         if not (file := os.environ.get("RAFTORAL_ENCRYPTION")):
-            raise UsageError(f"{what}; set RAFTORAL_ENCRYPTION to the key file")
+            raise UsageError(f"{problem}; set RAFTORAL_ENCRYPTION to the key file")
         codec = KeyRing(file)
     try:
         with ThreadPoolExecutor(1) as thread:  # The caller may have a running loop.
-            events = thread.submit(asyncio.run, Sealer(codec).shown(stored)).result()
+            events = thread.submit(asyncio.run, Sealer(codec).decrypt_events(stored)).result()
     except CodecFailed as error:
-        raise UsageError(f"{what}: {error}") from None
+        raise UsageError(f"{problem}: {error}") from None
     return with_events(view, events, stored)

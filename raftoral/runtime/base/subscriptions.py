@@ -81,15 +81,15 @@ class Subscriptions:
         """
         loop = asyncio.get_running_loop()
         deadline = None if seconds is None else loop.time() + seconds
-        with self._registered(topic) as woken:
+        with self._register_waiter(topic) as woken:
             while True:
-                left = None if deadline is None else deadline - loop.time()
+                remaining = None if deadline is None else deadline - loop.time()
                 woken.clear()
                 try:
-                    async with asyncio.timeout(left):
-                        found = await self._check_or_subscribe(topic, check)
-                        if found is not None:
-                            return found
+                    async with asyncio.timeout(remaining):
+                        result = await self._check_or_subscribe(topic, check)
+                        if result is not None:
+                            return result
                         await woken.wait()
                 except TimeoutError:
                     return None
@@ -102,18 +102,18 @@ class Subscriptions:
         """Check once. If there is no result and the group is remote, subscribe and check again."""
         while True:
             try:
-                found = await check()
-                if found is None and not self._routing.is_here(topic.group):
+                result = await check()
+                if result is None and not self._routing.is_here(topic.group):
                     await self._subscribe(topic)
-                    found = await check()
-                return found
+                    result = await check()
+                return result
             except NodeStopped:
                 raise
             except Unavailable:
                 await asyncio.sleep(RETRY_DELAY_S)
 
     @contextmanager
-    def _registered(self, topic: Topic) -> Iterator[asyncio.Event]:
+    def _register_waiter(self, topic: Topic) -> Iterator[asyncio.Event]:
         woken = asyncio.Event()
         self._waiting.setdefault(topic, {})[woken] = None
         try:

@@ -32,7 +32,7 @@ VALID_FOR_S: Final = 0.05
 
 
 class Access:
-    """A node's access control. ``now`` is group 0's clock. Only `just_checked` may be called off the node's loop."""
+    """A node's access control. ``now`` is group 0's clock. Only `cached_check` may be called off the node's loop."""
 
     def __init__(self, routing: Routing, now: Callable[[], Millis]) -> None:
         self._routing = routing
@@ -40,7 +40,7 @@ class Access:
         self._loop = asyncio.get_running_loop()
         self._confirmed_at = self._tried_at = -math.inf
         self._task: asyncio.Task[bool] | None = None
-        self._checked: dict[str, tuple[TokenView, int, float]] = {}
+        self._cache: dict[str, tuple[TokenView, int, float]] = {}
         """Recently validated tokens, each with the applied index of group 0 and the time until which it is cached."""
         routing.serve("access.confirm", self._confirm)
 
@@ -58,11 +58,11 @@ class Access:
             map(self._view, tokens.tokens(self._routing.topology)), key=lambda each: each.created_at
         )
 
-    async def revoke(self, which: str, is_certificate: bool) -> list[int]:
+    async def revoke(self, identifier: str, is_certificate: bool) -> list[int]:
         """Revoke a token or a certificate; return the nodes that have not confirmed it within two seconds."""
-        await self._routing.propose(MANAGEMENT, Revoke(which, is_certificate).encode())
+        await self._routing.propose(MANAGEMENT, Revoke(identifier, is_certificate).encode())
 
-        async def confirms(node: NodeId) -> object:
+        async def request_confirmation(node: NodeId) -> object:
             with suppress(RaftoralError, TimeoutError):
                 async with asyncio.timeout(CONFIRM_WITHIN_S):
                     is_local = node == self._routing.node
@@ -74,7 +74,7 @@ class Access:
             return False
 
         nodes = [each.id for each in management.nodes(self._routing.topology)]
-        results = await asyncio.gather(*map(confirms, nodes))
+        results = await asyncio.gather(*map(request_confirmation, nodes))
         return [node for node, confirmed in zip(nodes, results, strict=True) if not confirmed]
 
     async def check(self, digest: str) -> TokenView:
@@ -87,30 +87,30 @@ class Access:
         await self._require_recent(
             CUT_OFF_S if tokens.find(self._routing.topology, token_id) else 0
         )
-        found = tokens.find(self._routing.topology, token_id)
-        if found is None or not compare_digest(found.digest.encode(), digest.encode()):
+        token = tokens.find(self._routing.topology, token_id)
+        if token is None or not compare_digest(token.digest.encode(), digest.encode()):
             raise Unauthenticated(
                 "the token is unknown to this cluster; create one with `raftoral tokens create`"
             )
-        if (view := self._view(found)).state != "valid":
+        if (view := self._view(token)).state != "valid":
             raise Unauthenticated(
                 f"token {view.id} is {view.state}; create a new one with `raftoral tokens create`"
             )
         now = self._loop.time()
         valid_for = min(
             VALID_FOR_S,
-            (found.expires_at - self._now()) / 1_000,
+            (token.expires_at - self._now()) / 1_000,
             self._confirmed_at + CUT_OFF_S - now,
         )
-        self._checked[digest] = view, self._routing.applied(MANAGEMENT), now + valid_for
+        self._cache[digest] = view, self._routing.applied(MANAGEMENT), now + valid_for
         return view
 
-    def just_checked(self, digest: str) -> TokenView | None:
+    def cached_check(self, digest: str) -> TokenView | None:
         """Return the cached result of `check`, or None if it may be stale. Safe to call from any thread.
 
         A request is checked up to three times, and each `check` costs a round trip to the node's loop.
         """
-        view, index, until = self._checked.get(digest, (None, 0, 0.0))
+        view, index, until = self._cache.get(digest, (None, 0, 0.0))
         is_current = index == self._routing.applied(MANAGEMENT) and self._loop.time() < until
         return view if is_current else None
 
@@ -152,7 +152,7 @@ class Access:
         """Periodically confirm that the replica is current, if tokens or certificates are in use."""
         if self._loop.time() - self._tried_at >= CONFIRM_EVERY_S:
             self._tried_at = self._loop.time()
-            self._checked.clear()
+            self._cache.clear()
             if self._confirmed_at > -math.inf or any(tokens.tokens(self._routing.topology)):
                 self._task = self._loop.create_task(self._confirm())
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 
-ALIVE_S: Final = 1.0
+PROBE_TIMEOUT_S: Final = 1.0
 """How long a node has to show that it is still running, before a newcomer replaces it."""
 
 
@@ -70,7 +70,7 @@ class JoinHandler:
                 f"this node would join as {name!r}, but its certificate is for {certified!r}; it can only "
                 "join under that name"
             )
-        replaces = await self._silent_namesake(host, name, address)
+        replaces = await self._find_previous_id(host, name, address)
         command = AddNode(nonce, name, address, http, replaces, in_memory=in_memory).encode()
         result = await host.propose(MANAGEMENT, command, timeout=5.0)
         if result[0] == "refused":
@@ -86,30 +86,30 @@ class JoinHandler:
         peers: list[Value] = [[each.id, each.address, each.name] for each in present]
         return [self._transport.local.cluster, new.id, new.name, peers]
 
-    async def _silent_namesake(self, host: Host, name: str, address: str) -> NodeId:
+    async def _find_previous_id(self, host: Host, name: str, address: str) -> NodeId:
         """Return the id that a newcomer had before it lost its disk, or 0.
 
         This is a node that no longer responds and has the same name or, if the newcomer has no name, the same
         address.
         """
-        for each in reversed(list(management.nodes(host.groups[MANAGEMENT].state))):
-            if each.id == host.node or not (each.name == name if name else each.address == address):
+        for node in reversed(list(management.nodes(host.groups[MANAGEMENT].state))):
+            if node.id == host.node or not (node.name == name if name else node.address == address):
                 continue
-            if each.address == address:
-                return each.id  # The newcomer now listens there, so the old node is gone.
-            if each.id in self._transport.connected():
+            if node.address == address:
+                return node.id  # The newcomer now listens there, so the old node is gone.
+            if node.id in self._transport.connected():
                 return NO_NODE
             try:
-                await self._transport.call(each.address, "cluster.id", None, ALIVE_S)
+                await self._transport.call(node.address, "cluster.id", None, PROBE_TIMEOUT_S)
             except RaftoralError:
-                return each.id
+                return node.id
             return NO_NODE
         return NO_NODE
 
     async def _serve_id(self, _sender: NodeId, _body: Value) -> Value:
         cluster = self._transport.local.cluster
         if not cluster:
-            raise _starting()
+            raise _starting_error()
         return cluster
 
     async def _require_cluster(self) -> Host:
@@ -119,8 +119,8 @@ class JoinHandler:
             await host.read_barrier(MANAGEMENT, timeout=5.0)
             if any(management.nodes(host.groups[MANAGEMENT].state)):
                 return host
-        raise _starting()
+        raise _starting_error()
 
 
-def _starting() -> Unavailable:
+def _starting_error() -> Unavailable:
     return Unavailable("this node is starting; try again")

@@ -80,21 +80,23 @@ async def join(
         seeds.me = Newcomer(config.reachable_at, _read_file(config.data, "promise"))
     while True:
         infos = await seeds.query()
-        clusters = {each.cluster for each in infos.values() if isinstance(each, SeedInfo)} - {""}
+        clusters = {
+            response.cluster for response in infos.values() if isinstance(response, SeedInfo)
+        } - {""}
         if len(clusters) > 1:
             raise UsageError(
                 f"the nodes of --join are in different clusters, {' and '.join(sorted(clusters))}; "
                 "name nodes of one cluster"
             )
         problems: dict[str, RaftoralError] = {}
-        for seed, each in infos.items():
-            if isinstance(each, SeedInfo) and not each.cluster:
+        for seed, response in infos.items():
+            if isinstance(response, SeedInfo) and not response.cluster:
                 continue
             # A node of an older release lacks the `cluster.meet` call, but may still be in a cluster.
-            if isinstance(each, SeedInfo | UsageError):
+            if isinstance(response, SeedInfo | UsageError):
                 try:
                     # Only releases that have that call accept the last two fields.
-                    extra = [NEWEST, config.in_memory] if isinstance(each, SeedInfo) else []
+                    extra = [NEWEST, config.in_memory] if isinstance(response, SeedInfo) else []
                     request = [nonce, config.name, config.reachable_at, config.http, *extra]
                     return await _request_id(seed, store, transport, request)
                 except UsageError:
@@ -102,11 +104,11 @@ async def join(
                 except RaftoralError as error:
                     problems[seed] = error
             else:
-                problems[seed] = each
+                problems[seed] = response
         if infos and all(isinstance(problems.get(seed), NotTrusted) for seed in infos):
             # Retrying cannot fix a certificate.
             raise UsageError(f"cannot join: {'; '.join(map(str, problems.values()))}")
-        if seeds.me is not None and _is_founder(seeds, infos, config):
+        if seeds.me is not None and _advance_bootstrap(seeds, infos, config):
             return bootstrap_cluster(store, config)
         report_waiting(_waiting_reason(seeds, problems, config))
         await asyncio.sleep(RETRY_DELAY_S)
@@ -129,7 +131,7 @@ async def _request_id(
     )
 
 
-def _is_founder(
+def _advance_bootstrap(
     seeds: Seeds, responses: Mapping[str, SeedInfo | RaftoralError], config: NodeConfig
 ) -> bool:
     """Update this node's promise from the seeds' responses, and return whether it should bootstrap now."""

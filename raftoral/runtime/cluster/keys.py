@@ -53,7 +53,7 @@ class Keys:
     def choose(self, ring: KeyRing) -> bytes:
         """Return the id of the key to encrypt with: the newest active key, preferring those that every node has."""
         ids = ring.ids()
-        self._read()
+        self._reload()
         for allowed in (self._safe, self._active or ids):
             for key in reversed(ids):
                 if key in allowed:
@@ -63,18 +63,18 @@ class Keys:
             f"`raftoral keys merge {ring.path} OTHER`, where OTHER is the key file of another node"
         )
 
-    def _read(self) -> None:
+    def _reload(self) -> None:
         """Reload the keys' state from group 0, if it has changed."""
         topology, applied = self._routing.topology, self._routing.applied(MANAGEMENT)
         if applied == self._applied:
             return
         nodes: list[NodeId] = [each.id for each in management.nodes(topology)]
         known = encryption_keys.reports(topology, nodes)
-        self._applied, self._active = applied, {*encryption_keys.active(topology)}
-        self._safe = self._active & encryption_keys.shared(known.values())
+        self._applied, self._active = applied, {*encryption_keys.active_ids(topology)}
+        self._safe = self._active & encryption_keys.common_ids(known.values())
         self._reported = known.get(self._routing.node)
         self._is_due = bool(
-            encryption_keys.due(topology, nodes)
+            encryption_keys.ids_to_activate(topology, nodes)
         )  # True once the node that lacked a key has left.
 
     # -------------------------------------------------------------- reporting
@@ -98,7 +98,7 @@ class Keys:
             return None
         if not supports(management.cluster_format(topology), ReportKeys.tag):
             return None
-        self._read()
+        self._reload()
         own = self._own_report()
         return ReportKeys(node, *own) if own != self._reported or self._is_due else None
 

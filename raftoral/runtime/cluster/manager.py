@@ -7,6 +7,9 @@ After every change, and once per second, the manager compares the desired state 
 - assigns those groups their slots;
 - reassigns the runs of members that are dead or leaving.
 
+An *incarnation* is one start of a node's process. A node *publishes* its incarnation in each group, which marks it
+as up there, so that it can own runs. ``incarnations`` maps each member to (incarnation, whether it is up).
+
 Each step is idempotent, so the manager persists no state of its own.
 """
 
@@ -32,7 +35,7 @@ from raftoral.machines.commands import (
 )
 from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.cluster.liveness import Liveness
-from raftoral.runtime.cluster.members import Members, moved_away
+from raftoral.runtime.cluster.members import Members, displaced_members
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
@@ -154,13 +157,15 @@ class Manager:
             return
         # A forgotten node stays a peer while it is in group 0, so that it can learn of its removal.
         members = self._host.groups[MANAGEMENT].raw.conf.members()
-        leavers = [each for each in management.gone(topology).values() if each.id in members]
+        leavers = [
+            each for each in management.departed_nodes(topology).values() if each.id in members
+        ]
         addresses = {each.id: each.address for each in (*present, *leavers)}
         self._wiring.set_peers({node: at for node, at in addresses.items() if node != self._node})
         self._report_zone(present)
         desired = management.groups(topology)
         learning = management.learners(topology)
-        leaving = management.leaving(topology)
+        leaving = management.leaving_nodes(topology)
         self._update_grace_periods(topology, leaving)
         self._supports_planned = supports(management.cluster_format(topology), "takeover.planned")
         for group in desired:
@@ -176,10 +181,10 @@ class Manager:
         for group in desired:
             if group in self._host.groups:
                 conf = self._host.groups[group].raw.conf
-                out = [*leaving, *moved_away(topology, group, desired[group], conf)]
+                departing = [*leaving, *displaced_members(topology, group, desired[group], conf)]
                 # A learner awaiting promotion is not ready to own runs. A permanent one (in memory) is.
                 eligible = {*conf.voters, *({*conf.learners} - {*desired[group]})}
-                self._reconcile_group(group, management.cluster(topology), eligible, out)
+                self._reconcile_group(group, management.cluster(topology), eligible, departing)
 
     def _update_grace_periods(self, topology: Reader, leaving: list[NodeId]) -> None:
         """Track the grace periods. Every node does this, so that they do not restart with a new leader."""
@@ -204,7 +209,7 @@ class Manager:
         If so, its data for the group is never needed again: a node votes only after group 0 has recorded it as a
         member, and group 0 has now recorded its removal.
         """
-        placement = management.placed(topology, group)
+        placement = management.last_placement(topology, group)
         return placement is not None and self._node not in placement[1]
 
     def _report_closed(self, topology: Reader, group: GroupId) -> None:
@@ -213,10 +218,13 @@ class Manager:
         The report is delayed, so that messages to or from the old member cannot be confused with those of the
         rejoined one. Peers disconnect before a message could be in flight for that long.
         """
-        if self._node not in management.moved_out(topology, group):
+        if self._node not in management.moved_out_nodes(topology, group):
             self._closed_since.pop(group, None)
             return
-        now, placement = asyncio.get_running_loop().time(), management.placed(topology, group)
+        now, placement = (
+            asyncio.get_running_loop().time(),
+            management.last_placement(topology, group),
+        )
         since = self._closed_since.setdefault(group, now)
         if placement is not None and now - since > 2 * self._host.config.silence_max_ms / 1_000:
             closed = Closed(group, self._node, placement[0])
@@ -232,12 +240,12 @@ class Manager:
     ) -> None:
         """Take the steps that are due in one execution group. ``eligible`` are its members that can own runs."""
         reader = self._host.groups[group].state
-        published = runs.members(reader)
+        incarnations = runs.members(reader)
         if self.stops:
-            self._mark_as_down(group, published)
+            self._mark_as_down(group, incarnations)
         elif self._node in leaving:
-            self._hand_over_inherited(group, published)
-        elif published.get(self._node) != (self.incarnation, True) and self._node in eligible:
+            self._hand_over_inherited(group, incarnations)
+        elif incarnations.get(self._node) != (self.incarnation, True) and self._node in eligible:
             command = Publish(
                 self._node, self.incarnation, self.stopped if self._supports_planned else ""
             )
@@ -249,59 +257,63 @@ class Manager:
         if formed is not None and reader.get(runs.SLOT_MAP) is None:
             bitmap = management.slots_of(group, formed[1])
             self._tasks.propose(group, "slots", OwnSlots(bitmap).encode())
-        self._take_over(group, published, eligible, leaving)
+        self._take_over(group, incarnations, eligible, leaving)
         if self._ticks % FORGET_EVERY_TICKS == 0 and retention.has_expiring(reader):
-            self._forget(group)
+            self._delete_expired(group)
 
     async def _republish(self, group: GroupId) -> None:
         """Mark this node down and up again in one entry. A new incarnation would count running attempts as lost."""
-        due = self._to_republish
-        both = [TakeOver(self._node, [], 0), Publish(self._node, self.incarnation)]
-        await self._host.propose(group, Many([each.encode() for each in both]).encode(), 2.0)
-        due.discard(group)
+        pending = self._to_republish
+        commands = [TakeOver(self._node, [], 0), Publish(self._node, self.incarnation)]
+        await self._host.propose(group, Many([each.encode() for each in commands]).encode(), 2.0)
+        pending.discard(group)
 
-    def _mark_as_down(self, group: GroupId, published: dict[NodeId, tuple[str, bool]]) -> None:
+    def _mark_as_down(self, group: GroupId, incarnations: dict[NodeId, tuple[str, bool]]) -> None:
         """Stop a group from assigning runs to this stopping node. If no other member is up, it keeps its runs."""
-        up = [node for node, (_, is_up) in published.items() if is_up]
+        up = [node for node, (_, is_up) in incarnations.items() if is_up]
         reader = self._host.groups[group].state
         is_unannounced = (
             self._supports_planned
-            and self._node in published
+            and self._node in incarnations
             and not owners.is_stopping(reader, self._node)
         )
         if {*up} - {self._node} and (self._node in up or is_unannounced):
-            command = self._takeover(published, self._node, [], 0, planned=True)
+            command = self._encode_takeover(incarnations, self._node, [], 0, planned=True)
             self._tasks.propose(group, "stops", command)
 
     def _hand_over_inherited(
-        self, group: GroupId, published: dict[NodeId, tuple[str, bool]]
+        self, group: GroupId, incarnations: dict[NodeId, tuple[str, bool]]
     ) -> None:
         """Hand over the runs of an earlier incarnation, since a leaving member never publishes a new one."""
-        former = published.get(self._node, (self.incarnation,))[0]
-        heirs = [node for node, (_, is_up) in published.items() if is_up and node != self._node]
+        former = incarnations.get(self._node, (self.incarnation,))[0]
+        successors = [
+            node for node, (_, is_up) in incarnations.items() if is_up and node != self._node
+        ]
         reader = self._host.groups[group].state
         if former != self.incarnation and any(runs.owned_ids(reader, self._node)):
             planned = former == self.stopped
-            command = self._takeover(published, self._node, heirs, TAKE_OVER_LIMIT, planned=planned)
+            command = self._encode_takeover(
+                incarnations, self._node, successors, TAKE_OVER_LIMIT, planned=planned
+            )
             self._tasks.propose_now(group, "inherited", command)
 
-    def _takeover(
+    def _encode_takeover(
         self,
-        published: dict[NodeId, tuple[str, bool]],
+        incarnations: dict[NodeId, tuple[str, bool]],
         node: NodeId,
-        heirs: list[NodeId],
+        successors: list[NodeId],
         limit: int,
         *,
         planned: bool = False,
     ) -> bytes:
         """Encode a `TakeOver` that names the known incarnation, since a newer `Publish` may be in flight."""
-        newer = (planned, published[node][0]) if self._supports_planned else (False, "")
-        return TakeOver(node, heirs, limit, *newer).encode()
+        newer = (planned, incarnations[node][0]) if self._supports_planned else (False, "")
+        return TakeOver(node, successors, limit, *newer).encode()
 
     def _take_over(
         self,
         group: GroupId,
-        published: dict[NodeId, tuple[str, bool]],
+        incarnations: dict[NodeId, tuple[str, bool]],
         eligible: set[NodeId],
         leaving: list[NodeId],
     ) -> None:
@@ -313,20 +325,22 @@ class Manager:
         a time limit.
         """
         responds, is_dead = self._liveness.responds, self._liveness.is_dead
-        up = [node for node, (_, is_up) in published.items() if is_up]
+        up = [node for node, (_, is_up) in incarnations.items() if is_up]
         conf = self._host.groups[group].raw.conf
         alive = [node for node in up if node in eligible and responds(node)]
         if 2 * sum(map(responds, conf.voters)) <= len(conf.voters):
             return  # No quorum responds, so this node is the one that is cut off.
-        heirs = [node for node in alive if node not in leaving]
+        successors = [node for node in alive if node not in leaving]
         reader = self._host.groups[group].state
-        for node, (_, is_up) in published.items():
+        for node, (_, is_up) in incarnations.items():
             # A removed member may have published itself as up just before it learned of its removal.
             is_out = node not in conf.voters and node not in conf.learners
             lost = is_dead(node) or (is_out and (is_up or node != self._node))
             if not lost and is_up and (node in leaving or node not in eligible):
                 self._tasks.propose(
-                    group, f"leaves-{node}", self._takeover(published, node, heirs, 0)
+                    group,
+                    f"leaves-{node}",
+                    self._encode_takeover(incarnations, node, successors, 0),
                 )
             elif lost or node in self._overdue:
                 owns = any(runs.owned_ids(reader, node))
@@ -336,14 +350,16 @@ class Manager:
                         group,
                         node,
                     )
-                if is_up or (owns and heirs):
+                if is_up or (owns and successors):
                     # Without heirs, take no runs: they would be parked, even if a `Publish` commits just before.
-                    limit = TAKE_OVER_LIMIT if heirs else 0
-                    command = self._takeover(published, node, heirs, limit, planned=not lost)
+                    limit = TAKE_OVER_LIMIT if successors else 0
+                    command = self._encode_takeover(
+                        incarnations, node, successors, limit, planned=not lost
+                    )
                     # Do not retry: a retry could take the runs of a node that is responding again.
                     self._tasks.propose_now(group, f"lost-{node}", command)
 
-    def _forget(self, group: GroupId) -> None:
+    def _delete_expired(self, group: GroupId) -> None:
         command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT
         if retention.lacks_retention(self._host.groups[group].state):
             kept = (self._config.retention, self._config.id_retention)

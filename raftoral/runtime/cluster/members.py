@@ -100,8 +100,8 @@ class Members:
         desired = management.groups(topology)
         leaders = planner.leaders(desired)
         voters = management.management_voters(topology)
-        self.at_rest = self._is_settled(topology, desired, voters)
-        learners = [each for each in management.staying(topology) if each not in voters]
+        self.at_rest = self._is_stable(topology, desired, voters)
+        learners = [each for each in management.staying_nodes(topology) if each not in voters]
         learning = management.learners(topology)
         for group, members in [(MANAGEMENT, voters), *desired.items()]:
             if group not in self._host.groups:
@@ -113,24 +113,24 @@ class Members:
             if group == MANAGEMENT:
                 self._fill_groups(topology)
                 self._remove_lost(topology)
-                self._move(topology)
+                self._rebalance(topology)
                 self._step(topology, group, members, learners)
             elif self._ensure_recorded(topology, group):
                 self._step(topology, group, members, learning.get(group, []))
                 self._report_promoted(topology, group)
                 self._spread_leaders(group, members, leaders.get(group, self._node))
 
-    def _is_settled(
+    def _is_stable(
         self, topology: Reader, desired: dict[GroupId, list[NodeId]], voters: list[NodeId]
     ) -> bool:
         """Return whether no node is joining or leaving any group."""
         conf = self._host.groups[MANAGEMENT].raw.conf
         return (
             sorted(conf.voters) == voters
-            and conf.members() == {*management.staying(topology)}
-            and not management.leaving(topology)
+            and conf.members() == {*management.staying_nodes(topology)}
+            and not management.leaving_nodes(topology)
             and len(management.stable_groups(topology)) == len(desired)
-            and not any(management.incoming(topology, group) for group in desired)
+            and not any(management.incoming_node(topology, group) for group in desired)
         )
 
     # -------------------------------------------------------------- one group
@@ -148,9 +148,9 @@ class Members:
         unwanted = [each for each in sorted(present) if _is_leaving(topology, each)]
         if group == MANAGEMENT:
             # A node that was removed after requesting to join, but before it was added, must be forgotten too.
-            unwanted += [each for each in management.leaving(topology) if each not in present]
+            unwanted += [each for each in management.leaving_nodes(topology) if each not in present]
         else:
-            unwanted += moved_away(topology, group, voters, status.conf)
+            unwanted += displaced_members(topology, group, voters, status.conf)
         if self._node in unwanted:
             self._hand_over(group, status, voters)
             return
@@ -176,7 +176,11 @@ class Members:
             if node not in status.conf.learners or progress is None or not progress.match:
                 continue  # It has never responded: it requested to join but did not show up.
             caught_up = progress.match + CAUGHT_UP_ENTRIES >= status.commit
-            if caught_up and self._responds(node) and self._has_quorum({*status.conf.voters, node}):
+            if (
+                caught_up
+                and self._is_responsive(node)
+                and self._has_quorum({*status.conf.voters, node})
+            ):
                 self._tasks.change(group, ConfChange(((ConfOp.ADD_VOTER, node),)))
                 return True
         return False
@@ -188,12 +192,14 @@ class Members:
         if group != MANAGEMENT:
             reader = self._host.groups[group].state
             # While it is up, a start in flight may assign it a run, whose attempt it could not settle.
-            may_get_runs = node in runs.members_up(reader) and self._responds(node)
+            may_get_runs = node in runs.members_up(reader) and self._is_responsive(node)
             return None if may_get_runs or any(runs.owned_ids(reader, node)) else ConfOp.REMOVE
         if management.is_gone(topology, node):
             waited = self._now() - self._gone_since.setdefault(node, self._now())
             # It stops once it has applied its own removal. Keep replicating to it until then.
-            return None if self._responds(node) and waited < REMOVAL_NOTICE_S else ConfOp.REMOVE
+            return (
+                None if self._is_responsive(node) and waited < REMOVAL_NOTICE_S else ConfOp.REMOVE
+            )
         if management.is_placed(topology, node):
             return None
         if node in status.conf.voters:
@@ -208,7 +214,7 @@ class Members:
             for node, progress in status.progress.items()
             if node in voters
             and node in status.conf.voters
-            and self._responds(node)
+            and self._is_responsive(node)
             and self._host.can_lead(node)
         ]
         if not successors:
@@ -222,9 +228,9 @@ class Members:
         now = self._now()
         if (
             preferred == self._node
-            or self._leads_for_s(group) < LEADER_TENURE_S
+            or self._tenure_s(group) < LEADER_TENURE_S
             or now - self._handed_over_at.get(group, -HANDOVER_INTERVAL_S) < HANDOVER_INTERVAL_S
-            or not self._responds(preferred)
+            or not self._is_responsive(preferred)
         ):
             return
         status = self._host.groups[group].raw.status()
@@ -252,7 +258,7 @@ class Members:
         )
 
     def _has_quorum(self, voters: Collection[NodeId]) -> bool:
-        return 2 * sum(map(self._responds, voters)) > len(voters)
+        return 2 * sum(map(self._is_responsive, voters)) > len(voters)
 
     # -------------------------------------------------------------- reports to group 0
     def _ensure_recorded(self, topology: Reader, group: GroupId) -> bool:
@@ -264,7 +270,7 @@ class Members:
         """
         members = self._host.groups[group]
         present = sorted(members.raw.conf.members())
-        placement = management.placed(topology, group)
+        placement = management.last_placement(topology, group)
         if placement is not None and placement[1] == present:
             return True
         seen, since = self._changed.get(group, (None, members.store.applied))
@@ -283,7 +289,7 @@ class Members:
         return False
 
     def _report_promoted(self, topology: Reader, group: GroupId) -> None:
-        node = management.incoming(topology, group)
+        node = management.incoming_node(topology, group)
         if node in self._host.groups[group].raw.conf.voters:
             self._tasks.propose(MANAGEMENT, f"promoted-{group}", Promoted(group, node).encode())
 
@@ -292,16 +298,18 @@ class Members:
         desired = management.groups(topology)
         if min(map(len, desired.values()), default=0) >= management.replicas(topology):
             return
-        responding = [each for each in management.staying(topology) if self._responds(each)]
-        if management.filled(topology, responding) != desired:
+        responding = [
+            each for each in management.staying_nodes(topology) if self._is_responsive(each)
+        ]
+        if management.voters_after_refill(topology, responding) != desired:
             self._tasks.propose(MANAGEMENT, "fill", FillGroups(responding).encode())
 
-    def _move(self, topology: Reader) -> None:
+    def _rebalance(self, topology: Reader) -> None:
         """Propose moving one replica to a node that has fewer."""
         if self._now() < self._plan_at:
             return
         heard = self.recently_heard(topology)
-        plan = planner.next_move(topology, heard, [*filter(self._responds, heard)])
+        plan = planner.next_move(topology, heard, [*filter(self._is_responsive, heard)])
         if plan.move is None:
             self._plan_at = self._now() + PLAN_EVERY_S
         else:
@@ -309,7 +317,7 @@ class Members:
 
     def recently_heard(self, topology: Reader) -> list[NodeId]:
         """Return the nodes that are due a share of the replicas: those silent for at most ten minutes."""
-        nodes = management.staying(topology)
+        nodes = management.staying_nodes(topology)
         return [each for each in nodes if self._silent_s(each) < HEARD_WITHIN_S]
 
     def _remove_lost(self, topology: Reader) -> None:
@@ -317,19 +325,19 @@ class Members:
 
         A node that may vote is removed only if ``remove_lost_after`` is set.
         """
-        if management.leaving(topology):
+        if management.leaving_nodes(topology):
             return
         configured = self._config.remove_lost_after
-        stay, voting = management.staying(topology), management.may_vote(topology)
-        responding = [each for each in stay if self._responds(each)]
+        stay, voting = management.staying_nodes(topology), management.may_vote(topology)
+        responding = [each for each in stay if self._is_responsive(each)]
         before = management.groups(topology)
         for node in stay:
             limit = math.inf if configured is None else configured.total_seconds()
             if node not in voting:
                 limit = min(limit, MEMORY_LOST_S)
-            if self._silent_s(node) < limit or self._leads_for_s(MANAGEMENT) < limit:
+            if self._silent_s(node) < limit or self._tenure_s(MANAGEMENT) < limit:
                 continue
-            after = management.after_removal(topology, node, responding)
+            after = management.voters_after_removal(topology, node, responding)
             if all(len(after[group]) >= len(members) for group, members in before.items()):
                 log.warning(
                     "node %d did not respond for %.0f s: removing it from the cluster", node, limit
@@ -338,7 +346,7 @@ class Members:
                 return
 
     # -------------------------------------------------------------- liveness
-    def _responds(self, node: NodeId) -> bool:
+    def _is_responsive(self, node: NodeId) -> bool:
         return node == self._node or self._host.heard(node) <= self._config.election_timeout_s
 
     def _silent_s(self, node: NodeId) -> float:
@@ -348,7 +356,7 @@ class Members:
         # A node that has just started has heard from no peer, which says nothing about them.
         return min(self._host.heard(node), self._now() - self._started_at)
 
-    def _leads_for_s(self, group: GroupId) -> float:
+    def _tenure_s(self, group: GroupId) -> float:
         return self._now() - self._leads_since[group]
 
     @staticmethod
@@ -356,7 +364,7 @@ class Members:
         return asyncio.get_running_loop().time()
 
 
-def moved_away(
+def displaced_members(
     topology: Reader, group: GroupId, desired: list[NodeId], conf: ConfState
 ) -> list[NodeId]:
     """Return the members that were moved out of a group and can now be removed.
@@ -364,14 +372,14 @@ def moved_away(
     They stay until all desired members are voters, so that a move never costs the group a voter. Only members
     that group 0 has recorded are returned: any other may be newer than our copy of group 0.
     """
-    placement = management.placed(topology, group)
+    placement = management.last_placement(topology, group)
     stays = [*desired, *management.learners(topology).get(group, ())]
     extra = [] if placement is None else [each for each in placement[1] if each not in stays]
     if not extra or not set(desired) <= set(conf.voters):
         return []
-    staying = management.staying(topology)
+    staying = management.staying_nodes(topology)
     return [each for each in extra if each in staying]
 
 
 def _is_leaving(topology: Reader, node: NodeId) -> bool:
-    return node in management.leaving(topology) or management.is_gone(topology, node)
+    return node in management.leaving_nodes(topology) or management.is_gone(topology, node)

@@ -42,7 +42,7 @@ class Names:
     def name_of(self, node: NodeId) -> str | None:
         """Return the name of the node with this id, or None if it is unknown."""
         state = self._host.groups[MANAGEMENT].state
-        known = management.node(state, node) or management.gone(state).get(node)
+        known = management.node(state, node) or management.departed_nodes(state).get(node)
         return known.name if known is not None else self._learned.get(node)
 
     def close(self) -> None:

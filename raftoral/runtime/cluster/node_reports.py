@@ -53,7 +53,7 @@ class NodeReports:
     def __init__(self, routing: Routing, host: Host, measure: Callable[[], Condition]) -> None:
         """``measure`` measures this node's current condition."""
         self.known: dict[NodeId, Condition] = {}
-        self.short: dict[GroupId, Level] = {}
+        self.full_groups: dict[GroupId, Level] = {}
         """The groups, local or remote, that accept no new work (`Level.FULL`) or write nothing (`Level.LAST`)."""
         self._routing = routing
         self._host = host
@@ -120,7 +120,7 @@ class NodeReports:
             self._measure_local()
             self._has_measured = True
             asyncio.get_running_loop().call_soon(setattr, self, "_has_measured", False)
-        if group in self.short:
+        if group in self.full_groups:
             full = [
                 f"node {node} ({format_size(self._disk_space(node).free)} left)"
                 for node in self._voters(group)
@@ -159,14 +159,14 @@ class NodeReports:
     # -------------------------------------------------------------- full disks
     def _update_levels(self) -> None:
         """Recompute which groups lack disk space."""
-        self.short = {}
+        self.full_groups = {}
         if all(each.disk.level < Level.FULL for each in self.known.values()):
             return
         reachable = {self._host.node, *self._routing.peers()}
         for group in (MANAGEMENT, *self._routing.groups()):
             level = self._level(group, reachable)
             if level is not None and level >= Level.FULL:
-                self.short[group] = level
+                self.full_groups[group] = level
 
     def _voters(self, group: GroupId) -> list[NodeId]:
         local = self._host.groups.get(group)

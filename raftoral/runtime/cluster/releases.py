@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral import __version__
 from raftoral.errors import RaftoralError, ReleaseTooOld, Unavailable, UsageError
-from raftoral.formats import NEWEST, OLDEST, RELEASES, supports, upgrade_required
+from raftoral.formats import NEWEST, OLDEST, RELEASES, supports, upgrade_required_message
 from raftoral.ids import MANAGEMENT, NodeId
 from raftoral.machines import management
 from raftoral.machines.commands import UseFormat, needed_format
@@ -36,8 +36,8 @@ class Release(NamedTuple):
     format: int
 
 
-THIS: Final = Release(__version__, NEWEST)
-FIRST: Final = Release(f"before {RELEASES[2]}", OLDEST)
+THIS_RELEASE: Final = Release(__version__, NEWEST)
+FIRST_RELEASE: Final = Release(f"before {RELEASES[2]}", OLDEST)
 """The release of a node that lacks the ``release.tell`` call."""
 
 
@@ -45,7 +45,7 @@ class Releases:
     """Tracks the releases of all nodes, and finishes upgrades."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
-        self.known = {routing.node: THIS}
+        self.known = {routing.node: THIS_RELEASE}
         """The last known release of each node."""
         self._routing = routing
         self._host = host
@@ -81,7 +81,7 @@ class Releases:
         for task in self._queries.values():
             task.cancel()
 
-    def too_old(self, error: ReleaseTooOld) -> ReleaseTooOld:
+    def add_upgrade_advice(self, error: ReleaseTooOld) -> ReleaseTooOld:
         """Return ``error`` extended with advice on which release to install."""
         other = max(self.known.values(), key=lambda release: release.format)
         wanted = (
@@ -159,7 +159,7 @@ class Releases:
             return None  # The state machine will refuse it, with a reason.
         if needed <= management.cluster_format(self._routing.topology):
             return None
-        return Unavailable(upgrade_required(needed))
+        return Unavailable(upgrade_required_message(needed))
 
     # -------------------------------------------------------------- calls
     async def _query(self, node: NodeId) -> None:
@@ -176,13 +176,13 @@ class Releases:
                 case _:
                     return False
         except UsageError:
-            self.known[node] = FIRST
+            self.known[node] = FIRST_RELEASE
             return True
         except RaftoralError:
             return False
 
     async def _serve_release(self) -> Value:
-        return [*THIS]
+        return [*THIS_RELEASE]
 
     async def _serve_use(self, number: int) -> Value:
         if number > NEWEST:

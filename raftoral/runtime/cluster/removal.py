@@ -30,7 +30,7 @@ class Removal:
     def __init__(self, routing: Routing) -> None:
         self._routing = routing
 
-    async def request(self, who: int | str, grace: timedelta | None = None) -> NodeId | None:
+    async def request(self, id_or_name: int | str, grace: timedelta | None = None) -> NodeId | None:
         """Mark a node as leaving in group 0. Return its id, or None if it has already left.
 
         Repeating the request changes only the ``grace`` period for the node's attempts. Raises:
@@ -45,7 +45,7 @@ class Removal:
         except Unavailable:
             voters = self._routing.voters(MANAGEMENT)
             raise Unavailable(_no_quorum_message(voters, reachable)) from None
-        node = find(topology, who)
+        node = find(topology, id_or_name)
         current_voters = {group: self._routing.voters(group) for group in self._routing.groups()}
         check_quorums(topology, node, reachable, current_voters)
         command = RemoveNode(
@@ -63,20 +63,24 @@ class Removal:
         }
 
 
-def find(topology: Reader, who: int | str) -> NodeId:
+def find(topology: Reader, id_or_name: int | str) -> NodeId:
     """Return the id of a current or former node, given its name or its id (as an int or a string)."""
     present = {each.id: each.name for each in management.nodes(topology)}
-    known = {each.id: each.name for each in management.gone(topology).values()} | present
-    number = int(who) if isinstance(who, int) or (who.isascii() and who.isdecimal()) else 0
+    known = {each.id: each.name for each in management.departed_nodes(topology).values()} | present
+    number = (
+        int(id_or_name)
+        if isinstance(id_or_name, int) or (id_or_name.isascii() and id_or_name.isdecimal())
+        else 0
+    )
     if number in known:
         return NodeId(number)
     for names in (present, known):
         # Newest first: a node that lost its disk rejoins under the same name.
         for node, name in reversed(names.items()):
-            if name == who:
+            if name == id_or_name:
                 return node
     listed = ", ".join(f"{node} ({name})" for node, name in present.items())
-    raise UnknownNode(f"there is no node {who!r:.60}; the nodes are: {listed}")
+    raise UnknownNode(f"there is no node {id_or_name!r:.60}; the nodes are: {listed}")
 
 
 def check_quorums(
@@ -90,7 +94,7 @@ def check_quorums(
     ``current_voters`` maps each execution group to its current voters.
     """
     for group, voters in current_voters.items():
-        placement = management.placed(topology, group)
+        placement = management.last_placement(topology, group)
         silent = sorted(set(voters) - set(reachable))
         if placement is not None and node in placement[1] and 2 * len(silent) >= len(voters):
             raise UsageError(
@@ -99,10 +103,10 @@ def check_quorums(
                 "form a majority, then try again. If their data is permanently lost, see `raftoral recover "
                 "--help`"
             )
-    if node not in management.staying(topology):
+    if node not in management.staying_nodes(topology):
         return  # It is already leaving, so the rest was checked by the first request.
     before = management.groups(topology)
-    for group, remaining in management.after_removal(topology, node, reachable).items():
+    for group, remaining in management.voters_after_removal(topology, node, reachable).items():
         if group != MANAGEMENT and node not in before[group]:
             continue
         silent = sorted(set(remaining) - set(reachable))

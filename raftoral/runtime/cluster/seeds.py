@@ -56,15 +56,15 @@ class Seeds:
 
     async def query(self) -> dict[str, SeedInfo | RaftoralError]:
         """Query all seeds, and return each one's response or error, by address."""
-        found = [at for seed in self._config.join for at in await resolve_all(seed)]
-        responses = await asyncio.gather(*map(self._query_one, found))
+        addresses = [at for seed in self._config.join for at in await resolve_all(seed)]
+        responses = await asyncio.gather(*map(self._query_one, addresses))
         for response in responses:
             if (
                 isinstance(response, SeedInfo)
                 and response.cluster == self._transport.local.cluster != ""
             ):
                 self._moved[NodeId(response.node)] = response.address
-        return dict(zip(found, responses, strict=True))
+        return dict(zip(addresses, responses, strict=True))
 
     async def _query_one(self, address: str) -> SeedInfo | RaftoralError:
         me = self.me
@@ -98,7 +98,7 @@ class Seeds:
         self._newcomers = {at: each for at, each in self._newcomers.items() if each[0] > since}
         return [newcomer for _, newcomer in self._newcomers.values()]
 
-    def corrected(self, stored: Mapping[NodeId, str]) -> dict[NodeId, str]:
+    def correct_addresses(self, stored: Mapping[NodeId, str]) -> dict[NodeId, str]:
         """Return the addresses from group 0, overridden by any newer ones that the seeds reported."""
         for node, address in stored.items():
             if self._stored.get(node, address) != address:

@@ -1,5 +1,6 @@
 """Retries failed runs, and forks new runs from an earlier point in a history.
 
+A retry *cuts* a history: it keeps some events, and drops those of the steps to attempt again.
 The state machine decides which events are kept; see `raftoral.machines.generations`.
 """
 
@@ -58,7 +59,7 @@ class ForkService:
         checked_id = runs.check_known_id(run_id)
         run = await self.lookup.show(checked_id)
         generation = run.generation if generation is None else generation
-        if generation == run.generation and (reason := await self._refusal(run)):
+        if generation == run.generation and (reason := await self._retry_refusal(run)):
             raise UsageError(f"a retry cannot continue run {run.id}: {reason}")
         routing = self.starts.routing
         routing.check_room(routing.group_of(checked_id))
@@ -72,35 +73,36 @@ class ForkService:
         )  # A duplicate gets the same response, even if the run has continued since.
 
     def _is_thorough(self) -> bool:
+        """Return whether the cluster's format allows the newer rules for cutting a history (`truncation.find_cut`)."""
         return self.starts.routing.supports("retry.thorough")
 
-    async def with_refusal(self, run: RunView) -> RunView:
+    async def add_retry_refusal(self, run: RunView) -> RunView:
         """Add `RunView.retry_refusal` to a view. It stays empty if that cannot be determined now."""
         if run.ended and not run.unconfirmed:
             with suppress(Unavailable, UnknownRun, ResultExpired):
-                return replace(run, retry_refusal=await self._refusal(run))
+                return replace(run, retry_refusal=await self._retry_refusal(run))
         return run
 
-    async def _refusal(self, run: RunView) -> str:
+    async def _retry_refusal(self, run: RunView) -> str:
         """Explain why a retry cannot help, and what to do instead. Return "" if it may help."""
         if not run.ended or run.status == runs.COMPLETED:
             return ""
         if is_unstarted(run):
             return UNSTARTED
-        view = await self.histories.stored(run.id, local=False, generation=run.generation)
+        view = await self.histories.stored_history(run.id, local=False, generation=run.generation)
         events = [*map(decode, view.events)]
         try:
-            cut = truncation.for_retry(events, thorough=self._is_thorough())
+            cut = truncation.find_cut(events, thorough=self._is_thorough())
         except UsageError:
-            return refusals.of_cut(run.id, events)
+            return refusals.explain_refused_cut(run.id, events)
         if (inherited := await self._first_inherited(run, events, cut)) is not None:
-            return refusals.of_inherited_message(run.id, events, inherited)
+            return refusals.explain_inherited_message(run.id, events, inherited)
         if run.status != runs.FAILED or cut.retries_compensations or cut.undone:
             return ""
-        if self._continues_amended(view, cut):
+        if self._can_move_to_amendment(view, cut):
             return ""
         if not cut.dropped or (cut.cleanup and not cut.causes):
-            return refusals.of_own_failure(run.id, events, is_upgraded=self._is_thorough())
+            return refusals.explain_own_failure(run.id, events, is_upgraded=self._is_thorough())
         children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
         reason = ""
         for event in (events[at] for at in sorted(cut.causes)):
@@ -112,12 +114,12 @@ class ForkService:
 
     async def _child_refusal(self, child: str) -> str:
         try:
-            reason = await self._refusal(await self.lookup.show(child))
+            reason = await self._retry_refusal(await self.lookup.show(child))
         except (UnknownRun, ResultExpired):
             return ""
         return reason and f"its child {child} would fail again: {reason}"
 
-    def _continues_amended(self, view: HistoryView, cut: truncation.Cut) -> bool:
+    def _can_move_to_amendment(self, view: HistoryView, cut: truncation.Cut) -> bool:
         """Return whether a run's code was amended, and the retried run may move to the new code.
 
         Only plain `.rwf` histories are checked here. Python code is not run outside an executor's watchdog.
@@ -162,7 +164,7 @@ class ForkService:
             return False
         state = routing.state(group)
         events = [*map(decode, runs.history(state, run.id))]
-        dropped = truncation.for_retry(events, thorough=self._is_thorough()).dropped
+        dropped = truncation.find_cut(events, thorough=self._is_thorough()).dropped
         return any(
             isinstance(event := events[at], MailReceived) and not _was_sent_to(state, run.id, event)
             for at in dropped
@@ -179,8 +181,10 @@ class ForkService:
             raise UsageError(f"run {source.id} cannot be forked: {UNSTARTED}")
         definition = await self.starts.definitions.find(source.name, version or source.version)
         checked_id = runs.check_run_id(run_id)
-        whole = await self.histories.stored(source.id, local=False, generation=source.generation)
-        reason = refusals.of_fork(source.id, [*map(decode, whole.events)], position)
+        whole = await self.histories.stored_history(
+            source.id, local=False, generation=source.generation
+        )
+        reason = refusals.explain_refused_fork(source.id, [*map(decode, whole.events)], position)
         if reason and not await self._exists(checked_id):  # A duplicate request joins its fork.
             raise UsageError(reason)
         routing = self.starts.routing

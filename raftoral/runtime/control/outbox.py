@@ -2,7 +2,7 @@
 
 Messages stay in the sender's state until `OutboxDone`, so a new leader continues where the old one stopped.
 Delivering a message twice is harmless, because `raftoral.machines.outbox` deduplicates. Messages from a group to
-itself take the same route.
+itself take the same route. A message either starts a run (`Begin`) or carries a command for one (`Say`).
 
 Invariants:
 
@@ -84,9 +84,9 @@ class Outboxes:
         self._lookup = lookup
         self._led: dict[GroupId, _Outbox] = {}
 
-    def leads(self, group: GroupId, leads: bool) -> None:
+    def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Start or stop delivering a group's messages when its leadership changes."""
-        if leads:
+        if is_leader:
             self._led[group] = _Outbox(group, self._routing, self._starts, self._lookup)
             self._led[group].poll()
         elif group in self._led:
@@ -112,9 +112,9 @@ class _Outbox:
         self.routing = routing
         self.starts = starts
         self.lookup = lookup
-        self._seen = 0
+        self._last_seen = 0
         self._lanes: dict[GroupId, _Lane] = {}
-        last = outbox.last(routing.state(group))
+        last = outbox.last_number(routing.state(group))
         self._unreported = dict.fromkeys(routing.groups(), last) if last else {}
         """The last message number for each receiver that has not yet been sent a higher low-water mark."""
         self._has_grown = asyncio.Event()
@@ -122,13 +122,13 @@ class _Outbox:
 
     def poll(self) -> None:
         """Assign each new message to its lane."""
-        for number, message in outbox.messages(self.routing.state(self.group), self._seen + 1):
+        for number, message in outbox.messages(self.routing.state(self.group), self._last_seen + 1):
             self._has_grown.set()
             try:
                 self.put(number, message)
             except Unavailable:
                 return  # Group 0 is not loaded yet after a start. `_report_low_mark` tries again.
-            self._seen = number
+            self._last_seen = number
 
     def put(self, number: int, message: Message) -> None:
         """Assign a message to the lane of the group that currently owns its target run."""
@@ -141,7 +141,7 @@ class _Outbox:
 
     def low(self) -> int:
         """Return the low-water mark: all messages with lower numbers are done."""
-        return outbox.low(self.routing.state(self.group))
+        return outbox.oldest_number(self.routing.state(self.group))
 
     def close(self) -> None:
         """Cancel all deliveries."""
@@ -215,7 +215,7 @@ class _Lane:
 
     async def _send_batch(self) -> None:
         """Deliver one batch, and mark the messages that have a final response as done."""
-        batch = dict(self._batch())
+        batch = dict(self._next_batch())
         deliveries = await asyncio.gather(*(self._prepare(*each) for each in batch.items()))
         sent = [each for each in deliveries if isinstance(each, Delivered)]
         finished = [each for each in deliveries if isinstance(each, _Finished)]
@@ -227,7 +227,7 @@ class _Lane:
                 )
             elif response[1] not in RETRYABLE_CODES:
                 finished.append(
-                    _refused(delivery.number, batch[delivery.number], refusal_of(response))
+                    _finish_refused(delivery.number, batch[delivery.number], refusal_of(response))
                 )
         await self._acknowledge(finished)
         for each in finished:
@@ -240,20 +240,20 @@ class _Lane:
         if not finished and batch:
             raise Unavailable("the receiver accepted none of them")
 
-    def _batch(self) -> list[tuple[int, Message]]:
+    def _next_batch(self) -> list[tuple[int, Message]]:
         """Read the next batch of pending messages from the group's current state."""
         state = self._source.routing.state(self._source.group)
         batch: list[tuple[int, Message]] = []
         size = 0
         for number in list(islice(self._waiting, BATCH_MAX)):
-            found = next(outbox.messages(state, number), None)
-            if found is None or found[0] != number:
+            entry = next(outbox.messages(state, number), None)
+            if entry is None or entry[0] != number:
                 del self._waiting[number]  # It is no longer needed.
                 continue
-            size += _size(found[1])
+            size += _size(entry[1])
             if batch and size > BATCH_BYTES_MAX:
                 break
-            batch.append(found)
+            batch.append(entry)
         return batch
 
     async def _prepare(self, number: int, message: Message) -> Delivered | _Finished:
@@ -264,11 +264,11 @@ class _Lane:
                     command = queued_runs.as_grant(command)
                 return Delivered(self._source.group, number, self._source.low(), command)
             case Begin():
-                return await self._begin(number, message)
+                return await self._prepare_start(number, message)
             case _:
                 assert_never(message)
 
-    async def _begin(self, number: int, begin: Begin) -> Delivered | _Finished:
+    async def _prepare_start(self, number: int, begin: Begin) -> Delivered | _Finished:
         run_input = unpack(begin.input)
         encrypted = sealed_in(run_input) is not None
         if encrypted:
@@ -302,7 +302,7 @@ class _Lane:
         """Return the outcome of a start that cannot succeed, after recording it if no parent will get its error."""
         routing = self._source.routing
         if not routing.supports(RefuseStart.tag):
-            return _refused(number, begin, error)
+            return _finish_refused(number, begin, error)
         keep = Millis(millis_of(self._source.starts.config.retention))
         command = refused_starts.command_for(routing.state(self._source.group), begin, error, keep)
         if command is not None:
@@ -312,7 +312,7 @@ class _Lane:
                 if response[1] in RETRYABLE_CODES:
                     raise Unavailable(f"group {to} cannot record the refusal yet: {response[2]}")
                 log.warning("the refusal of run %s is not recorded: %s", begin.run_id, response[2])
-        return _refused(number, begin, error, cause=type(error).__name__)
+        return _finish_refused(number, begin, error, cause=type(error).__name__)
 
     async def _exists(self, run_id: RunId) -> bool:
         try:
@@ -344,7 +344,9 @@ class _Finished(NamedTuple):
     follow_ups: Sequence[Command] = ()
 
 
-def _refused(number: int, message: Message, error: RaftoralError, *, cause: str = "") -> _Finished:
+def _finish_refused(
+    number: int, message: Message, error: RaftoralError, *, cause: str = ""
+) -> _Finished:
     """Return the outcome of a message that its receiver has rejected permanently."""
     if isinstance(message, Say):
         log.debug("message %d was rejected by %s: %s", number, message.to, error)

@@ -97,7 +97,7 @@ class Queries:
         except QueryFailed as error:
             if run.status == runs.RUNNING or self._has_progressed(group, run_id):
                 raise
-            raise _not_started(run, name) from error
+            raise _not_started_error(run, name) from error
 
     def _has_progressed(self, group: GroupId, run_id: RunId) -> bool:
         """Return whether a run's history has an event that shows that its code has run."""
@@ -109,7 +109,7 @@ class Queries:
     async def _result(self, group: GroupId, run: Run, name: str) -> Value:
         run_id = run.id
         definition = await self._definitions.of_run(run)
-        cells, rules = self._cells(group, run_id), self._lookup.rules_of(group, run)
+        cells, rules = self._checkpoints(group, run_id), self._lookup.rules_of(group, run)
         if definition.kind == "rwf":
             first = runs.event(self._routing.state(group), run, Position(0))
             cells[INPUT] = cast("RunStarted", decode(first)).input
@@ -131,7 +131,7 @@ class Queries:
             ) from None
         return result
 
-    def _cells(self, group: GroupId, run_id: RunId) -> dict[str, Value]:
+    def _checkpoints(self, group: GroupId, run_id: RunId) -> dict[str, Value]:
         """Return a run's committed checkpoints by path, each with the value of its last `CellSet`."""
         cells: dict[str, Value] = {}
         for data in runs.history(self._routing.state(group), run_id):
@@ -145,7 +145,7 @@ def _is_own_end(event: Event) -> bool:
     return isinstance(event, RunEnded) and event.status in (runs.COMPLETED, runs.FAILED)
 
 
-def _not_started(run: Run, name: str) -> QueryFailed:
+def _not_started_error(run: Run, name: str) -> QueryFailed:
     """Return the error for a query that fails on a run that has not taken its first step."""
     state = queued_runs.reason_of(run) if queued_runs.is_waiting(run) else f"it is {run.status}"
     advice = "; query it again once it has started" if run.live else ""

@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 RESTART: Final = "the policy `retry_failed` starts it from the beginning"
 
 
-def of_cut(run_id: str, events: Sequence[Event]) -> str:
-    """Explain why `truncation.for_retry` refused a history. Its own messages are a stored format."""
+def explain_refused_cut(run_id: str, events: Sequence[Event]) -> str:
+    """Explain why `truncation.find_cut` refused a history. Its own messages are a stored format."""
     last = events[-1]
     assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
-    if truncation.has_unknown(last.value):
+    if truncation.has_unknown_outcome(last.value):
         return (
             "the outcome of a step is unknown, so it could not be compensated; the run's error names the "
             f"step. Check it and undo it by hand; after that, {RESTART}"
         )
-    path, (done, _) = next(iter(_compensated(events).items()))
+    path, (done, _) = next(iter(_compensation_spans(events).items()))
     return (
         f"the workflow itself failed it, after it had compensated `{path}` and continued. "
         f"{_fork_command(run_id, events, done)} starts another run from before that step; "
@@ -37,7 +37,7 @@ def of_cut(run_id: str, events: Sequence[Event]) -> str:
     )
 
 
-def of_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
+def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
     """Explain that a run was failed by its own code instead of by a step."""
     failures = [each for each in events if causes.is_failure(each)]
     if not failures:
@@ -58,7 +58,7 @@ def of_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -
     )
 
 
-def of_inherited_message(run_id: str, events: Sequence[Event], position: int) -> str:
+def explain_inherited_message(run_id: str, events: Sequence[Event], position: int) -> str:
     """Explain that a retry would drop the event at ``position``, whose message was sent to a fork's source."""
     return (
         f"it would have to receive the message of step `{getattr(events[position], 'path', '')}` again, "
@@ -67,10 +67,12 @@ def of_inherited_message(run_id: str, events: Sequence[Event], position: int) ->
     )
 
 
-def of_fork(run_id: str, events: Sequence[Event], position: int) -> str:
+def explain_refused_fork(run_id: str, events: Sequence[Event], position: int) -> str:
     """Return why a fork may not keep the first ``position`` of a run's events; "" if it may."""
     stale = [
-        path for path, (done, undone) in _compensated(events).items() if done < position <= undone
+        path
+        for path, (done, undone) in _compensation_spans(events).items()
+        if done < position <= undone
     ]
     if not stale:
         return ""
@@ -89,7 +91,7 @@ def _fork_command(run_id: str, events: Sequence[Event], latest: int) -> str:
 
 def _fork_position(events: Sequence[Event], latest: int) -> int:
     """Move ``latest`` back until the prefix has no open child or callback and no result that was compensated."""
-    spans = [*_compensated(events).values()]
+    spans = [*_compensation_spans(events).values()]
     opened = {each.path: at for at, each in enumerate(events) if isinstance(each, ExternalOpened)}
     while conflicts := [
         *(done for done, undone in spans if done < latest <= undone),
@@ -99,13 +101,13 @@ def _fork_position(events: Sequence[Event], latest: int) -> int:
     return latest
 
 
-def _compensated(events: Sequence[Event]) -> dict[str, tuple[int, int]]:
+def _compensation_spans(events: Sequence[Event]) -> dict[str, tuple[int, int]]:
     """Map each step whose compensation has started to the positions of its end and of its compensation's end.
 
     A compensation that has not ended may have taken effect already; its position is the end of the history.
     """
     ended: dict[str, int] = {}
-    found: dict[str, tuple[int, int]] = {}
+    spans: dict[str, tuple[int, int]] = {}
     for at, event in enumerate(events):
         path: str = getattr(event, "path", "")
         step = path.removeprefix(UNDO)
@@ -114,5 +116,5 @@ def _compensated(events: Sequence[Event]) -> dict[str, tuple[int, int]]:
                 ended[path] = at
         elif step in ended and not path.endswith(OUTCOME):
             is_over = isinstance(event, ActivityEnded | StepSkipped)
-            found[step] = ended[step], at if is_over else len(events)
-    return dict(sorted(found.items(), key=lambda item: item[1]))
+            spans[step] = ended[step], at if is_over else len(events)
+    return dict(sorted(spans.items(), key=lambda item: item[1]))

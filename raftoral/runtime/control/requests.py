@@ -11,7 +11,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.codec import bare, pack, pack_value, unpack
+from raftoral.codec import normalize_packed, pack, pack_value, unpack
 from raftoral.errors import (
     DefinitionRefused,
     InvalidInput,
@@ -126,7 +126,7 @@ class Requests:
         request = request or self._unique()
 
         if self._starts.rules() is EARLIER:
-            self._starts.portable(given)
+            self._starts.to_portable(given)
         options: list[Value] = [version or 0, policy, *(() if place is None else place[:3])]
 
         async def begin(version: int | None, rules: Rules | None = None) -> None:
@@ -137,8 +137,8 @@ class Requests:
                 queue, key, priority, _ = place
                 command = replace(command, queue=queue, key=key, priority=priority)
             if self._routing.supports("start.sent"):
-                sent = self._comparable(
-                    self._as_sent(given, command), self._routing.encryption.is_on
+                sent = self._digest_input(
+                    self._pack_as_sent(given, command), self._routing.encryption.is_on
                 )
                 command = replace(command, sent=deduplication.start_digest(options, sent))
             conflict = self._starts.conflict(command, code)
@@ -160,14 +160,14 @@ class Requests:
             raise
         return checked_id
 
-    def _as_sent(self, given: object, command: StartRun) -> bytes:
+    def _pack_as_sent(self, given: object, command: StartRun) -> bytes:
         """Pack an input as the caller sent it. One that only its declared types can store is used as validated."""
         try:
-            return pack(self._starts.portable(given), floats=True)
+            return pack(self._starts.to_portable(given), floats=True)
         except (InvalidInput, LimitExceeded):
             return command.input
 
-    def _comparable(self, data: bytes, encrypted: bool) -> bytes:
+    def _digest_input(self, data: bytes, encrypted: bool) -> bytes:
         """Return what to digest for a packed value. If it is ``encrypted``, no guess can be tested against that."""
         return self._routing.encryption.sealer().bare(data) if encrypted else data
 
@@ -185,7 +185,7 @@ class Requests:
                     if await self._is_retained(run_id)
                     else b""
                 )
-                if existing != sha256(bare(command.input)).digest():
+                if existing != sha256(normalize_packed(command.input)).digest():
                     raise
         await self._propose(run_id, command)
 
@@ -195,7 +195,9 @@ class Requests:
         except ResultExpired:
             return False
 
-    async def _stored(self, run_id: RunId, data: bytes, *, failure: bool = False) -> bytes:
+    async def _seal_if_encrypted(
+        self, run_id: RunId, data: bytes, *, failure: bool = False
+    ) -> bytes:
         """Return a packed value in the form that the run stores: encrypted if the run is."""
         encryption = self._routing.encryption
         if not encryption.is_on:
@@ -286,7 +288,7 @@ class Requests:
         checked_id = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(checked_id))
         message_id = signal_id or self._unique()
-        data = await self._checked_payload(checked_id, "signal", name, payload)
+        data = await self._validate_payload(checked_id, "signal", name, payload)
         ordered = self._routing.supports("signal.ordered")
         result = await self._propose(
             checked_id, Signal(checked_id, name, message_id, data, ordered=ordered), by
@@ -298,7 +300,7 @@ class Requests:
                 lambda: self._is_late(group, checked_id, message_id),
                 LATE_SIGNAL_S,
             ):
-                raise RunEnded(mail.too_late(checked_id, name))
+                raise RunEnded(mail.late_message(checked_id, name))
 
     async def _is_late(self, group: GroupId, run_id: RunId, signal_id: str) -> bool | None:
         """Return `mail.is_late` for a delivered signal, or None while the run's end is yet to be committed."""
@@ -337,11 +339,11 @@ class Requests:
         checked_id = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(checked_id))
         message_id = update_id or self._unique()
-        data = await self._checked_payload(checked_id, "update", name, payload)
+        data = await self._validate_payload(checked_id, "update", name, payload)
         command = Update(checked_id, name, message_id, data)
         if self._routing.supports("update.sent"):
             encrypted = self._routing.encryption.is_on and sealed_in(unpack(data)) is not None
-            sent = self._comparable(pack_value(self._starts.portable(payload)), encrypted)
+            sent = self._digest_input(pack_value(self._starts.to_portable(payload)), encrypted)
             command = replace(command, sent=mail.payload_digest(sent))
         result = await self._propose(checked_id, command, by)
         release_early()
@@ -364,14 +366,16 @@ class Requests:
             UpdateOutcome(outcome.ok, await self._routing.encryption.open(outcome.value))
         )
 
-    async def _checked_payload(self, run_id: RunId, kind: str, name: str, payload: object) -> bytes:
+    async def _validate_payload(
+        self, run_id: RunId, kind: str, name: str, payload: object
+    ) -> bytes:
         """Validate and pack the payload of a signal, update or callback. Raises `InvalidInput` if it is invalid.
 
         A member that has the workflow's code validates it. If none is reachable, the payload is accepted
         unchecked, so that mailboxes stay open while the application is down. The run's owner validates it again.
         """
         group = self._routing.group_of(run_id)
-        plain = self._starts.portable(payload)
+        plain = self._starts.to_portable(payload)
         try:
             checked = await self._routing.call_with_code(
                 group,
@@ -381,7 +385,7 @@ class Requests:
             )
         except UnknownDefinition:
             checked = plain
-        return await self._stored(run_id, pack_value(checked))
+        return await self._seal_if_encrypted(run_id, pack_value(checked))
 
     async def _check(
         self, group: GroupId, run_id: RunId, kind: str, name: str, payload: Value
@@ -432,20 +436,22 @@ class Requests:
         if self._starts.rules() is not EARLIER:
             try:
                 key = last_key(token_of(token).path)
-                data = await self._checked_payload(run_id, "callback", key, value)
+                data = await self._validate_payload(run_id, "callback", key, value)
             except InvalidInput:
                 # Verify the token before the error reveals the type.
                 await self.beat_callback(token)
                 raise
             except (UnknownRun, ResultExpired):
                 pass  # The group rejects the command with its own error.
-        data = data or await self._stored(run_id, pack_value(self._starts.portable(value)))
+        data = data or await self._seal_if_encrypted(
+            run_id, pack_value(self._starts.to_portable(value))
+        )
         await self._propose(run_id, CompleteCallback(token, True, data))
 
     async def fail_callback(self, token: str, error: BaseException) -> None:
         """Complete a callback with a failure."""
         data = pack_value(failure_of(error))
-        data = await self._stored(_run_of(token), data, failure=True)
+        data = await self._seal_if_encrypted(_run_of(token), data, failure=True)
         await self._propose(_run_of(token), CompleteCallback(token, False, data))
 
     async def beat_callback(self, token: str) -> None:

@@ -44,9 +44,9 @@ class StalledQueues:
         """For each group, how many consecutive checks found that a queue could grant a permit and had not."""
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def leads(self, group: GroupId, leads: bool) -> None:
+    def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Start or stop checking a group's queues when its leadership changes."""
-        if leads:
+        if is_leader:
             self._led[group] = {}
         else:
             self._led.pop(group, None)
@@ -58,15 +58,15 @@ class StalledQueues:
             self._due_at = now + CHECK_EVERY_S
             self._led = {group: self._check(group, seen) for group, seen in self._led.items()}
 
-    def _check(self, group: GroupId, seen: dict[queues.Queue, int]) -> dict[queues.Queue, int]:
+    def _check(self, group: GroupId, previous: dict[queues.Queue, int]) -> dict[queues.Queue, int]:
         state, sightings = self._routing.state(group), {}
-        for queue in queues.grantable(state, self._now(group)):
+        for queue in queues.grantable_queues(state, self._now(group)):
             try:
                 self._routing.check_room(group)
             except DiskFull:
                 return {}
             key = queues.Queue(queue.name, queue.limits, begun=queue.begun)
-            if (count := seen.get(key, 0) + 1) < SIGHTINGS_MIN:
+            if (count := previous.get(key, 0) + 1) < SIGHTINGS_MIN:
                 sightings[key] = count
                 continue
             waiting = [*islice(queues.waiting_runs(state, queue.name), PARKED_PER_QUEUE)]

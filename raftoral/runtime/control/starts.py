@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
-from raftoral.codec import NO_TAGS, pack
-from raftoral.convert import is_from_elsewhere
+from raftoral.codec import TAGS_REJECTED_TEXT, pack
+from raftoral.convert import holds_remote_objects
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownDefinition, UnknownRun
 from raftoral.ids import MANAGEMENT, Index, Millis, RunId, Version
 from raftoral.machines import management
@@ -60,7 +60,9 @@ class Starts:
         if policy in (RESUME, RESUME_ANEW):  # The child already exists, and may predate an upgrade.
             rules = await self.rules_for(run_id)
         rules = rules or self.rules()
-        checked = await self._checked(run_id, definition, given, rules, for_caller=not parent)
+        checked = await self._validate_input(
+            run_id, definition, given, rules, for_caller=not parent
+        )
         return StartRun(
             run_id,
             definition.name,
@@ -78,7 +80,7 @@ class Starts:
             thorough=policy not in (JOIN, REJECT) and self.routing.supports("start.thorough"),
         )
 
-    async def _checked(
+    async def _validate_input(
         self,
         run_id: RunId,
         definition: Definition,
@@ -113,13 +115,15 @@ class Starts:
             raise UnknownDefinition(missing)
         return self.loader.checked_input(definition, given)
 
-    def portable(self, value: object) -> Value:
+    def to_portable(self, value: object) -> Value:
         """Convert a caller's value to a form that all nodes can read."""
         rules = self.rules()
-        if rules is EARLIER and is_from_elsewhere(value):
+        if rules is EARLIER and holds_remote_objects(value):
             # On this error, a client resends the value using its objects' own serializers.
-            raise InvalidInput(f"this cluster reads no {NO_TAGS} until its upgrade is finished")
-        return rules.values.data(value)
+            raise InvalidInput(
+                f"this cluster reads no {TAGS_REJECTED_TEXT} until its upgrade is finished"
+            )
+        return rules.values.encode(value)
 
     def rules(self) -> Rules:
         """Return the rules for a run that starts now."""

@@ -1,5 +1,6 @@
 """Compares a canary version with the previous version, and rolls it back if it exceeds its failure limit.
 
+A canary is a version that receives a percentage (its *share*) of the new runs.
 Group 0 stores the share and the limit, and only its leader decides on a rollback. The rollback command names the
 share that was evaluated, so it takes effect at most once and never overrides an operator's later change. Nothing
 is rolled back unless every group has responded.
@@ -66,7 +67,7 @@ class _RunStats:
         if run.status == runs.COMPLETED:
             self.durations.append(run.ended_at - run.started_at)
         elif run.status == runs.FAILED:
-            error, event = counters.failure(reader, run)
+            error, event = counters.find_failure(reader, run)
             self._add_error(error, "" if event is None else step_name(event), 1, run.id)
         elif run.status == runs.PARKED:
             self._add_error("", "", 1, run.id)
@@ -75,7 +76,7 @@ class _RunStats:
         count, first = self.errors.get((error, step), (0, example))
         self.errors[error, step] = count + number, first
 
-    def row(self) -> list[Any]:
+    def to_row(self) -> list[Any]:
         errors = [[*cause, *details] for cause, details in self.errors.items()]
         return [dict(self.statuses), self.durations, errors]
 
@@ -128,10 +129,10 @@ class Canaries:
         baseline = catalog.baseline(topology, name, version)
         if not baseline:
             raise UnknownDefinition(f"{name} has no version before {version} to compare it with")
-        standing = catalog.state_of(topology, name, version)
-        rollback = canary.Rollback(*standing.rollback) if standing.rollback else None
-        since = standing.at if rollback is None else rollback.since
-        limit = canary.Limit(*standing.limit) if standing.limit else None
+        version_state = catalog.state_of(topology, name, version)
+        rollback = canary.Rollback(*version_state.rollback) if version_state.rollback else None
+        since = version_state.at if rollback is None else rollback.since
+        limit = canary.Limit(*version_state.limit) if version_state.limit else None
         if max_failed is not None:
             limit = canary.Limit.of(max_failed, limit.min_runs if limit else None)
         if limit is not None and min_runs is not None:
@@ -191,7 +192,7 @@ class Canaries:
                 if len(page) < BATCH_SIZE:
                     break
                 before = page[-1].started_at, page[-1].id
-            rows.append([stats[version].row() for version in versions])
+            rows.append([stats[version].to_row() for version in versions])
         return rows
 
     # -------------------------------------------------------------- the leader of group 0
@@ -216,16 +217,19 @@ class Canaries:
 
     async def _check(self, name: str, version: int) -> None:
         topology = self._routing.topology
-        standing, baseline = (
+        version_state, baseline = (
             catalog.state_of(topology, name, version),
             catalog.baseline(topology, name, version),
         )
-        if not standing.limit or not baseline:
+        if not version_state.limit or not baseline:
             return
-        old, new = await self._collect_stats(name, [baseline, version], standing.at)
-        if canary.judge(canary.Limit(*standing.limit), new.outcomes(), old.outcomes()) != "beyond":
+        old, new = await self._collect_stats(name, [baseline, version], version_state.at)
+        if (
+            canary.judge(canary.Limit(*version_state.limit), new.outcomes(), old.outcomes())
+            != "beyond"
+        ):
             return
-        command = RollBack(name, version, standing.at, *new.outcomes()).encode()
+        command = RollBack(name, version, version_state.at, *new.outcomes()).encode()
         if await self._host.propose(MANAGEMENT, command, timeout=2.0) == ["ok", True]:
             views = self._definitions.definitions()
             [view] = [each for each in views if (each.name, each.version) == (name, version)]

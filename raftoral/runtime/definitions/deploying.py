@@ -80,7 +80,7 @@ class DefinitionService:
     async def deploy(self, definition: Definition) -> DefinitionView:
         """Add a definition to the catalog. Redeploying the same meaning hash changes nothing."""
         self._check_readable([definition])
-        definition = self._storable(definition)
+        definition = self._to_cluster_format(definition)
         edited = await self._apply_edits([definition])
         command = DeployVersion(definition.encode()).encode()
         result = await self._routing.propose(MANAGEMENT, command)
@@ -102,7 +102,7 @@ class DefinitionService:
         if self._verifier is not None:
             self._verifier.check([each.encode() for each in definitions], signature)
 
-    def _storable(self, definition: Definition) -> Definition:
+    def _to_cluster_format(self, definition: Definition) -> Definition:
         """Return a definition without the parts that nodes of the cluster's format could not store or match."""
         if not definition.reach:
             return definition.in_format(management.cluster_format(self._routing.topology))
@@ -125,22 +125,24 @@ class DefinitionService:
         edit in development mode, where the developer may be about to save the function.
         """
         with_activities = [
-            each for each in definitions if each.kind == "rwf" and activities(each.ir)
+            definition
+            for definition in definitions
+            if definition.kind == "rwf" and activities(definition.ir)
         ]
         if not with_activities or self.find_missing_code is None:
             return
         from raftoral.registry.contracts import is_mismatch
 
-        for each, nodes in zip(
+        for definition, nodes in zip(
             with_activities, await self.find_missing_code(with_activities), strict=True
         ):
             for node, reason in nodes.items():
                 if not is_mismatch(reason):
                     continue
-                text = f"{each} does not match the activities of node {node}: {reason}"
-                deployed = catalog.find(self._routing.topology, each.name, each.version)
+                text = f"{definition} does not match the activities of node {node}: {reason}"
+                deployed = catalog.find(self._routing.topology, definition.name, definition.version)
                 if self._edits is None and (
-                    deployed is None or deployed.meaning_hash != each.meaning_hash
+                    deployed is None or deployed.meaning_hash != definition.meaning_hash
                 ):
                     raise DefinitionRefused(text)
                 log.warning("%s", text)
@@ -184,13 +186,13 @@ class DefinitionService:
                 "deploying to a share of new runs needs the upgrade to be finished: `raftoral "
                 "upgrade` shows what is missing"
             )
-        definitions = [*map(self._as_deployed, definitions)]
+        definitions = [*map(self._prefer_deployed, definitions)]
         await self._check_activity_signatures(definitions)
         self._check_readable(definitions)
         if not self._routing.supports("deployall"):
             # Release 0.2 has no such command, so the definitions are deployed one by one.
             return [await self.deploy(each) for each in definitions]
-        definitions = [*map(self._storable, definitions)]
+        definitions = [*map(self._to_cluster_format, definitions)]
         encoded = [each.encode() for each in definitions]
         if sum(map(len, encoded)) > DEPLOY_BYTES_MAX:
             raise LimitExceeded(
@@ -207,7 +209,7 @@ class DefinitionService:
             for each in definitions
         ]
 
-    def _as_deployed(self, new: Definition) -> Definition:
+    def _prefer_deployed(self, new: Definition) -> Definition:
         """Return the deployed version if its source is identical: an earlier release may compile it differently."""
         old = catalog.find(self._routing.topology, new.name, new.version)
         if old is None or old.meaning_hash == new.meaning_hash:
@@ -228,7 +230,7 @@ class DefinitionService:
 
     async def _amend(self, definition: Definition, instead_of: str) -> DefinitionView:
         self._check_readable([definition])
-        definition = self._storable(definition)
+        definition = self._to_cluster_format(definition)
         command = AmendVersion(definition.encode(), instead_of).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return self._view(definition, new=bool(result[1]))
@@ -271,29 +273,33 @@ class DefinitionService:
         return definition
 
     def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
-        standing = catalog.state_of(self._routing.topology, definition.name, definition.version)
-        replays = checks_of(standing.check)
+        version_state = catalog.state_of(
+            self._routing.topology, definition.name, definition.version
+        )
+        replays = checks_of(version_state.check)
         share = catalog.shares(self._routing.topology, definition.name).get(definition.version, 0)
         called = children(definition.ir) if share and definition.kind == "rwf" else ()
-        limit = Limit(*standing.limit) if standing.limit else None
+        limit = Limit(*version_state.limit) if version_state.limit else None
         return DefinitionView(
             definition.name,
             definition.version,
             definition.kind,
             definition.meaning_hash,
             new,
-            standing.state,
-            standing.percent,
-            standing.at,
-            standing.by,
-            standing.note,
-            "\n".join(each.line for each in replays) or standing.check,
+            version_state.state,
+            version_state.percent,
+            version_state.at,
+            version_state.by,
+            version_state.note,
+            "\n".join(each.line for each in replays) or version_state.check,
             replays,
             share,
             [f"{name}@{version}" for name, version in called],
             None if limit is None else limit.percent,
             0 if limit is None else limit.min_runs,
-            Rollback(*standing.rollback).reason(limit) if standing.rollback and limit else "",
+            Rollback(*version_state.rollback).reason(limit)
+            if version_state.rollback and limit
+            else "",
         )
 
 

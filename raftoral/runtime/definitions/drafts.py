@@ -55,7 +55,7 @@ class Drafts:
         drafts, group_zero = self._drafts, self._host.groups[MANAGEMENT]
         for draft, nodes in zip(drafts, await self._versions.missing(drafts), strict=True):
             with_code = [NodeId(node) for node, reason in nodes.items() if not reason]
-            if _is_enough(group_zero.state, with_code):
+            if _has_majority(group_zero.state, with_code):
                 command = Enact(draft.name, draft.version).encode()
                 await self._host.propose(MANAGEMENT, command, timeout=2.0)
 
@@ -64,7 +64,7 @@ class Drafts:
         self._tasks.close()
 
 
-def _is_enough(topology: Reader, with_code: Collection[NodeId]) -> bool:
+def _has_majority(topology: Reader, with_code: Collection[NodeId]) -> bool:
     """Return whether ``with_code`` includes a majority of each group's replicas, or all members of a smaller group."""
     majority = management.replicas(topology) // 2 + 1
     learners = management.learners(topology)

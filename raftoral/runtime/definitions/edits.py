@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import management, runs
 from raftoral.registry import catalog
-from raftoral.registry.definition import changes
+from raftoral.registry.definition import describe_changes
 from raftoral.replay.divergence import explain
 from raftoral.runtime.base.sealing import is_encrypted
 
@@ -41,7 +41,11 @@ class Edit(NamedTuple):
 
     def log_summary(self) -> None:
         """Log what changed and how it affects the live runs. The executor logs why a run is incompatible."""
-        changed = changes(self.old, self.new) if self.old.kind == self.new.kind == "python" else ""
+        changed = (
+            describe_changes(self.old, self.new)
+            if self.old.kind == self.new.kind == "python"
+            else ""
+        )
         text = f"{self.new} has new code{changed and f' ({changed} changed)'}"
         if self.compatible:
             text += f"; live runs that continue with it: {len(self.compatible)}"
@@ -78,10 +82,12 @@ class Edits:
         edit = Edit(old, new, [], [])
         for run_id, stored in [*self._live_runs(new)]:
             history = (
-                await self._routing.encryption.shown(stored) if is_encrypted(stored) else stored
+                await self._routing.encryption.decrypt_events(stored)
+                if is_encrypted(stored)
+                else stored
             )
             (
-                edit.compatible if self._replays_on(new, run_id, history) else edit.incompatible
+                edit.compatible if self._is_compatible(new, run_id, history) else edit.incompatible
             ).append(run_id)
             await asyncio.sleep(0)  # Let the loop send heartbeats.
         return edit
@@ -94,7 +100,7 @@ class Edits:
                 if run and (run.name, run.version) == (definition.name, definition.version):
                     yield run_id, runs.history(reader, run_id)
 
-    def _replays_on(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
+    def _is_compatible(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
         try:
             with self._watchdog:
                 return explain(run_id, self._loader.start(new), history) is None

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 EXAMPLE_RUNS_MAX: Final = 5
-GAPS_MAX: Final = 10
+REASONS_MAX: Final = 10
 RETRY_DELAY_S: Final = 0.05
 
 
@@ -56,10 +56,10 @@ class Versions:
         self._definitions = definitions
         self._executors = executors
         routing.serve("definition.missing", self._serve_missing)
-        routing.serve("definition.gaps", self._serve_gaps)
+        routing.serve("definition.gaps", self._serve_missing_code)
         routing.serve("run.migrate", self._serve_migrate)
         definitions.find_missing_code = self.missing
-        self._gaps: tuple[int, list[str]] = -1, []
+        self._missing_code: tuple[int, list[str]] = -1, []
 
     async def migrate(self, run_id: str, version: int, other_undo: bool = False) -> None:
         """Migrate a live run to another version. The run's owner checks that version against the history.
@@ -130,23 +130,23 @@ class Versions:
                 reasons[node] = str(reason)
         return by_definition
 
-    async def gaps(self) -> dict[NodeId, list[str]]:
+    async def missing_code_by_node(self) -> dict[NodeId, list[str]]:
         """Return the reasons why nodes cannot own new runs of Python workflows. Nodes without any are omitted."""
-        responses = await self._routing.call_all("definition.gaps", self._serve_gaps, [])
+        responses = await self._routing.call_all("definition.gaps", self._serve_missing_code, [])
         return {
             node: [str(reason) for reason in reasons]
             for node, reasons in responses.items()
             if reasons
         }
 
-    async def _serve_gaps(self) -> Value:
+    async def _serve_missing_code(self) -> Value:
         """Return the deployed Python code that this application lacks. Cached until group 0 changes."""
         index = self._routing.applied(MANAGEMENT)
-        if self._gaps[0] != index:
+        if self._missing_code[0] != index:
             deployed = catalog.in_use(self._routing.topology)
             reasons = [self._loader.missing(each) for each in deployed if each.kind == "python"]
-            self._gaps = index, [*filter(None, reasons)][:GAPS_MAX]
-        return [*self._gaps[1]]
+            self._missing_code = index, [*filter(None, reasons)][:REASONS_MAX]
+        return [*self._missing_code[1]]
 
     async def _serve_missing(self, encoded: list[Value]) -> Value:
         definitions = [Definition.decode(cast("bytes", each)) for each in encoded]

@@ -1,7 +1,7 @@
 """Runs the attempts of activities, outside of replay.
 
 An async activity runs on the application's event loop. A synchronous one runs in a thread, or in a worker process
-if it is declared that way.
+if it is declared that way. A *part* is a result that an activity records with `remember` before it ends.
 
 Invariants:
 
@@ -28,9 +28,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 from raftoral.owner import decisions
 from raftoral.owner.core import StepRefused
 from raftoral.registry.calls import refusal
-from raftoral.registry.interceptors import Attempting, attempting, intercepted
+from raftoral.registry.interceptors import Attempting, attempting, intercept
 from raftoral.replay.context import ActivityContext, attempt_context, for_next_attempt
-from raftoral.replay.failures import as_error, raised
+from raftoral.replay.failures import as_error, attempt_failure
 from raftoral.replay.packing import stored_result
 from raftoral.replay.text import visible
 from raftoral.runtime.base.logs import escape_record
@@ -80,7 +80,7 @@ It means that the application is stopping, or that the attempt has a ``refusal``
 
 
 OnParts: TypeAlias = "Callable[[Sequence[tuple[Attempt, str, Value]]], None]"
-"""Called on the node's loop with the results of parts to settle. The receiver calls `Attempt.settled`."""
+"""Called on the node's loop with the results of parts to settle. The receiver calls `Attempt.on_part_settled`."""
 
 
 class Attempt:
@@ -145,7 +145,7 @@ class Attempt:
         """Set if the attempt has no outcome because this process cannot run the step."""
         self._attempts = attempts
 
-    def settled(self, part: str, refusal: RaftoralError | None = None) -> None:
+    def on_part_settled(self, part: str, refusal: RaftoralError | None = None) -> None:
         """Resume the attempt after a part was settled, or raise ``refusal`` in it if the part was rejected."""
         self.context.pulse.beat(b"")
         future = self.pending_parts.pop(part, None)
@@ -215,8 +215,8 @@ class Attempts:
 
     def function_of(self, activity: str) -> Callable[..., Any] | None:
         """Return the function that is registered for an activity name, or None."""
-        found = self._registry.activities.get(activity)
-        return None if found is None else found.function
+        registered = self._registry.activities.get(activity)
+        return None if registered is None else registered.function
 
     def start(
         self,
@@ -243,7 +243,7 @@ class Attempts:
         try:
             self._begin(attempt, parts)
         except Exception as error:
-            self._outcomes.send((attempt, _failed(attempt, error)))
+            self._outcomes.send((attempt, _failure_outcome(attempt, error)))
             self._report_exit(attempt)
         else:
             if effect.options.within is not None or effect.options.heartbeat is not None:
@@ -256,13 +256,13 @@ class Attempts:
         function, process = self._registry.implementation(call)
         assert function is not None, "the owner starts no attempt of an activity that is not here"
         if process:
-            self._in_process(attempt, function)
+            self._start_in_process(attempt, function)
             return
         attempt.context.memory.settle = partial(self._settle, attempt, parts)
-        args, kwargs = _copied(call.args, call.kwargs)
+        args, kwargs = _copy_arguments(call.args, call.kwargs)
         attempt.call = partial(function, *args, **kwargs)
         if interceptors := self._registry.interceptors:
-            attempt.call = intercepted(attempt.call, interceptors, attempt.variables[attempting])
+            attempt.call = intercept(attempt.call, interceptors, attempt.variables[attempting])
         if django_support.in_use():
             attempt.call = django_support.with_request_cleanup(attempt.call)
         attempt.variables.run(attempt_context.set, attempt.context)
@@ -271,10 +271,10 @@ class Attempts:
                 self._outcomes.send((attempt, None))
         else:
             run = attempt.variables.run
-            attempt.thread = self._threads.submit(call.activity, run, self._in_thread, attempt)
+            attempt.thread = self._threads.submit(call.activity, run, self._run_in_thread, attempt)
 
     # -------------------------------------------------------------- in a process
-    def _in_process(self, attempt: Attempt, function: Callable[..., Any]) -> None:
+    def _start_in_process(self, attempt: Attempt, function: Callable[..., Any]) -> None:
         call, context = attempt.effect.call, attempt.context
         request = request_of(function, call, context, typed=call.function is not None)
 
@@ -322,7 +322,7 @@ class Attempts:
             parts(batch)
 
     # -------------------------------------------------------------- in a thread
-    def _in_thread(self, attempt: Attempt) -> None:
+    def _run_in_thread(self, attempt: Attempt) -> None:
         """Run a synchronous activity. Any exception, even one that a future cannot carry, becomes a failure."""
         assert attempt.call is not None
         attempt.begun_at = self.loop.time()
@@ -333,11 +333,11 @@ class Attempts:
                 attempt.call = lambda: result
                 # This thread is still inside the original context, so a task cannot enter it.
                 attempt.variables = attempt.variables.copy()
-                self._to_application(attempt)
+                self._send_to_application_loop(attempt)
                 return
-            outcome = _returned(attempt, result)
+            outcome = _success_outcome(attempt, result)
         except BaseException as error:
-            outcome = _failed(attempt, error)
+            outcome = _failure_outcome(attempt, error)
         self._outcomes.send((attempt, outcome))
         del outcome  # Break a cycle: the error's traceback references this frame.
         self._report_exit(attempt)
@@ -352,7 +352,7 @@ class Attempts:
             self._exits.send(on_exit)
 
     # -------------------------------------------------------------- on the application's loop
-    def _to_application(self, attempt: Attempt) -> None:
+    def _send_to_application_loop(self, attempt: Attempt) -> None:
         if not self._app_queue.send(attempt):
             self._outcomes.send((attempt, None))
 
@@ -366,19 +366,19 @@ class Attempts:
                 self._outcomes.send((attempt, CANCELLED))
                 self._report_exit(attempt)
             else:
-                work = self._on_application(attempt)
+                work = self._run_on_application_loop(attempt)
                 attempt.task = loop.create_task(work, context=attempt.variables)
                 if attempt.on_exit is not None:
                     attempt.task.add_done_callback(partial(self._task_exited, attempt))
 
-    async def _on_application(self, attempt: Attempt) -> None:
+    async def _run_on_application_loop(self, attempt: Attempt) -> None:
         """Await an async activity. A `sys.exit` in it must not stop the application's loop."""
         assert attempt.call is not None
         attempt.begun_at = attempt.begun_at or self.loop.time()
         outcome: Outcome | None = None
         try:
             result = await attempt.call()
-            outcome = _returned(attempt, result)
+            outcome = _success_outcome(attempt, result)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is None or task.cancelling():
@@ -390,7 +390,7 @@ class Attempts:
         except (KeyboardInterrupt, GeneratorExit):
             raise  # The application is exiting, and its loop with it.
         except BaseException as error:
-            outcome = _failed(attempt, error)
+            outcome = _failure_outcome(attempt, error)
         finally:
             self._outcomes.send((attempt, outcome))
             del outcome  # Break a cycle: the error's traceback references this frame.
@@ -535,11 +535,11 @@ def _is_async(function: Callable[..., Any]) -> bool:
 
 
 def _call_all(callbacks: Sequence[Callable[[], None]]) -> None:
-    for each in callbacks:
-        each()
+    for callback in callbacks:
+        callback()
 
 
-def _copied(
+def _copy_arguments(
     args: tuple[Any, ...], kwargs: Sequence[tuple[str, Any]]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return deep copies of the arguments. Immutable arguments are not copied."""
@@ -548,7 +548,7 @@ def _copied(
     return deepcopy((args, dict(kwargs)))
 
 
-def _returned(attempt: Attempt, result: object) -> Outcome:
+def _success_outcome(attempt: Attempt, result: object) -> Outcome:
     call = attempt.effect.call
     stored, attempt.packed = stored_result(
         call.activity, call.function, result, attempt.context.rules
@@ -556,8 +556,8 @@ def _returned(attempt: Attempt, result: object) -> Outcome:
     return Outcome(True, stored)
 
 
-def _failed(attempt: Attempt, error: BaseException) -> Outcome:
-    failure: Any = raised(error, attempt.effect.call.errors, attempt.context.rules)
+def _failure_outcome(attempt: Attempt, error: BaseException) -> Outcome:
+    failure: Any = attempt_failure(error, attempt.effect.call.errors, attempt.context.rules)
     return Outcome(False, failure, error)
 
 
@@ -588,7 +588,7 @@ def _log_failure(attempt: Attempt, outcome: Outcome) -> None:
     policy = effect.options.policy
     will_retry = (
         not context.pulse.cancelled
-        and (failure.name in policy.only or not context.memory.caused(outcome.error))
+        and (failure.name in policy.only or not context.memory.is_refusal(outcome.error))
         and policy.repeats(failure.name, context.memory.tries, failure.classes)
     )
     log.log(

@@ -79,18 +79,18 @@ class Decryptor:
         """Feed a run its backlog. Return False if the backlog is not fully decrypted yet."""
         core = cached.core
         if not vault.ensure_decrypted(
-            data for each in vault.backlog if isinstance(each, Committed) for data in each.events
+            data for item in vault.backlog if isinstance(item, Committed) for data in item.events
         ):
             return False
         backlog, fed = [*vault.backlog], list[bytes]()
         vault.backlog.clear()
-        for each in backlog:
-            if isinstance(each, Committed):
-                fed += each.events
-                plain = Committed(each.run, each.base, [*map(vault.event, each.events)])
+        for item in backlog:
+            if isinstance(item, Committed):
+                fed += item.events
+                plain = Committed(item.run, item.base, [*map(vault.event, item.events)])
                 self._replayer.run_guarded(cached, partial(core.step, plain))
             else:
-                core.step(each)
+                core.step(item)
         vault.release(fed)
         return True
 
@@ -98,7 +98,7 @@ class Decryptor:
 def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
     """Return whether all events that a new replay reads are decrypted. If not, start decrypting them."""
     run = cached.core.run
-    others = (*runs.beside(reader, run), *reuse.events_of(reader, run))
+    others = (*runs.events_outside_history(reader, run), *reuse.events_of(reader, run))
     return vault.ensure_decrypted((*runs.live_history(reader, cached.id), *others))
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Unavailable
-from raftoral.formats import first_format, upgrade_required
+from raftoral.formats import first_format, upgrade_required_message
 from raftoral.ids import NO_NODE, Index, Millis, NodeId, RunId, Version
 from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Many, Migrate, Park, SetAside, Settle
@@ -169,7 +169,7 @@ class Driver:
         for path, part, refusal in ready.parts:
             if (attempt := cached.attempts.get(path)) is not None:
                 attempt.context.memory.refusal = cached.core.capacity_error()
-                attempt.settled(part, refusal)
+                attempt.on_part_settled(part, refusal)
         for path in ready.drop:
             cached.abandon(path)
         for path, cut in ready.stop:
@@ -226,8 +226,8 @@ class Driver:
             self.adopt(self._to_adopt.pop(run_id), me)
 
     def _ready(self, cached: CachedRun) -> Ready:
-        cached.core.held = self._evacuation.leaves
-        cached.core.ends_at_parts = self._evacuation.leaves and self._evacuation.has_deadline
+        cached.core.held = self._evacuation.is_leaving
+        cached.core.ends_at_parts = self._evacuation.is_leaving and self._evacuation.has_deadline
         try:
             return cached.core.ready()
         except StepTooLong:
@@ -297,14 +297,16 @@ class Driver:
         pulse.results = NodeResults(cached, wait, self._loader, self._attempts)
         context = cached.core.context(wait, pulse)
         if not self._port.supports("event:part"):
-            context.memory.refusal = Unavailable(upgrade_required(first_format("event:part")))
+            context.memory.refusal = Unavailable(
+                upgrade_required_message(first_format("event:part"))
+            )
         permit = cached.permits.get(path)
         cached.attempts[path] = self._attempts.start(
             wait.effect,
             context,
-            self._attempts_ended,
+            self._on_attempts_ended,
             (cached, path),
-            self._parts_done,
+            self._on_parts_done,
             None if permit is None else permit.release,
             cached.core.replay.started if cached.core.replay else None,
         )
@@ -344,18 +346,18 @@ class Driver:
 
     def report_heartbeats(self, cached: CachedRun) -> bool:
         """Queue the new heartbeats of a run's attempts for settlement. Return whether there were any."""
-        new = False
+        has_new = False
         for path, attempt in cached.attempts.items():
             details = attempt.context.pulse.details
             if details != attempt.proposed_heartbeat:
-                attempt.proposed_heartbeat, new = details, True
+                attempt.proposed_heartbeat, has_new = details, True
                 try:
                     cached.core.step(HeartbeatReported(path, unpack(details)))
                 except Exception as error:
                     self.isolate(cached, error)
-        return new
+        return has_new
 
-    def _parts_done(self, done: Sequence[tuple[Attempt, str, Value]]) -> None:
+    def _on_parts_done(self, done: Sequence[tuple[Attempt, str, Value]]) -> None:
         """Pass the results of parts to their runs for settlement."""
         for attempt, part, value in done:
             cached, path = attempt.token
@@ -365,7 +367,7 @@ class Driver:
                 self.isolate(cached, error)
         self._on_progress([attempt.token[0].id for attempt, _, _ in done])
 
-    def _attempts_ended(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
+    def _on_attempts_ended(self, ended: Sequence[tuple[Attempt, Outcome | None]]) -> None:
         """Pass the outcomes of attempts to their runs. Abandoned attempts are never reported here."""
         for attempt, outcome in ended:
             cached, path = attempt.token
@@ -381,8 +383,10 @@ class Driver:
     def _attempt_ended(self, cached: CachedRun, attempt: Attempt, outcome: Outcome | None) -> None:
         path = attempt.token[1]
         if outcome is not None:
-            cached.core.step(self._checked_outcome(cached, attempt, outcome))
-        elif attempt.refusal is not None and not (self._evacuation.leaves and attempt.refusal.ran):
+            cached.core.step(self._to_attempt_ended(cached, attempt, outcome))
+        elif attempt.refusal is not None and not (
+            self._evacuation.is_leaving and attempt.refusal.ran
+        ):
             cached.lost_attempt |= attempt.refusal.ran
             cached.core.step(attempt.refusal)
         else:
@@ -406,7 +410,7 @@ class Driver:
             cached.core.leaving = False
             self._retry_soon(cached, "")
 
-    def _checked_outcome(
+    def _to_attempt_ended(
         self, cached: CachedRun, attempt: Attempt, outcome: Outcome
     ) -> AttemptEnded:
         """Convert an outcome to `AttemptEnded`, checking the result against the type in the definition."""
@@ -443,12 +447,12 @@ class Driver:
         batch: list[tuple[CachedRun, Settle, int]] = []
         commands: list[bytes] = []
         size = 0
-        for each, proposed in settlements:
+        for settlement, proposed in settlements:
             data = proposed.encode()
             if batch and (size + len(data) > SETTLE_BYTES_MAX or len(batch) >= BATCH_MAX):
                 self._propose(batch, commands)
                 batch, commands, size = [], [], 0
-            batch.append(each)
+            batch.append(settlement)
             commands.append(data)
             size += len(data) + EVENT_FRAME_BYTES
         if batch:
@@ -480,9 +484,11 @@ class Driver:
         for (cached, settle, round_number), result in zip(batch, results, strict=True):
             if result[0] == "refused":
                 code, why = result[1:3]
-                found: Sequence[Any] = result[3:]  # A stale one has the run's epoch and length.
+                position: Sequence[Any] = result[3:]  # A stale one has the run's epoch and length.
                 core = cached.core
-                overtaken = bool(found) and (found[0] != settle.epoch or found[1] > core.run.length)
+                overtaken = bool(position) and (
+                    position[0] != settle.epoch or position[1] > core.run.length
+                )
                 core.step(SettlementRefused(settle, round_number, code, why, overtaken))
                 self._retry_soon(cached, "")
 
@@ -506,7 +512,7 @@ class Driver:
                 core.step(Parked(core.run))
                 self._retry_soon(cached, "")
 
-        stored = _storable(reason)
+        stored = _truncate_reason(reason)
         self._port.submit(Park(core.run.id, core.run.epoch, stored).encode(), on_result)
 
     def hand_over(
@@ -522,7 +528,7 @@ class Driver:
         core = cached.core
         core.leaving = True
         cut = cached.lost_attempt or bool(cached.attempts)
-        stored = WITHHELD if cached.vault is not None and core.stuck else _storable(reason)
+        stored = WITHHELD if cached.vault is not None and core.stuck else _truncate_reason(reason)
         epoch = core.run.epoch
 
         def on_result(response: Result | RaftoralError) -> None:
@@ -563,6 +569,6 @@ class Driver:
         return done
 
 
-def _storable(reason: str) -> str:
+def _truncate_reason(reason: str) -> str:
     """Truncate a reason and replace lone surrogates, so that a record can store it."""
     return reason[:REASON_LENGTH_MAX].encode("utf-8", "replace").decode()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.machines import runs
 from raftoral.machines.commands import TakeOver
-from raftoral.machines.placement import home_of
+from raftoral.machines.placement import preferred_owner
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -41,40 +41,40 @@ class Evacuation:
         self._port = port
         self._cache = cache
         self._lost_attempts = lost_attempts
-        self.stops = False
+        self.is_stopping = False
         """Whether this node is stopping."""
-        self.leaves = False
+        self.is_leaving = False
         """Whether this node is leaving or stopping, and therefore starts no attempts."""
         self.has_deadline = False
         """Whether it is stopping or leaving the cluster. Rebalancing waits for attempts without a time limit."""
 
     def stop(self) -> None:
         """Record that this node is stopping."""
-        self.stops = self.leaves = self.has_deadline = True
+        self.is_stopping = self.is_leaving = self.has_deadline = True
 
     def on_published(self) -> None:
         """Start leaving if the group has marked this node as down. Called once its start is applied."""
-        self.leaves |= self._node not in runs.members_up(self._port.reader)
+        self.is_leaving |= self._node not in runs.members_up(self._port.reader)
 
     def update_deadline(self, *, leaves_cluster: bool) -> None:
         """Record whether this node is being removed from the cluster, which limits how long attempts may run."""
-        self.has_deadline = self.stops or leaves_cluster
+        self.has_deadline = self.is_stopping or leaves_cluster
 
     def tick(self, driver: Driver, *, published: bool) -> bool:
         """Hand over runs if the group has marked this node as down, and end the attempts that can resume elsewhere.
 
         Returns True if the node was leaving and is up again, so that its runs must be resumed.
         """
-        was_leaving = self.leaves
+        was_leaving = self.is_leaving
         if published:
             up = runs.members_up(self._port.reader)
-            self.leaves = self.stops or self._node not in up
+            self.is_leaving = self.is_stopping or self._node not in up
             if up and self._node not in up:
                 self._hand_over(driver, up)
-        if self.leaves and self.has_deadline:
+        if self.is_leaving and self.has_deadline:
             for cached in self._cache.values():
                 driver.end_blocked_attempts(cached)
-        return was_leaving and not self.leaves
+        return was_leaving and not self.is_leaving
 
     def is_complete(self) -> bool:
         """Return whether this node has no runs left to hand over, and no events left to settle.
@@ -97,7 +97,9 @@ class Evacuation:
         own = self._own_runs()
         for cached in [cached for cached in own if cached.core.idle()][:CACHED_HANDOVERS_PER_TICK]:
             cached.lost_attempt |= self._lost_attempts.get(cached.id) == cached.core.run.epoch
-            driver.hand_over(cached, home_of(cached.id, up), "its node leaves", planned=True)
+            driver.hand_over(
+                cached, preferred_owner(cached.id, up), "its node leaves", planned=True
+            )
         if not own and any(runs.owned_ids(self._port.reader, self._node)):
             incarnation, _ = runs.members(self._port.reader).get(self._node, ("", False))
             command = TakeOver(self._node, up, EVICTED_HANDOVERS_PER_TICK)

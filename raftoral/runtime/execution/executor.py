@@ -10,6 +10,9 @@ and loads them again from their histories. It delegates to other modules of this
 - `stall_check` finds runs that make no progress.
 - `evacuation` hands the runs over when this node leaves or stops.
 
+This node acts on runs only once it is *published*: the group has applied the entry that announces its current start.
+A *young* run is another node's new run, which this node does not replay yet (`YOUNG_S`).
+
 Invariants:
 
 - A run advances only on committed events.
@@ -44,7 +47,7 @@ from raftoral.replay.history import (
     ActivityEnded,
     CancelRequested,
     StepSkipped,
-    chained,
+    extend_chain,
     is_kind,
     is_log,
 )
@@ -88,7 +91,7 @@ Most runs finish earlier, and a younger run has a short history that is quick to
 take longer under full load, where a value of one second makes every node replay every run.
 """
 
-GENERATORS_MAX: Final = 2_000
+CACHED_RUNS_MAX: Final = 2_000
 """The maximum number of cached runs on a node, across all groups. The others are loaded on demand."""
 
 EVICTION_CHECKS_MAX: Final = 64
@@ -134,7 +137,7 @@ class Executor:
         watchdog: Watchdog,
         random_below: Callable[[int], int],
         *,
-        generators_max: int = GENERATORS_MAX,
+        cached_runs_max: int = CACHED_RUNS_MAX,
     ) -> None:
         self.cached: OrderedDict[RunId, CachedRun] = OrderedDict()
         """The cached runs, least recently used first. Each has a replay, or a reason why it has none."""
@@ -146,7 +149,7 @@ class Executor:
         self._refusal = loader.refusal
         self._counters = attempts.counters
         self._phases = attempts.phases
-        self.generators_max = generators_max
+        self.cached_runs_max = cached_runs_max
         self._loop = asyncio.get_running_loop()
         self._alarms = Alarms(self._loop, port.now, self._fire_alarms, self.is_live)
         self._env = _NodeEnvironment(port, loader, watchdog, random_below)
@@ -158,14 +161,14 @@ class Executor:
         """Runs whose attempts were abandoned when they were rebuilt, each with its epoch at that time."""
         self._young: dict[RunId, float] = {}
         """Other nodes' new runs, with their start times. Most finish before this node needs to replay them."""
-        self._slow: Counter[RunId] = Counter()
+        self._slow_counts: Counter[RunId] = Counter()
         """How often a step of each run was aborted because it computed for too long."""
         self._refused_elsewhere: set[RunId] = set()
         """Runs that other nodes refused, and that have not finished a step since they were handed to this node."""
         self._settlements: list[PendingSettlement] = []
         """The batch that the driver fills during a time slice, and that is flushed at its end."""
         self._step_counts: StepCounts | None = None
-        self._published = False
+        self._is_published = False
         self._is_up = False
         """Whether the last tick found this node up in the group, and nothing has been applied since."""
         self._closed = False
@@ -209,17 +212,17 @@ class Executor:
         self._agenda.add_backlog(self.evicted)
         self._work()
 
-    def replaced(self, amended: str = "") -> None:
+    def reload(self, amended_workflow: str = "") -> None:
         """Reload the runs after a snapshot was installed or the application changed.
 
-        Attempts continue if their run's epoch is unchanged, except those of the workflow ``amended``.
+        Attempts continue if their run's epoch is unchanged, except those of ``amended_workflow``.
         """
         kept: list[tuple[CachedRun, Run, list[bytes]]] = []
         for cached in [*self.cached.values()]:
             previous = cached.core.run
             if previous.owner != self._node or (cached.core.idle() and not cached.lost_attempt):
                 continue
-            if previous.name == amended or (missed := self._missed_events(cached)) is None:
+            if previous.name == amended_workflow or (missed := self._missed_events(cached)) is None:
                 self._lost_attempts[cached.id] = previous.epoch
             else:
                 kept.append((self.cached.pop(cached.id), *missed))
@@ -232,7 +235,7 @@ class Executor:
             self._feed(cached, Committed(run, previous.length, events))
             cached.core.resubmit()
             if run.fault != previous.fault or (not events and run != previous):
-                self._parked(run)
+                self._on_parked(run)
         self._load_all()
         for run_id in [each for each in self._lost_attempts if not self.is_live(each)]:
             del self._lost_attempts[run_id]
@@ -246,10 +249,10 @@ class Executor:
         if (run.epoch, run.generation) != (previous.epoch, previous.generation):
             return None
         events = runs.history(reader, cached.id, previous.length)
-        if chained(previous.chain, events) != run.chain:
+        if extend_chain(previous.chain, events) != run.chain:
             return None
         if run.beside != previous.beside:
-            events = [*events, *runs.beside(reader, run)]
+            events = [*events, *runs.events_outside_history(reader, run)]
         return run, events
 
     def close(self) -> None:
@@ -267,7 +270,7 @@ class Executor:
         if not keep_alarms:
             self._alarms.clear()
         self._missing_definition.clear()
-        self._slow.clear()
+        self._slow_counts.clear()
         self._young.clear()
         self._step_counts = None
 
@@ -281,8 +284,8 @@ class Executor:
 
     def owners(self) -> Counter[NodeId]:
         """Return the number of live runs that each node owns."""
-        found = Counter(map(attrgetter("owner"), self.evicted.values()))
-        return found + Counter(each.core.run.owner for each in self.cached.values())
+        evicted_owners = Counter(map(attrgetter("owner"), self.evicted.values()))
+        return evicted_owners + Counter(each.core.run.owner for each in self.cached.values())
 
     def step_counts(self) -> StepCounts:
         """Return the counts of this node's runs by step. The caller must recount the stale runs."""
@@ -294,7 +297,7 @@ class Executor:
     def pending_steps(self, run_id: RunId, *, wake: bool) -> tuple[PendingStep, ...]:
         """Return a run's pending steps, if known here. ``wake`` loads the run first, unless it is young."""
         if wake and run_id not in self._young:
-            self.attempted(run_id)
+            self.attempted_steps(run_id)
         if (cached := self.cached.get(run_id)) is not None:
             return pending_steps_of(cached.core.replay)
         evicted = self.evicted.get(run_id)
@@ -314,20 +317,20 @@ class Executor:
         evicted = self.evicted.get(run_id)
         return "" if evicted is None else evicted.waiting_for
 
-    def attempted(self, run_id: RunId) -> list[tuple[ComputeWait, Millis]]:
-        """Return the steps of a run that are being attempted; see `RunOwner.attempted`."""
+    def attempted_steps(self, run_id: RunId) -> list[tuple[ComputeWait, Millis]]:
+        """Return the steps of a run that are being attempted. Loads the run, unless it was evicted while waiting."""
         evicted = self.evicted.get(run_id)
         if evicted is not None and not evicted.waiting_for:
             # It was not waiting when it was evicted, or it was never loaded.
             self._load_run(run_id)
-            if len(self.cached) > self.generators_max:
+            if len(self.cached) > self.cached_runs_max:
                 self._work_soon()
         cached = self.cached.get(run_id)
         return [] if cached is None else cached.core.attempted()
 
-    async def decrypted(self, run_id: RunId) -> None:
+    async def wait_until_decrypted(self, run_id: RunId) -> None:
         """Wait up to 0.2 s for an encrypted run to be replayed on this node, so that it can be shown."""
-        self.attempted(run_id)
+        self.attempted_steps(run_id)
         await wait_until_replayed(run_id, self.cached, self.problem)
 
     def queue_of(self, wait: ComputeWait) -> str:
@@ -367,13 +370,13 @@ class Executor:
 
     def _retry_slow(self, cached: CachedRun) -> None:
         """Schedule a retry of an aborted step, with backoff. The node may only have been busy."""
-        self._slow[cached.id] += 1
-        delay = min(SLOW_RETRY_MS * 2 ** (self._slow[cached.id] - 1), SLOW_RETRY_MS_MAX)
+        self._slow_counts[cached.id] += 1
+        delay = min(SLOW_RETRY_MS * 2 ** (self._slow_counts[cached.id] - 1), SLOW_RETRY_MS_MAX)
         self._alarms.add(cached.id, "", Millis(self._port.now() + delay))
 
     def _evict(self) -> None:
         """Evict waiting runs, least recently used first, while the cache is over its limit."""
-        surplus = len(self.cached) - self.generators_max
+        surplus = len(self.cached) - self.cached_runs_max
         for _ in range(min(2 * surplus, EVICTION_CHECKS_MAX)):
             run_id, cached = next(iter(self.cached.items()))
             core, vault = cached.core, cached.vault
@@ -394,7 +397,7 @@ class Executor:
         for event in events:
             match event:
                 case execution.Settled():
-                    self._settled(event.run, event.base, event.events)
+                    self._on_settled(event.run, event.base, event.events)
                 case execution.RunCreated(run):
                     if run.id not in self.cached:
                         self.evicted[run.id] = _evicted_run(run.owner)
@@ -406,15 +409,15 @@ class Executor:
                 case execution.OwnerChanged(run, lost):
                     is_takeover = lost not in (NO_NODE, self._node)
                     self._counters.taken_over += is_takeover and run.owner == self._node
-                    self._owner_changed(run, lost)
+                    self._on_owner_changed(run, lost)
                 case execution.Parked(run):
-                    self._parked(run)
+                    self._on_parked(run)
                 case execution.Signalled(run_id, name):
-                    self._signalled(run_id, name)
+                    self._on_signalled(run_id, name)
                 case execution.CallbackMarked(run_id, path):
-                    self._callback_marked(run_id, path)
+                    self._on_callback_marked(run_id, path)
                 case execution.Regenerated(run):
-                    self._regenerated(run)
+                    self._evict_and_reload(run)
                     if not run.owner:
                         self._driver.adopt(run, self._node)  # Its code has changed.
                 case execution.Warned(run_id, text):
@@ -427,14 +430,14 @@ class Executor:
                 case execution.Permitted() | execution.QueuesUsed():
                     pass  # Handled by the node's permits: the call may belong to another group.
                 case execution.Rewritten():
-                    pass  # The engine calls `replaced` instead.
+                    pass  # The engine calls `reload` instead.
                 case execution.Unreadable():
                     pass  # The group has already stopped the node.
                 case _:
                     assert_never(event)
-        if not self._published:
+        if not self._is_published:
             self._check_published()
-        if self._agenda or len(self.cached) > self.generators_max:
+        if self._agenda or len(self.cached) > self.cached_runs_max:
             self._phases.do(self._work)
 
     def _check_published(self) -> None:
@@ -443,18 +446,20 @@ class Executor:
         All earlier takeovers precede that entry in the log, so only then is it certain which runs the node still
         owns. The state that it stored before stopping may be outdated.
         """
-        if not self._published and self._port.published():
-            self._published = True
+        if not self._is_published and self._port.published():
+            self._is_published = True
             self._evacuation.on_published()
             self._schedule_own()
 
     def _schedule_own(self) -> None:
+        """Queue all cached runs, and the evicted runs that this node owns, for processing."""
         for cached in self.cached.values():
             cached.core.mark_all()
         own = [run_id for run_id, each in self.evicted.items() if each.owner == self._node]
         self._agenda.add_backlog((*self.cached, *own))
 
-    def _settled(self, run: Run, base: Position, events: list[bytes]) -> None:
+    def _on_settled(self, run: Run, base: Position, events: list[bytes]) -> None:
+        """Count newly committed events and feed them to their run, or drop the run if it has ended."""
         is_live, is_own = run.live, run.owner == self._node
         if is_own:
             for data in events:
@@ -471,7 +476,7 @@ class Executor:
         cached = self.cached.get(run.id)
         if not is_live:
             self._refused_elsewhere.discard(run.id)
-            self._slow.pop(run.id, None)
+            self._slow_counts.pop(run.id, None)
             self._young.pop(run.id, None)
             self._lost_attempts.pop(run.id, None)
             if self._step_counts is not None:
@@ -492,13 +497,13 @@ class Executor:
     def _feed(self, cached: CachedRun, committed: Committed) -> None:
         vault = cached.vault
         if vault is not None and cached.core.replay is not None:
-            if (plain := vault.just_sealed(committed.events)) is None:
+            if (plain := vault.take_plaintext(committed.events)) is None:
                 vault.backlog.append(committed)
                 return
             committed.events = plain
         self._replayer.run_guarded(cached, partial(cached.core.step, committed))
 
-    def _regenerated(self, run: Run) -> None:
+    def _evict_and_reload(self, run: Run) -> None:
         """Evict a run and schedule it for loading, because its cached state belongs to another history."""
         old = self.cached.pop(run.id, None)
         if old is not None:
@@ -510,7 +515,7 @@ class Executor:
         self.evicted[run.id] = _evicted_run(run.owner)
         self._agenda.add(run.id)
 
-    def _owner_changed(self, run: Run, lost: NodeId) -> None:
+    def _on_owner_changed(self, run: Run, lost: NodeId) -> None:
         self._agenda.add_backlog((run.id,))
         if run.owner == self._node and run.refused:
             self._refused_elsewhere.add(run.id)
@@ -525,36 +530,40 @@ class Executor:
         cached = self.cached.get(run.id)
         if cached is None or run.epoch <= cached.core.run.epoch:
             return
-        lags = cached.vault is not None and cached.vault.backlog
-        if lags or cached.core.slow or (lost == self._node and cached.core.replay is not None):
+        has_backlog = cached.vault is not None and cached.vault.backlog
+        if (
+            has_backlog
+            or cached.core.slow
+            or (lost == self._node and cached.core.replay is not None)
+        ):
             # Another node owns the run now. Rebuild it from the committed history after all events of this batch
             # have been processed.
-            self._regenerated(run)
+            self._evict_and_reload(run)
             return
         cached.abandon_attempts()
         cached.lost_attempt = False  # The group has counted the lost attempt.
         cached.core.step(OwnerChanged(run))
 
-    def _parked(self, run: Run) -> None:
+    def _on_parked(self, run: Run) -> None:
         """Handle a run that the group has parked for a bug in its code, or has released for another try."""
         self._agenda.add(run.id)
         cached = self.cached.get(run.id)
         if cached is None:
             return
         if cached.core.bug() and not run.fault:
-            self._regenerated(run)
+            self._evict_and_reload(run)
         elif cached.vault is not None and cached.vault.backlog:
             cached.vault.backlog.append(Parked(run))
         else:
             cached.core.step(Parked(run))
 
-    def _signalled(self, run_id: RunId, name: str) -> None:
+    def _on_signalled(self, run_id: RunId, name: str) -> None:
         self._agenda.add(run_id)
         cached = self.cached.get(run_id)
         if cached is not None:
             cached.core.step(MailArrived(name))
 
-    def _callback_marked(self, run_id: RunId, path: str) -> None:
+    def _on_callback_marked(self, run_id: RunId, path: str) -> None:
         """Process a callback again: the code may have awaited it while the mark was in flight."""
         self._agenda.add(run_id)
         if (cached := self.cached.get(run_id)) is not None:
@@ -579,7 +588,7 @@ class Executor:
                 break
         if self._settlements:
             self._phases.do(self._driver.flush)
-        if len(self.cached) > self.generators_max:
+        if len(self.cached) > self.cached_runs_max:
             self._evict()
 
     def _work_soon(self) -> None:
@@ -592,14 +601,15 @@ class Executor:
         self._work()
 
     def _process(self, run_id: RunId) -> None:
+        """Load a run if necessary. Then rebuild it, hand it over, move it to other code, or let the driver act."""
         if self._step_counts is not None and self.is_live(run_id):
             self._step_counts.stale.add(run_id)
         cached = self.cached.get(run_id)
         if cached is None:
             evicted = self.evicted.get(run_id)
-            full = len(self.cached) >= self.generators_max
-            acts = self._published and evicted is not None and evicted.owner == self._node
-            if evicted is None or ((full or run_id in self._young) and not acts):
+            is_full = len(self.cached) >= self.cached_runs_max
+            must_act = self._is_published and evicted is not None and evicted.owner == self._node
+            if evicted is None or ((is_full or run_id in self._young) and not must_act):
                 return
             cached = self._load_run(run_id)
         else:
@@ -607,13 +617,13 @@ class Executor:
         if cached.vault is not None and not self._decryptor.catch_up(cached, cached.vault):
             return
         if cached.core.corrupted and cached.core.needs_reload():
-            self._regenerated(cached.core.run)
+            self._evict_and_reload(cached.core.run)
         elif self._lost_attempts.get(run_id) == cached.core.run.epoch:
             # Only a new epoch gives the next attempt a new number.
             cached.lost_attempt = True
             if not cached.core.leaving:
                 self._driver.hand_over(cached, self._node, "it had to be rebuilt", planned=True)
-        elif self._published and (
+        elif self._is_published and (
             cached.core.stall
             or (cached.core.run.cancel_asked and run_id in self._stall_check.have_stalled)
         ):
@@ -621,13 +631,13 @@ class Executor:
             if not self._versions.move_to_amendment(cached):
                 self._driver.act(cached)
         elif (
-            self._published
+            self._is_published
             and not self._versions.move_to_newest(cached)
             and not self._versions.move_to_amendment(cached)
         ):
             self._driver.act(cached)
 
-    def amended(self) -> None:
+    def on_amended(self) -> None:
         """Check this node's runs against the amended code of their versions."""
         self._versions.clear_revisions()
         self._schedule_own()
@@ -646,7 +656,7 @@ class Executor:
             if (cached := self.cached.get(run_id)) is None:
                 continue
             if cached.core.slow:
-                self._regenerated(cached.core.run)
+                self._evict_and_reload(cached.core.run)
             else:
                 cached.core.step(TimeReached(path))
         self._work()
@@ -654,22 +664,22 @@ class Executor:
     def tick(self, *, leaves_cluster: bool = False) -> None:
         """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing."""
         evacuation = self._evacuation
-        if self._is_up and not (self.cached or self.evicted or evacuation.stops):
+        if self._is_up and not (self.cached or self.evicted or evacuation.is_stopping):
             return
         evacuation.update_deadline(leaves_cluster=leaves_cluster)
         self.catalog_changed()
-        if not self._published:
+        if not self._is_published:
             self._check_published()
         if self._young:
             self._follow_old_runs()
         self._report_heartbeats()
         self._fire_alarms()
         self._driver.retry_adoptions(self._node)
-        if evacuation.tick(self._driver, published=self._published):
+        if evacuation.tick(self._driver, published=self._is_published):
             # This node was marked down only briefly, and started nothing in that time.
             self._schedule_own()
             self._work()
-        self._is_up = self._published and not evacuation.leaves
+        self._is_up = self._is_published and not evacuation.is_leaving
         if self._loop.time() >= self._stall_check.due_at:
             self._park_stalled_runs()
 
@@ -722,7 +732,7 @@ class Executor:
             )
         cached = self.cached.get(run_id) or self._load_run(run_id)
         return self._versions.migrate(
-            cached, definition, index, other_undo=other_undo, published=self._published
+            cached, definition, index, other_undo=other_undo, published=self._is_published
         )
 
     def stop(self) -> None:

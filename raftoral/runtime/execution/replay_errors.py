@@ -35,8 +35,8 @@ def describe_divergence(
     code behaves differently on each replay, only ``error`` is reported.
     """
     run_id, lines = error.run_id, [str(error)]
-    if found := _explain(error, begin, history, watchdog):
-        lines += [found.words, *(f"  {each}" for each in found.differences)]
+    if divergence := _explain(error, begin, history, watchdog):
+        lines += [divergence.words, *(f"  {each}" for each in divergence.differences)]
     lines.append(
         f"to investigate: `raftoral history {shlex.quote(run_id)} --export run.rhx`, then `raftoral replay run.rhx`"
     )
@@ -47,8 +47,8 @@ def summarize_divergence(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> str:
     """Describe in one line how other code diverges from a run's history."""
-    found = _explain(error, begin, history, watchdog)
-    return str(error) if found is None else found.words
+    divergence = _explain(error, begin, history, watchdog)
+    return str(error) if divergence is None else divergence.words
 
 
 def _explain(
@@ -66,7 +66,7 @@ def _explain(
         return None
 
 
-def raised(run_id: RunId, error: BaseException) -> str:
+def report_exception(run_id: RunId, error: BaseException) -> str:
     """Log an exception from a run's code or from loading that code, and return it as the reason for being stuck."""
     log.error("run %s", run_id, exc_info=error)
     name, message, _ = failure_of(error)

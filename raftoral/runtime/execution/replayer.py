@@ -56,11 +56,11 @@ class Replayer:
         """Create a run's replay from its stored history, once its definition is here and its events are decrypted."""
         core = cached.core
         try:
-            found = self._definition(core.run)
-            if found is None:
+            loaded = self._definition(core.run)
+            if loaded is None:
                 self._on_missing_definition(cached.id)
                 return
-            cached.definition, core.missing, begin = found
+            cached.definition, core.missing, begin = loaded
             vault = cached.vault
             if vault is not None and not prepare_history(self._port.reader, cached, vault):
                 return
@@ -70,22 +70,22 @@ class Replayer:
             core.stuck = str(error)
             return
         except BaseException as error:
-            core.stuck = replay_errors.raised(cached.id, error)
+            core.stuck = replay_errors.report_exception(cached.id, error)
             return
         self.run_guarded(cached, lambda: core.begin(replay, events))
 
     def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
         """Return a run's definition, the code that this node lacks for it, and its entry point."""
         key = (run.name, run.version, run.meaning_hash)
-        found = self._definitions.get(key)
-        if found is None:
+        loaded = self._definitions.get(key)
+        if loaded is None:
             definition = self._port.definition(run)
             if definition is None:
                 return None
             missing = self._loader.missing(definition)
-            found = definition, missing, self._loader.start(definition)
-            self._definitions[key] = found
-        return found
+            loaded = definition, missing, self._loader.start(definition)
+            self._definitions[key] = loaded
+        return loaded
 
     def run_guarded(self, cached: CachedRun, replay: Callable[[], None]) -> None:
         """Call ``replay`` under the watchdog. If it fails, mark the run as stuck or slow and close it."""
@@ -106,7 +106,7 @@ class Replayer:
             core.stuck = str(error)
         except BaseException as error:
             # One run must not stop the others. Even a KeyboardInterrupt comes from the workflow's code here.
-            core.stuck = replay_errors.raised(cached.id, error)
+            core.stuck = replay_errors.report_exception(cached.id, error)
         if core.stuck:
             log.error(
                 "run %s stops on this node: %s", cached.id, core.stuck, extra=log_fields(core.run)
@@ -114,13 +114,13 @@ class Replayer:
             self.close(cached)
 
     def _divergence(self, cached: CachedRun, error: NonDeterminismError) -> str:
-        found = self._definition(cached.core.run)
-        assert found is not None, "a run without a definition has no replay"
+        loaded = self._definition(cached.core.run)
+        assert loaded is not None, "a run without a definition has no replay"
         try:
             events = plain_history(self._port.reader, cached)
         except Unavailable:
             return str(error)
-        return replay_errors.describe_divergence(error, found[2], events, self._watchdog)
+        return replay_errors.describe_divergence(error, loaded[2], events, self._watchdog)
 
     def close(self, cached: CachedRun) -> None:
         """Close a run's replay under the watchdog, since its `finally` blocks are workflow code too."""

@@ -1,4 +1,4 @@
-"""Implementations of `ResultAccess`, for activities that store their own results."""
+"""Implementations of `ResultAccess`, for activities that store a copy of their result outside the history."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _PLAIN: Final = b"p"
 _SEALED: Final = b"s"
 
 
-def resolved(data: bytes) -> Future[bytes]:
+def completed_future(data: bytes) -> Future[bytes]:
     """Return a future that already has its result."""
     future: Future[bytes] = Future()
     future.set_result(data)
@@ -40,18 +40,18 @@ class PlainResults:
         self.incarnation = incarnation
 
     def is_awaited(self) -> bool:
-        """See `ResultAccess`."""
+        """Return True: this class does not track whether the step is still open."""
         return True
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
-        """See `ResultAccess`."""
-        return resolved(_PLAIN + data)
+        """Return a packed result behind a prefix that marks it as plaintext."""
+        return completed_future(_PLAIN + data)
 
     def open(self, stored: bytes) -> Future[bytes]:
-        """See `ResultAccess`."""
+        """Strip the prefix that `seal` added. Raises `CodecFailed` if the result is not plaintext."""
         if not stored.startswith(_PLAIN):
             raise CodecFailed("the stored result of this step is encrypted, and its run is not")
-        return resolved(stored[1:])
+        return completed_future(stored[1:])
 
 
 class NodeResults(PlainResults):
@@ -67,13 +67,13 @@ class NodeResults(PlainResults):
         self._attempts, self._loop = attempts, attempts.loop
 
     def is_awaited(self) -> bool:
-        """See `ResultAccess`."""
+        """Return whether the run's replay is still waiting for this step."""
         replay = self._cached.core.replay
         wait = None if replay is None else replay.waits.get(self._wait.path)
         return getattr(wait, "effect", None) is self._wait.effect
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
-        """See `ResultAccess`."""
+        """Return a packed result in the form to store: encrypted if the run is."""
         effect, definition = self._wait.effect, self._cached.definition
         if effect.call.function is None and definition is not None:
             # A call by name is checked against the workflow's declaration, not the function's.
@@ -92,7 +92,7 @@ class NodeResults(PlainResults):
         return asyncio.run_coroutine_threadsafe(sealed(), self._loop)
 
     def open(self, stored: bytes) -> Future[bytes]:
-        """See `ResultAccess`."""
+        """Return the packed result from its stored form, decrypting it if necessary."""
         if self._vault is None or not stored.startswith(_SEALED):
             return super().open(stored)
         opening = self._vault.sealer.open(unpack_trusted(stored[1:]))
@@ -112,11 +112,11 @@ class RemoteResults:
         return False
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
-        """See `ResultAccess`."""
+        """Ask the node to convert a packed result to the form to store."""
         return self._request(data, function)
 
     def open(self, stored: bytes) -> Future[bytes]:
-        """See `ResultAccess`."""
+        """Ask the node to convert a stored result back."""
         return self._request(stored, None)
 
     def _request(self, data: bytes, function: str | None) -> Future[bytes]:

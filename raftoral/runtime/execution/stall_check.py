@@ -53,7 +53,7 @@ class StallCheck:
         stalled = []
         for run_id in dict.fromkeys((*suspects, *batch)):
             cached = self._cache.get(run_id)
-            if cached is None or not (neglected := _neglected(cached)):
+            if cached is None or not (neglected := _neglected_work(cached)):
                 continue
             run = cached.core.run
             state = (run.epoch, run.length, run.beside, cached.retries, neglected)
@@ -68,8 +68,8 @@ class StallCheck:
         return stalled
 
 
-def _neglected(cached: CachedRun) -> str:
+def _neglected_work(cached: CachedRun) -> str:
     vault = cached.vault
     if vault is not None and (vault.busy or vault.problem or vault.backlog):
         return ""  # It waits for the codec.
-    return cached.core.neglected()
+    return cached.core.describe_overdue_work()

@@ -58,7 +58,7 @@ class DaemonPool(ThreadPoolExecutor):
         name = f"{self._name}_{len(self._started)}"
         try:
             # In a list, so that the thread does not keep the job's arguments for its whole life.
-            self._started.append(_daemon(name, partial(self._work, [job])))
+            self._started.append(_start_daemon(name, partial(self._work, [job])))
         except RuntimeError:
             if not self._started:
                 raise
@@ -122,7 +122,7 @@ def loop_in_thread(name: str) -> tuple[asyncio.AbstractEventLoop, threading.Thre
     """Start an event loop in a daemon thread, with an empty context and a `DaemonPool` as its executor."""
     loop = Context().run(asyncio.new_event_loop)
     loop.set_default_executor(DaemonPool(LOOP_THREADS_MAX, f"{name}-pool"))
-    return loop, _daemon(name, loop.run_forever)
+    return loop, _start_daemon(name, loop.run_forever)
 
 
 def run_on_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Future[T]:
@@ -130,7 +130,7 @@ def run_on_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -
     return Context().run(asyncio.run_coroutine_threadsafe, work, loop)
 
 
-def _daemon(name: str, target: Callable[[], None]) -> threading.Thread:
+def _start_daemon(name: str, target: Callable[[], None]) -> threading.Thread:
     # Since Python 3.14, a thread may inherit the context of the thread that starts it.
     thread = threading.Thread(target=Context().run, args=(target,), name=name, daemon=True)
     thread.start()
@@ -148,16 +148,16 @@ def is_caused_by_exit(error: BaseException | None) -> bool:
     pending: list[BaseException | None] = [error] if error is not None and is_exiting() else []
     seen: set[int] = set()
     while pending:
-        each = pending.pop()
-        if each is None or id(each) in seen:
+        current = pending.pop()
+        if current is None or id(current) in seen:
             continue
-        seen.add(id(each))
+        seen.add(id(current))
         # Match by name: the application's own subclasses of RuntimeError are ordinary failures.
-        if type(each).__name__ in ("RuntimeError", "PythonFinalizationError"):
+        if type(current).__name__ in ("RuntimeError", "PythonFinalizationError"):
             return True
-        if isinstance(each, BrokenExecutor):
+        if isinstance(current, BrokenExecutor):
             return True
-        pending += [each.__cause__, each.__context__]
-        if isinstance(each, BaseExceptionGroup):
-            pending += each.exceptions
+        pending += [current.__cause__, current.__context__]
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
     return False

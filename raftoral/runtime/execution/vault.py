@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from raftoral.codec import Sealed
 from raftoral.errors import CodecFailed, ProposalDropped, RaftoralError
 from raftoral.machines.commands import Settle
-from raftoral.replay.history import VALUE_KINDS, chained, in_history, is_beside
+from raftoral.replay.history import VALUE_KINDS, extend_chain, filter_history_events, is_beside
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -78,11 +78,11 @@ class Vault:
         if self._opening is not None:
             return False
         missing = []
-        for each in stored:
-            if isinstance(each, bytes) and each in self._proposed:
-                self._plain[each] = self._proposed.pop(each)
-            elif each not in self._plain:
-                missing.append(each)
+        for item in stored:
+            if isinstance(item, bytes) and item in self._proposed:
+                self._plain[item] = self._proposed.pop(item)
+            elif item not in self._plain:
+                missing.append(item)
         if not missing or self._run_inline(self._decrypt, missing, len(missing)):
             return True
         self._opening = asyncio.get_running_loop().create_task(self._open(missing))
@@ -103,7 +103,7 @@ class Vault:
             return None
         raise AssertionError("this codec has waited")
 
-    def just_sealed(self, stored: Sequence[bytes]) -> list[bytes] | None:
+    def take_plaintext(self, stored: Sequence[bytes]) -> list[bytes] | None:
         """Return the plaintext of a single committed event that was encrypted here, unless there is a backlog."""
         if self.backlog or len(stored) != 1 or is_beside(stored[0]):
             return None
@@ -121,11 +121,11 @@ class Vault:
         self._on_decrypted()
 
     async def _decrypt(self, missing: list[bytes | Sealed], sealer: Sealer) -> bool:
-        for each in missing:
-            if isinstance(each, Sealed):
-                self._plain[each] = await sealer.open(each)
+        for item in missing:
+            if isinstance(item, Sealed):
+                self._plain[item] = await sealer.open(item)
             else:
-                self._plain[each] = await sealer.open_event(each)
+                self._plain[item] = await sealer.open_event(item)
         self.problem = ""
         return True
 
@@ -187,8 +187,8 @@ class Vault:
         self._proposed.update(zip(events, settle.events, strict=True))
         self.problem = ""
         chain = self._tips.get(settle.chain, settle.chain)
-        tip = chained(settle.chain, in_history(settle.events))
-        self._tips = {tip: chained(chain, in_history(events))}
+        tip = extend_chain(settle.chain, filter_history_events(settle.events))
+        self._tips = {tip: extend_chain(chain, filter_history_events(events))}
         return Settle(
             settle.run_id,
             settle.epoch,

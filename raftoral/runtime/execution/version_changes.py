@@ -105,11 +105,11 @@ class VersionChanges:
         core, run = cached.core, cached.core.run
         if missing := self._loader.missing(definition):
             raise RunConflict(f"run {run.id} stays on version {run.version}: {missing}").quoting("")
-        lags = cached.vault is not None and (
+        is_decrypting = cached.vault is not None and (
             cached.vault.busy or not (core.replay or core.stuck or core.slow)
         )
         is_free = not run.owner or (run.owner == self._node and core.may_change_code())
-        if lags or not published or not is_free:
+        if is_decrypting or not published or not is_free:
             raise Unavailable(
                 f"run {run.id} stays on version {run.version}: it has a step in flight; try again"
             )
@@ -136,7 +136,7 @@ class VersionChanges:
         except InvalidInput as error:
             return str(error)
         except BaseException as error:
-            return replay_errors.raised(cached.id, error)
+            return replay_errors.report_exception(cached.id, error)
         finally:
             with suppress(BaseException), self._watchdog:
                 replay.close()

@@ -24,17 +24,17 @@ from typing import TYPE_CHECKING, Any, cast
 from raftoral.codec import pack, unpack, unpack_record
 from raftoral.convert import result_as, signature_of
 from raftoral.ids import Epoch, RunId
-from raftoral.registry.calls import unbound
+from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.context import ActivityContext, Pulse, attempt_context
 from raftoral.replay.effects import Activity
-from raftoral.replay.failures import raised
+from raftoral.replay.failures import attempt_failure
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
 from raftoral.replay.rules import Rules, for_language, rules_of
 from raftoral.replay.text import visible
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.results import RemoteResults
-from raftoral.runtime.execution.workers import LENGTH, MAIN, framed
+from raftoral.runtime.execution.workers import LENGTH, MAIN, encode_frame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -60,7 +60,7 @@ class RemotePulse(Pulse):
     def beat(self, packed: bytes) -> None:
         """Send the heartbeat to the node."""
         super().beat(packed)
-        self._send(framed("beat", packed))
+        self._send(encode_frame("beat", packed))
 
 
 class Worker:
@@ -89,7 +89,7 @@ class Worker:
     def _handle(self, kind: str, *fields: Any) -> None:
         if kind == "path":
             sys.path[:] = fields[0]
-            self._send(framed("ready"))
+            self._send(encode_frame("ready"))
         elif kind == "cancel":
             if self._pulse is not None:
                 self._pulse.cancelled = True
@@ -104,7 +104,7 @@ class Worker:
             self._jobs.put([self._pulse, *job])
 
     def _request(self, data: bytes, function: str | None) -> None:
-        self._send(framed("result", data, function))
+        self._send(encode_frame("result", data, function))
 
     def _read_message(self) -> list[Any]:
         (length,) = LENGTH.unpack(self._read_bytes(LENGTH.size))
@@ -160,30 +160,32 @@ class Worker:
             ok, data = True, result_bytes(name, function if typed else None, value, rules)
         except BaseException as error:
             trace = "".join(format_exception(error)).encode("utf-8", "replace")
-            self._send(framed("trace", trace[-TRACE_BYTES_MAX:]))
+            self._send(encode_frame("trace", trace[-TRACE_BYTES_MAX:]))
             if isinstance(error, _Refused):
-                self._send(framed("refused", visible(str(error))[:1000]))
+                self._send(encode_frame("refused", visible(str(error))[:1000]))
                 return
-            failure: Any = raised(error, dict(errors), rules)
+            failure: Any = attempt_failure(error, dict(errors), rules)
             ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:
             attempt_context.reset(token)
-        self._send(framed("done", ok, data))
+        self._send(encode_frame("done", ok, data))
 
 
 def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
     """Import the function of an activity. Raises `_Refused` if that fails."""
     try:
         django_support.set_up()
-        found: Any = _import_main(file) if module == "__main__" else importlib.import_module(module)
+        target: Any = (
+            _import_main(file) if module == "__main__" else importlib.import_module(module)
+        )
         for part in qualname.split("."):
-            found = getattr(found, part)
+            target = getattr(target, part)
     except (Exception, SystemExit) as error:
         reason = f"{type(error).__name__}: {error}"
         raise _Refused(
             f"cannot be imported as {module}.{qualname} in a worker process: {reason}"
         ) from error
-    function: Callable[..., Any] = found.function if isinstance(found, Activity) else found
+    function: Callable[..., Any] = target.function if isinstance(target, Activity) else target
     return function
 
 
@@ -191,7 +193,7 @@ def _check_binds(
     function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
     """Refuse a call that does not match the function's signature: the files changed after the node started."""
-    if reason := unbound(function, len(args), kwargs):
+    if reason := why_arguments_mismatch(function, len(args), kwargs):
         raise _Refused(reason)
 
 
@@ -216,7 +218,7 @@ def _convert_arguments(
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Convert the arguments to the types that the function declares."""
     bound = signature_of(function).bind(*args, **kwargs)
-    hints, read = rules.hints.of(function), rules.values.taken
+    hints, read = rules.hints.of(function), rules.values.read_unchecked
     for name, value in bound.arguments.items():
         kind = hints.get(name, Any)
         match bound.signature.parameters[name].kind:

@@ -47,7 +47,7 @@ MESSAGE_BYTES_MAX: Final = 2 * EVENT_BYTES_MAX
 LENGTH: Final = Struct(">I")
 
 
-def framed(*record: object) -> bytes:
+def encode_frame(*record: object) -> bytes:
     """Encode a length-prefixed message between a node and a worker."""
     data = pack_record(record)
     return LENGTH.pack(len(data)) + data
@@ -89,11 +89,11 @@ def request_of(
     module = function.__module__
     file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
     values = context.rules.values
-    plain = [values.data([*call.args], "args"), values.data(dict(call.kwargs), "kwargs")]
-    heartbeat = EXACT_VALUES.data(context.last_heartbeat)
+    plain = [values.encode([*call.args], "args"), values.encode(dict(call.kwargs), "kwargs")]
+    heartbeat = EXACT_VALUES.encode(context.last_heartbeat)
     rules = [context.rules.number, values is EXACT_VALUES]
     results = context.pulse.results
-    return framed(
+    return encode_frame(
         "run",
         None if results is None else results.incarnation,
         [module, file or "", function.__qualname__],
@@ -124,7 +124,7 @@ class Workers:
     def request_stop(self, job: Job) -> None:
         """Notify the job's activity that it is cancelled. It may still keep running."""
         if job.worker is not None:
-            job.worker.send(framed("cancel"))
+            job.worker.send(encode_frame("cancel"))
 
     def cancel(self, job: Job) -> None:
         """Abandon a job and kill its process. `done` is not called."""
@@ -253,7 +253,7 @@ class _Worker(asyncio.Protocol):
         """Send the import paths to the process, which responds when it is ready."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self.send(framed("path", sys.path))
+        self.send(encode_frame("path", sys.path))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Report the lost worker to the pool."""
@@ -308,7 +308,7 @@ class _Worker(asyncio.Protocol):
         assert job.pulse.results is not None, "a job without it has none in its worker either"
         response = await respond(job.pulse.results, data, function)
         if self.job is job:
-            self.send(framed("result", *response))
+            self.send(encode_frame("result", *response))
 
     def retire(self) -> None:
         """Close the connection of an idle worker, which makes its process exit."""

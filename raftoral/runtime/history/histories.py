@@ -71,12 +71,16 @@ class Histories:
         ``generation`` None selects the newest. Raises `ResultExpired` if the generation was deleted after its
         retention time.
         """
-        view = await self.stored(run_id, local=local, generation=generation)
+        view = await self.stored_history(run_id, local=local, generation=generation)
         if not is_encrypted(view.events):
             return view
-        return with_events(view, await self._routing.encryption.shown(view.events), view.events)
+        return with_events(
+            view, await self._routing.encryption.decrypt_events(view.events), view.events
+        )
 
-    async def stored(self, run_id: str, *, local: bool, generation: int | None) -> HistoryView:
+    async def stored_history(
+        self, run_id: str, *, local: bool, generation: int | None
+    ) -> HistoryView:
         """Like `history`, but without decrypting the events."""
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
@@ -106,7 +110,7 @@ class Histories:
                 code.meaning_hash,
                 self._routing.node,
                 events,
-                [*runs.times(state, checked_id, generation=generation)],
+                [*runs.event_times(state, checked_id, generation=generation)],
                 sha256(b"".join(events)).hexdigest(),
             )
         )
@@ -152,7 +156,7 @@ class Histories:
         return times[:count]
 
     async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
-        view = await self.stored(run_id, local=False, generation=generation)
+        view = await self.stored_history(run_id, local=False, generation=generation)
         empty = replace(view, events=[], times=[], source="", ir=b"")
         head = to_map(empty, management.cluster_format(self._routing.topology))
         page = _first_page(view.events[start:])
@@ -207,7 +211,7 @@ class Histories:
         """Return a page of events from ``position`` onwards, decrypted and without token secrets."""
         page = await self._steps(group, run_id, generation, position)
         if any(map(may_be_sealed, page.events)):
-            page = page._replace(events=await self._routing.encryption.shown(page.events))
+            page = page._replace(events=await self._routing.encryption.decrypt_events(page.events))
         return page._replace(events=[*map(without_secrets, page.events)])
 
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:

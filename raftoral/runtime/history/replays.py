@@ -17,7 +17,7 @@ from raftoral.codec import record_reader, unpack_record
 from raftoral.errors import InvalidInput, LimitExceeded, NodeStopped, Unavailable
 from raftoral.ids import GroupId, RunId
 from raftoral.runtime.execution import django_support
-from raftoral.runtime.execution.workers import LENGTH, framed
+from raftoral.runtime.execution.workers import LENGTH, encode_frame
 from raftoral.runtime.views import ReplayView, WorkflowView
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class _Process:
                 process_group=0,  # So that Ctrl-C reaches only the node.
             )
         self.definitions: dict[str, Definition] = {}
-        self._unsent = framed("path", [*map(str, sys.path)])
+        self._unsent = encode_frame("path", [*map(str, sys.path)])
         self._idle_timer = self._loop.call_later(IDLE_S, self.close)
         self._request_task: asyncio.Task[bytes] | None = None
 
@@ -143,7 +143,7 @@ class _Process:
 
     def send_later(self, *record: Any) -> None:
         """Queue a message that has no response. It is sent with the next request."""
-        self._unsent += framed(*record)
+        self._unsent += encode_frame(*record)
 
     async def request(self, *record: Any) -> bytes:
         """Send a request and return the response, which is read completely even if the caller is cancelled."""

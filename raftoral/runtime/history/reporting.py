@@ -64,10 +64,14 @@ class EndedRunReporter:
     def peer_lost(self, node: NodeId) -> None:
         """Report again the recent runs of a lost owner, which may not have finished reporting them."""
         recent, self._reported_by_peers = self._reported_by_peers, deque()
-        for each in recent:
-            self._assign(each, lost=node)
+        for ended in recent:
+            self._assign(ended, lost=node)
 
     def _assign(self, ended: _EndedRun, lost: NodeId | None = None) -> None:
+        """Queue a run for reporting if that falls to this node, or else remember it in case the reporter is lost.
+
+        The reporter is the owner or, if that is unreachable, the reachable member with the lowest id.
+        """
         me, cutoff = self._routing.node, self._loop.time() - KEEP_RECENT_S
         if ended.at < cutoff or not self._routing.is_here(ended.group):
             return
@@ -95,15 +99,15 @@ class EndedRunReporter:
     async def _report(self) -> None:
         while self._pending:
             ended = self._pending.popleft()
-            for each in self._interceptors:
+            for interceptor in self._interceptors:
                 try:
                     history = await self._histories.history(
                         ended.run_id, local=True, generation=ended.generation
                     )
-                    await asyncio.to_thread(each.ended, history)
+                    await asyncio.to_thread(interceptor.ended, history)
                 except Exception:
                     log.exception(
-                        "%s.ended failed", type(each).__name__, extra={"run": ended.run_id}
+                        "%s.ended failed", type(interceptor).__name__, extra={"run": ended.run_id}
                     )
 
     async def drain(self) -> None:

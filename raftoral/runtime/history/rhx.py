@@ -39,7 +39,7 @@ class Export(HistoryView):
     below: list[HistoryView] = field(default_factory=list)
 
 
-def requests(view: HistoryView) -> Iterator[ChildRequested]:
+def child_requests(view: HistoryView) -> Iterator[ChildRequested]:
     """Yield the events in which a run requested its children."""
     return (cast("ChildRequested", decode(data)) for data in view.events if is_child(data))
 
@@ -48,16 +48,16 @@ def with_children(view: HistoryView, fetch: Callable[[str], HistoryView | None])
     """Return a history with the histories of its descendants, as far as ``fetch`` finds them by id."""
     histories = [view]
     for history in histories:
-        histories.extend(filter(None, [fetch(each.id) for each in requests(history)]))
-    return _export(view, histories[1:])
+        histories.extend(filter(None, [fetch(each.id) for each in child_requests(history)]))
+    return _with_descendants(view, histories[1:])
 
 
-def _export(view: HistoryView, below: list[HistoryView]) -> HistoryView:
+def _with_descendants(view: HistoryView, below: list[HistoryView]) -> HistoryView:
     values = {each.name: getattr(view, each.name) for each in fields(HistoryView)}
     return Export(**values, below=below) if below else view
 
 
-def exported(
+def build_history_view(
     run_id: str, code: Definition, events: Sequence[bytes], times: Sequence[int]
 ) -> HistoryView:
     """Build a history view, including its code, from events that were recorded without a cluster."""
@@ -94,11 +94,11 @@ def read_rhx(data: bytes) -> HistoryView:
             raise CorruptionError(f"the export has format {number}; this release reads {FORMAT}")
         case ["rhx", _, *values] if len(values) == FIELDS_MIN - 1:
             values.insert(NAMES.index("times"), [])
-            return _upgraded(_checked(values))
+            return _upgrade_legacy(_decode_view(values))
         case ["rhx", _, *values] if FIELDS_MIN <= len(values) <= len(NAMES):
-            return _checked(values)
+            return _decode_view(values)
         case ["rhx", _, *values, list(below)] if len(values) == len(NAMES):
-            return _export(_checked(values), [*_read_descendants(below)])
+            return _with_descendants(_decode_view(values), [*_read_descendants(below)])
         case _:
             raise CorruptionError("this is not an exported history (.rhx)")
 
@@ -108,23 +108,23 @@ def _read_descendants(records: list[Any]) -> Iterator[HistoryView]:
     for values in records:
         if not isinstance(values, list):
             raise CorruptionError("the export is damaged: a child has no history")
-        view = _checked(values)
+        view = _decode_view(values)
         code = first.setdefault((view.name, view.version), view)
         yield replace(view, source=code.source, ir=code.ir)
 
 
-def _upgraded(view: HistoryView) -> HistoryView:
+def _upgrade_legacy(view: HistoryView) -> HistoryView:
     """Convert an export from commit a8fbda7 to the form that a migrated node would write."""
     from raftoral.replay import legacy  # Lazy import: few files need it.
 
-    events = [*map(legacy.upgraded, view.events)]
+    events = [*map(legacy.upgrade_event, view.events)]
     for data in events:
         check(decode(data))
     digest = hashlib.sha256(b"".join(events)).hexdigest()
     return replace(view, events=events, times=legacy.estimated_times(events), sha256=digest)
 
 
-def _checked(values: list[object]) -> HistoryView:
+def _decode_view(values: list[object]) -> HistoryView:
     try:
         view = cast("HistoryView", from_plain(dict(zip(NAMES, values, strict=False)), HistoryView))
     except InvalidInput as error:

@@ -27,11 +27,11 @@ async def serve_busy(engine: Observed) -> Value:
 
 
 async def handover_delays(engine: Observed) -> list[str]:
-    """Return a sentence for each node whose activities delay a membership change."""
+    """Return a message for each node whose activities delay a membership change."""
     routing = engine.services.routing
     topology = routing.topology
     is_moving = len(management.stable_groups(topology)) < len(management.groups(topology))
-    if not (is_moving or management.leaving(topology)):
+    if not (is_moving or management.leaving_nodes(topology)):
         return []
     responses = await routing.call_all("node.busy", partial(serve_busy, engine), [])
     return [

@@ -50,7 +50,7 @@ def warnings_of(cluster: ClusterSnapshot) -> list[WarningView]:
 
 
 # ------------------------------------------------------------------ fault tolerance
-def _majorities(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_majorities(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn of groups without a majority or, if there are none, that this node is not ready."""
     lost = [each for each in cluster.groups if each.members and _spare(cluster, each) < 0]
     if lost:
@@ -71,7 +71,7 @@ def _majorities(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         )
 
 
-def _unresponsive_nodes(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_unresponsive_nodes(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     for node in cluster.nodes:
         if not node.alive and not node.leaving and not node.stopped:
             yield WarningView(
@@ -83,7 +83,7 @@ def _unresponsive_nodes(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             )
 
 
-def _spares(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_fault_tolerance(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn of groups that would lose their majority if one more node failed."""
     staying = [each for each in cluster.nodes if not each.leaving]
     if len(staying) in (1, 2) and all(each.alive for each in staying):
@@ -112,8 +112,8 @@ def _spares(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         )
 
 
-def _replicas(cluster: ClusterSnapshot) -> Iterator[WarningView]:
-    """Warn if there are too few voting nodes for five replicas. `_spares` covers the default of three."""
+def _check_replicas(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    """Warn if there are too few voting nodes for five replicas. `_check_fault_tolerance` covers three."""
     voters = min(
         (len(each.meant) for each in cluster.groups if not each.id), default=cluster.replicas
     )
@@ -156,7 +156,7 @@ def _unresponsive(cluster: ClusterSnapshot, members: Iterable[int]) -> list[Node
 
 
 # ------------------------------------------------------------------ machines
-def _disks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_disks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     for node in cluster.nodes:
         level = DiskSpace(node.disk_free, node.disk_size).level
         if level is Level.AMPLE:
@@ -174,7 +174,7 @@ def _disks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         )
 
 
-def _clocks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_clocks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     for node in cluster.nodes:
         if off_by := node.wrong_clock_ms:
             yield WarningView(
@@ -188,7 +188,7 @@ def _clocks(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             )
 
 
-def _certificates(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_certificates(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     soon = cluster.now + millis_of(EXPIRES_SOON)
     authority = min((n.authority_until for n in cluster.nodes if n.authority_until), default=soon)
     if authority < soon:
@@ -217,7 +217,7 @@ def _expiry(until: int, now: int) -> str:
     return f"{'expired' if until <= now else 'expires'} on {instant_of(until):%Y-%m-%d}"
 
 
-def _releases(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_releases(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     if len(names := sorted({each.release for each in cluster.nodes if each.release})) > 1:
         yield WarningView(
             "releases_differ",
@@ -236,11 +236,13 @@ _MERGE_KEYS_HINT: Final = (
 )
 
 
-def _keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn of active keys that a node lacks, and of new keys that a node has not reported yet."""
     reports = {int(node): report for node, report in cluster.key_reports.items()}
     everywhere = (
-        encryption_keys.shared(reports.values()) if len(reports) == len(cluster.nodes) else set()
+        encryption_keys.common_ids(reports.values())
+        if len(reports) == len(cluster.nodes)
+        else set()
     )
     files = [each.ids for each in reports.values()]
     new = {key for ids in files for key in ids} - everywhere - {*cluster.active_keys}
@@ -279,14 +281,14 @@ def _key_names(ids: Sequence[bytes]) -> str:
 
 
 # ------------------------------------------------------------------ replicas, runs and queues
-def _differences(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_replica_differences(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     for group in cluster.groups:
         if group.difference:
             text = f"group {group.id}: {group.difference}"
             yield WarningView("state_differs", "error", text, group=group.id)
 
 
-def _gaps(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_missing_code(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     for node in cluster.nodes:
         if node.gaps:
             yield WarningView(
@@ -298,7 +300,7 @@ def _gaps(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             )
 
 
-def _parked(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_parked_runs(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     if parked := sum(each.parked_runs for each in cluster.groups):
         yield WarningView(
             "runs_parked",
@@ -308,7 +310,7 @@ def _parked(cluster: ClusterSnapshot) -> Iterator[WarningView]:
         )
 
 
-def _queues(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+def _check_queues(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     for group in cluster.groups:
         if names := group.undeclared_queues:
             more = f" and {len(names) - 5} more" if len(names) > 5 else ""
@@ -322,19 +324,19 @@ def _queues(cluster: ClusterSnapshot) -> Iterator[WarningView]:
 
 
 _RULES: Final = (
-    _majorities,
-    _unresponsive_nodes,
-    _spares,
-    _replicas,
-    _disks,
-    _clocks,
-    _certificates,
-    _releases,
-    _keys,
-    _differences,
-    _gaps,
-    _parked,
-    _queues,
+    _check_majorities,
+    _check_unresponsive_nodes,
+    _check_fault_tolerance,
+    _check_replicas,
+    _check_disks,
+    _check_clocks,
+    _check_certificates,
+    _check_releases,
+    _check_keys,
+    _check_replica_differences,
+    _check_missing_code,
+    _check_parked_runs,
+    _check_queues,
 )
 
 

@@ -85,9 +85,12 @@ def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
     failed = Counter[str]()
     for (activity, _), number in counters.failures.items():
         failed[activity] += number
-    started, steps = _from_zero(workflows, counters.started), _from_zero(workflows, counters.steps)
-    ended = _from_zero(product(workflows, ENDED), counters.ended)
-    by_error = _from_zero(product(activities, ["other"]), counters.failures)
+    started, steps = (
+        _with_zeros(workflows, counters.started),
+        _with_zeros(workflows, counters.steps),
+    )
+    ended = _with_zeros(product(workflows, ENDED), counters.ended)
+    by_error = _with_zeros(product(activities, ["other"]), counters.failures)
     times = dict.fromkeys(activities, Histogram()) | counters.attempts
     yield _metric("runs_started_total workflow", "Runs that started.", started)
     yield _metric("runs_ended_total workflow status", "Runs that ended.", ended)
@@ -95,10 +98,10 @@ def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
         "steps_total workflow", "Activities whose result or last failure is settled.", steps
     )
     yield _metric(
-        "attempts_running activity", "Attempts in flight.", _from_zero(activities, running)
+        "attempts_running activity", "Attempts in flight.", _with_zeros(activities, running)
     )
     yield _metric(
-        "attempts_failed_total activity", "Attempts that failed.", _from_zero(activities, failed)
+        "attempts_failed_total activity", "Attempts that failed.", _with_zeros(activities, failed)
     )
     yield _metric(
         "attempt_failures_total activity error", "Attempts that failed, by error.", by_error
@@ -106,7 +109,7 @@ def _workflow_and_activity_metrics(engine: Observed) -> Iterator[Metric]:
     yield _histogram("attempt_seconds activity", "Duration of attempts.", times)
 
 
-def _from_zero(labels: Iterable[Any], counted: Mapping[Any, int]) -> dict[Any, int]:
+def _with_zeros(labels: Iterable[Any], counted: Mapping[Any, int]) -> dict[Any, int]:
     return {**dict.fromkeys(labels, 0), **counted}
 
 
@@ -187,9 +190,9 @@ async def _cluster_metrics(engine: Observed) -> list[Metric]:
     ]
 
 
-def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
-    """Build a counter or gauge. ``head`` is the metric's name followed by its labels, separated by spaces."""
-    name, *labels = f"raftoral_{head}".split()
+def _metric(name_and_labels: str, text: str, values: Mapping[Any, int] | int) -> Metric:
+    """Build a counter or gauge. ``name_and_labels`` is separated by spaces, as in ``runs status workflow``."""
+    name, *labels = f"raftoral_{name_and_labels}".split()
     family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
         name, text, labels=labels
     )
@@ -198,8 +201,8 @@ def _metric(head: str, text: str, values: Mapping[Any, int] | int) -> Metric:
     return family
 
 
-def _histogram(head: str, text: str, values: Mapping[str, Histogram]) -> Metric:
-    name, *labels = f"raftoral_{head}".split()
+def _histogram(name_and_labels: str, text: str, values: Mapping[str, Histogram]) -> Metric:
+    name, *labels = f"raftoral_{name_and_labels}".split()
     family = HistogramMetricFamily(name, text, labels=labels)
     for key, times in values.items():
         buckets = [*zip([*map(str, BOUNDS), "+Inf"], accumulate(times.counts), strict=True)]

@@ -73,10 +73,14 @@ class ReplicaChecker:
         call, node = self._routing.call, self._routing.node
         member = self._host.groups[group]
         index, term = member.hold(HOLD_S)
-        others = [each for each in member.raw.conf.members() if self._routing.is_connected(each)]
+        others = [
+            member_id
+            for member_id in member.raw.conf.members()
+            if self._routing.is_connected(member_id)
+        ]
         snapshot_tasks = {
-            each: asyncio.ensure_future(call(each, "backup.take", [group, index, term]))
-            for each in (node, *others)
+            member_id: asyncio.ensure_future(call(member_id, "backup.take", [group, index, term]))
+            for member_id in (node, *others)
         }
         try:
             await asyncio.wait(snapshot_tasks.values(), timeout=HOLD_S)
@@ -85,25 +89,25 @@ class ReplicaChecker:
                 task.cancel()
             raise
         snapshots = {}
-        for each, task in snapshot_tasks.items():
+        for member_id, task in snapshot_tasks.items():
             if not task.done():
                 task.cancel()
             elif task.exception() is None:
-                snapshots[each] = task.result()
+                snapshots[member_id] = task.result()
         # Do this last: it raises if the node has lost leadership, and every task must be collected before that.
         member.hold(0)
         self._host.schedule()
         digests = await asyncio.gather(
             *(
-                call(each, "backup.digest", [name], extra_s=DIGEST_TIMEOUT_S)
-                for each, name in snapshots.items()
+                call(member_id, "backup.digest", [name], extra_s=DIGEST_TIMEOUT_S)
+                for member_id, name in snapshots.items()
             )
         )
         digest_by_node = dict(zip(snapshots, cast("list[bytes]", digests), strict=True))
         difference = _difference(digest_by_node, index) if len(digest_by_node) > 1 else ""
         if difference or (group in self.differences and len(digest_by_node) == len(snapshot_tasks)):
-            for each in (node, *others):
-                await call(each, "state.compared", [group, difference])
+            for member_id in (node, *others):
+                await call(member_id, "state.compared", [group, difference])
         return len(digest_by_node)
 
     async def _compare_quietly(self, group: GroupId) -> None:

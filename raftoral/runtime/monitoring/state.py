@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 PEER_TIMEOUT_S: Final = 2.0
 """How long to wait for peers to report their groups. Groups without a report are shown from group 0's data."""
 
-_NO_GAPS: Final[Mapping[NodeId, list[str]]] = {}
+_NO_MISSING_CODE: Final[Mapping[NodeId, list[str]]] = {}
 
 
 class Groups(NamedTuple):
@@ -108,18 +108,20 @@ def _local_views(engine: Observed) -> list[GroupView]:
 
 
 def node_views(
-    engine: Observed, owned: Counter[NodeId], gaps: Mapping[NodeId, list[str]] = _NO_GAPS
+    engine: Observed,
+    owned: Counter[NodeId],
+    missing_code: Mapping[NodeId, list[str]] = _NO_MISSING_CODE,
 ) -> list[NodeView]:
     """Return a view of every node of the cluster.
 
-    ``owned`` counts the runs that each node owns. ``gaps`` lists the Python workflows whose code is missing or
-    different on each node.
+    ``owned`` counts the runs that each node owns. ``missing_code`` lists the Python workflows whose code is missing
+    or different on each node.
     """
     host = engine.host
     reports = engine.services.node_reports.known
     reader = host.groups[MANAGEMENT].state
     groups = _members_of_groups(reader)
-    leaving = management.leaving(reader)
+    leaving = management.leaving_nodes(reader)
     connected = set(engine.transport.connected())
     voters = set(host.groups[MANAGEMENT].raw.status().conf.voters)
     leader = host.groups[MANAGEMENT].leader
@@ -151,7 +153,7 @@ def node_views(
                 authority_until=report.authority_until,
                 in_memory=node.in_memory,
                 stopped=engine.services.node_reports.has_stopped(node.id),
-                gaps=gaps.get(node.id, []),
+                gaps=missing_code.get(node.id, []),
             )
         )
     return views
@@ -161,7 +163,7 @@ def _members_of_groups(reader: Reader) -> dict[GroupId, set[NodeId]]:
     """Return the members of each execution group: the reported ones and the intended ones."""
     members = {}
     for group, intended in management.groups(reader).items():
-        reported = management.placed(reader, group)
+        reported = management.last_placement(reader, group)
         members[group] = {*intended, *(reported[1] if reported is not None else ())}
     return members
 
@@ -171,10 +173,10 @@ def _intended_voters(engine: Observed) -> dict[GroupId, list[NodeId]]:
     return {MANAGEMENT: management.management_voters(reader), **management.groups(reader)}
 
 
-def _group_view(engine: Observed, group: GroupId, meant: list[NodeId]) -> GroupView:
+def _group_view(engine: Observed, group: GroupId, intended: list[NodeId]) -> GroupView:
     host = engine.host
     if group not in host.groups:
-        return GroupView(group, [*meant], [], 0, 0, 0, 0, member=False, meant=sorted(meant))
+        return GroupView(group, [*intended], [], 0, 0, 0, 0, member=False, meant=sorted(intended))
     status = host.groups[group].raw.status()
     return GroupView(
         id=group,
@@ -186,14 +188,16 @@ def _group_view(engine: Observed, group: GroupId, meant: list[NodeId]) -> GroupV
         applied=status.applied,
         member=True,
         live_runs=0 if group == MANAGEMENT else engine.executors[group].count(),
-        meant=sorted(meant),
+        meant=sorted(intended),
         parked_runs=0 if group == MANAGEMENT else _count(runs.parked_ids(host.groups[group].state)),
         difference=engine.services.replica_checker.differences.get(group, ""),
-        undeclared_queues=[] if group == MANAGEMENT else _undeclared(host.groups[group].state),
+        undeclared_queues=[]
+        if group == MANAGEMENT
+        else _undeclared_queues(host.groups[group].state),
     )
 
 
-def _undeclared(state: Reader) -> list[str]:
+def _undeclared_queues(state: Reader) -> list[str]:
     return [each.name for each in queues.queues(state) if each.waiting and each.limits is None]
 
 
@@ -231,11 +235,11 @@ def waiting_for(engine: Observed) -> str:
     return "" if engine.is_running else engine.phase
 
 
-def _plan(engine: Observed, reader: Reader) -> str:
+def _describe_next_move(engine: Observed, reader: Reader) -> str:
     """Describe the planner's next move, based on this node's view."""
     if not supports(management.cluster_format(reader), MoveMember.tag):
         return "no replica moves until the upgrade is finished; see `raftoral upgrade`"
-    staying = management.staying(reader)
+    staying = management.staying_nodes(reader)
     host, me = engine.host, engine.node
     responsive = [each for each in staying if each == me or host.heard(each) < HEARD_WITHIN_S]
     plan = planner.next_move(reader, responsive, {me, *engine.transport.connected()})
@@ -249,9 +253,12 @@ def _plan(engine: Observed, reader: Reader) -> str:
 
 
 def _snapshot(
-    engine: Observed, groups: Groups, gaps: Mapping[NodeId, list[str]] = _NO_GAPS
+    engine: Observed, groups: Groups, missing_code: Mapping[NodeId, list[str]] = _NO_MISSING_CODE
 ) -> ClusterSnapshot:
-    nodes, upgrade = node_views(engine, groups.owned, gaps), engine.services.releases.pending()
+    nodes, upgrade = (
+        node_views(engine, groups.owned, missing_code),
+        engine.services.releases.pending(),
+    )
     topology = engine.host.groups[MANAGEMENT].state
     reports = encryption_keys.reports(topology, [NodeId(each.id) for each in nodes])
     return ClusterSnapshot(
@@ -262,11 +269,11 @@ def _snapshot(
         upgrade,
         replicas=management.replicas(topology),
         key_reports=reports,
-        active_keys=encryption_keys.active(topology),
+        active_keys=encryption_keys.active_ids(topology),
     )
 
 
-def warnings_now(engine: Observed) -> list[WarningView]:
+def current_warnings(engine: Observed) -> list[WarningView]:
     """Return the cluster's warnings from local data only, which is cheap."""
     return warnings_of(_snapshot(engine, Groups(_local_views(engine), Counter())))
 
@@ -284,21 +291,21 @@ def _local_warnings(engine: Observed) -> list[WarningView]:
 
 async def all_warnings(engine: Observed, timeout_s: float) -> list[WarningView]:
     """Return the warnings of `cluster_view`, omitting whatever peers do not report within ``timeout_s``."""
-    groups, gaps = Groups(_local_views(engine), Counter()), _NO_GAPS
+    groups, missing_code = Groups(_local_views(engine), Counter()), _NO_MISSING_CODE
 
     async def fetch_groups() -> None:
         nonlocal groups
         if not all(each.member for each in groups.views):
             groups = await all_groups(engine)
 
-    async def fetch_gaps() -> None:
-        nonlocal gaps
-        gaps = await engine.services.versions.gaps()
+    async def fetch_missing_code() -> None:
+        nonlocal missing_code
+        missing_code = await engine.services.versions.missing_code_by_node()
 
     with suppress(RaftoralError, TimeoutError):
         async with asyncio.timeout(timeout_s):
-            await asyncio.gather(fetch_groups(), fetch_gaps())
-    return _warnings(engine, _snapshot(engine, groups, gaps))
+            await asyncio.gather(fetch_groups(), fetch_missing_code())
+    return _warnings(engine, _snapshot(engine, groups, missing_code))
 
 
 def _warnings(engine: Observed, cluster: ClusterSnapshot) -> list[WarningView]:
@@ -321,9 +328,9 @@ def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
 async def cluster_view(engine: Observed) -> ClusterView:
     """Return the view of the whole cluster."""
     reader = engine.host.groups[MANAGEMENT].state
-    groups, gaps, lags, voters, delays = await asyncio.gather(
+    groups, missing_code, lags, voters, delays = await asyncio.gather(
         all_groups(engine),
-        engine.services.versions.gaps(),
+        engine.services.versions.missing_code_by_node(),
         engine.services.routing.call_all("group.lag", partial(serve_lag, engine), []),
         engine.services.routing.call_all("group.voters", partial(serve_voters, engine), []),
         handover_delays(engine),
@@ -336,7 +343,7 @@ async def cluster_view(engine: Observed) -> ClusterView:
         if all(each in lag_by_member for each in keys):
             view.behind.extend(lag_by_member[each] for each in keys)
     voters_by_group = {group: nodes for group, nodes, *_ in chain.from_iterable(voters.values())}
-    cluster = _snapshot(engine, groups, gaps)
+    cluster = _snapshot(engine, groups, missing_code)
     return ClusterView(
         cluster=engine.cluster,
         node=engine.node,
@@ -347,7 +354,7 @@ async def cluster_view(engine: Observed) -> ClusterView:
         definitions=_count(catalog.all_definitions(reader)),
         warnings=_warnings(engine, cluster),
         waiting=cluster.waiting,
-        plan="\n".join([_plan(engine, reader), *delays]),
+        plan="\n".join([_describe_next_move(engine, reader), *delays]),
         format=management.cluster_format(reader),
         upgrade=cluster.upgrade,
         replicas=cluster.replicas,

@@ -1,7 +1,7 @@
 """The types of operation arguments: their validation and their wire format.
 
-A check returns the normalized argument, or raises `ValueError` or `UsageError` with a message that continues a
-sentence starting with the argument's name. Checks that depend on the cluster's state belong in the handlers.
+A check returns the normalized argument, or raises `ValueError` or `UsageError` with a message that is
+appended to the argument's name. Checks that depend on the cluster's state belong in the handlers.
 """
 
 import math
@@ -43,7 +43,7 @@ class Kind(NamedTuple):
     read: Callable[[Any], Any] | None = None
 
 
-def checked(name: str, check: Callable[[Any], Any], value: object) -> Any:
+def check_argument(name: str, check: Callable[[Any], Any], value: object) -> Any:
     """Return ``check(value)``. Raises `InvalidInput` with the argument's ``name`` if the value is invalid."""
     try:
         return check(value)
@@ -56,17 +56,17 @@ def checked(name: str, check: Callable[[Any], Any], value: object) -> Any:
         raise InvalidInput(f"{name} is nested too deeply, or contains itself") from None
 
 
-def expected(what: str, value: object) -> ValueError:
-    """Return the error for a check that expected ``what`` and received ``value``."""
-    return ValueError(f"must be {what}, not {value!r:.60}")
+def expected(description: str, value: object) -> ValueError:
+    """Return the error for a check that expected ``description`` and received ``value``."""
+    return ValueError(f"must be {description}, not {value!r:.60}")
 
 
-def instance_of(kind: Any, what: str) -> Callable[[Any], Any]:
+def instance_of(kind: Any, description: str) -> Callable[[Any], Any]:
     """Return a check that accepts instances of a class unchanged."""
 
     def check(value: object) -> object:
         if not isinstance(value, kind):
-            raise expected(what, value)
+            raise expected(description, value)
         return value
 
     return check
@@ -113,15 +113,15 @@ def key(value: object) -> str:
     return string
 
 
-def _new_id(value: object) -> str:
+def _check_new_id(value: object) -> str:
     return name(key(value))
 
 
-def _run_id(value: object) -> str:
-    return name(value) if "/" in text(value) else _new_id(value)
+def _check_run_id(value: object) -> str:
+    return name(value) if "/" in text(value) else _check_new_id(value)
 
 
-def _request(value: object) -> str:
+def _check_request_id(value: object) -> str:
     if not (string := short(ID_LENGTH_MAX)(value)):
         raise ValueError("must not be empty; omit it to have one generated")
     return string
@@ -141,7 +141,7 @@ def one_of(*choices: str) -> Kind:
 def list_of(item: Kind) -> Kind:
     """Return the type of a list argument. It accepts any iterable except a string, bytes or a mapping."""
 
-    def each(convert: Callable[[Any], Any]) -> Callable[[Any], list[Any]]:
+    def for_each_item(convert: Callable[[Any], Any]) -> Callable[[Any], list[Any]]:
         def check(values: object) -> list[Any]:
             if isinstance(values, str | bytes | Mapping) or not isinstance(values, Iterable):
                 raise expected("a list", values)
@@ -149,7 +149,12 @@ def list_of(item: Kind) -> Kind:
 
         return check
 
-    return Kind(each(item.check), list[str], each(item.write), each(item.read or item.check))
+    return Kind(
+        for_each_item(item.check),
+        list[str],
+        for_each_item(item.write),
+        for_each_item(item.read or item.check),
+    )
 
 
 # ------------------------------------------------------------------ numbers and times
@@ -174,7 +179,7 @@ def digits(value: str) -> int:
     return int(value)
 
 
-def _flag(value: object) -> bool:
+def _check_flag(value: object) -> bool:
     if not isinstance(value, int) or value not in (0, 1):
         raise expected("True or False", value)
     return bool(value)
@@ -189,7 +194,7 @@ def seconds(value: object) -> float:
     return math.inf if value > INT_MAX else float(max(value, 0.001))
 
 
-def _time(value: object) -> datetime:
+def _check_time(value: object) -> datetime:
     time = value
     if isinstance(value, str):
         with suppress(ValueError):
@@ -199,14 +204,14 @@ def _time(value: object) -> datetime:
     return time
 
 
-def _calendar_time(value: object) -> datetime:
+def _check_calendar_time(value: object) -> datetime:
     """Check a time for calendar arithmetic, which overflows near the limits of `datetime`."""
-    if (time := _time(value)) < EPOCH or time.year > 9_000:
+    if (time := _check_time(value)) < EPOCH or time.year > 9_000:
         raise expected("a time from 1970 to 9000", value)
     return time
 
 
-def _duration(value: Any) -> timedelta:
+def _check_duration(value: Any) -> timedelta:
     if (millis := millis_of(as_span(value))) < 0:
         raise ValueError("must not be negative")
     # The round trip enforces the limit of the string form.
@@ -214,16 +219,16 @@ def _duration(value: Any) -> timedelta:
 
 
 # ------------------------------------------------------------------ the application's values
-def _value(value: object) -> object:
+def _check_value(value: object) -> object:
     """Validate an application value and return its stored form. Every transport passes values through here."""
-    stored = EXACT_VALUES.data(value)
+    stored = EXACT_VALUES.encode(value)
     pack_value(stored)
     return stored
 
 
-def _plain(value: object) -> object:
+def _check_plain(value: object) -> object:
     """Convert a value that is only displayed or searched for to plain data."""
-    plain = PLAIN_VALUES.data(value)
+    plain = PLAIN_VALUES.encode(value)
     pack_value(plain)
     return plain
 
@@ -234,28 +239,28 @@ def arguments_of(given: object) -> object:
         return given
     if given is None:
         return {}
-    return given if isinstance(checked("input", to_plain, given), dict | list) else [given]
+    return given if isinstance(check_argument("input", to_plain, given), dict | list) else [given]
 
 
-def _input(value: object) -> object:
-    if not isinstance(plain := _value(value), dict | list):
+def _check_input(value: object) -> object:
+    if not isinstance(plain := _check_value(value), dict | list):
         raise expected("an object of the workflow's parameters, or a list in their order", value)
     return plain
 
 
-def _fields(value: object) -> dict[str, Any]:
+def _check_fields(value: object) -> dict[str, Any]:
     if not isinstance(value, Mapping):
         raise expected("a JSON object or a mapping", value)
-    return {text(path): _plain(each) for path, each in value.items()}
+    return {text(path): _check_plain(each) for path, each in value.items()}
 
 
-def _attributes(value: object) -> dict[str, Any]:
-    if len(pack_message(cells := _fields(value), INT_MAX)) > QUERY_BYTES_MAX:
+def _check_attributes(value: object) -> dict[str, Any]:
+    if len(pack_message(cells := _check_fields(value), INT_MAX)) > QUERY_BYTES_MAX:
         raise ValueError(f"must take at most {QUERY_BYTES_MAX:,} bytes")
     return cells
 
 
-def _filter(value: Any) -> str:
+def _check_filter(value: Any) -> str:
     """Validate a filter, and write ``checkpoints.NAME`` as ``cells.NAME``, which nodes of every release accept."""
     string_or_alias = r"""("(?:\\.|[^"\\])*")|(?<![\w.])checkpoints(?=\s*\.)"""
     return re.sub(string_or_alias, lambda found: found[1] or "cells", short(2_000)(value))
@@ -270,30 +275,30 @@ def _write_attributes(cells: dict[str, Any]) -> str:
 
 def _read_attributes(value: str) -> dict[str, Any]:
     try:
-        return _attributes(unpack_message(b64decode(value, b"-_", validate=True)))
+        return _check_attributes(unpack_message(b64decode(value, b"-_", validate=True)))
     except (ValueError, CorruptionError):
-        return _attributes(from_json(value))
+        return _check_attributes(from_json(value))
 
 
-def _queue(value: object) -> str:
-    return _new_id(value.name if isinstance(value, Queue) else value)
+def _check_queue(value: object) -> str:
+    return _check_new_id(value.name if isinstance(value, Queue) else value)
 
 
 # ------------------------------------------------------------------ the types
 TEXT: Final = Kind(text)
 NUMBER: Final = whole()
-REQUEST: Final = Kind(_request)
+REQUEST: Final = Kind(_check_request_id)
 MAIL_ID: Final = Kind(key)
 """These two are generated if omitted, so that a call can be resent safely."""
 ACTOR: Final = Kind(lambda value: text(value))
 """The caller who makes a change. A server prefixes it with the authenticated caller's name."""
 AUTHOR: Final = Kind(lambda value: text(value))
 """Like `ACTOR`, but the authenticated caller's name replaces it."""
-FILTER: Final = Kind(_filter)
-ATTRIBUTES: Final = Kind(_attributes, str, _write_attributes, _read_attributes)
+FILTER: Final = Kind(_check_filter)
+ATTRIBUTES: Final = Kind(_check_attributes, str, _write_attributes, _read_attributes)
 """These two require the scope ``values`` if they refer to a checkpoint."""
 
-DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_flag, bool)}
+DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_check_flag, bool)}
 
 
 class Wire(NamedTuple):
@@ -307,8 +312,8 @@ class Wire(NamedTuple):
 
 
 Name: TypeAlias = Annotated[str, Kind(name)]
-RunId: TypeAlias = Annotated[str, Kind(_run_id)]
-NewId: TypeAlias = Annotated[str, Kind(_new_id)]
+RunId: TypeAlias = Annotated[str, Kind(_check_run_id)]
+NewId: TypeAlias = Annotated[str, Kind(_check_new_id)]
 RequestId: TypeAlias = Annotated[str | None, REQUEST]
 MailId: TypeAlias = Annotated[str | None, MAIL_ID]
 Actor: TypeAlias = Annotated[str, ACTOR]
@@ -317,15 +322,15 @@ Filter: TypeAlias = Annotated[str, FILTER]
 Attributes: TypeAlias = Annotated[Mapping[str, Any] | None, ATTRIBUTES]
 Version: TypeAlias = Annotated[int, whole(0, 2**32 - 1)]  # Stored as four bytes in keys.
 Limit: TypeAlias = Annotated[int, whole(1, 1_000)]
-Time: TypeAlias = Annotated[datetime, Kind(_time, str, datetime.isoformat)]
-CalendarTime: TypeAlias = Annotated[datetime, Kind(_calendar_time, str, datetime.isoformat)]
-Duration: TypeAlias = Annotated[timedelta | str, Kind(_duration, str, format_span)]
+Time: TypeAlias = Annotated[datetime, Kind(_check_time, str, datetime.isoformat)]
+CalendarTime: TypeAlias = Annotated[datetime, Kind(_check_calendar_time, str, datetime.isoformat)]
+Duration: TypeAlias = Annotated[timedelta | str, Kind(_check_duration, str, format_span)]
 Timeout: TypeAlias = Annotated[
     Any,
     Kind(seconds, int, lambda s: math.ceil(s * 1000), lambda ms: NUMBER.check(ms) / 1000),
     Wire("wait_ms"),
 ]
-Payload: TypeAlias = Annotated[Any, Kind(_value, Any)]
-Input: TypeAlias = Annotated[Any, Kind(_input, Any)]
-Details: TypeAlias = Annotated[Any, Kind(_fields, dict[str, Any])]
-QueueName: TypeAlias = Annotated[Any, Kind(_queue)]
+Payload: TypeAlias = Annotated[Any, Kind(_check_value, Any)]
+Input: TypeAlias = Annotated[Any, Kind(_check_input, Any)]
+Details: TypeAlias = Annotated[Any, Kind(_check_fields, dict[str, Any])]
+QueueName: TypeAlias = Annotated[Any, Kind(_check_queue)]

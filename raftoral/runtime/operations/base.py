@@ -26,7 +26,7 @@ from typing import (
 
 from raftoral.errors import InvalidInput
 from raftoral.runtime.operations import arguments, responses
-from raftoral.runtime.operations.arguments import Kind, Wire, checked
+from raftoral.runtime.operations.arguments import Kind, Wire, check_argument
 
 if TYPE_CHECKING:
     from collections.abc import (
@@ -61,7 +61,7 @@ class Field(NamedTuple):
             value is None and (self.default is False or self.default in (None, "", {}))
         ):
             return self.default
-        return checked(label, check, value)
+        return check_argument(label, check, value)
 
     def read(self, value: Any) -> Any:
         """Parse and validate a value from a request. Values in a path, query or header arrive as strings."""
@@ -71,7 +71,7 @@ class Field(NamedTuple):
             elif not value and self.place == "query":
                 value = REQUIRED
             elif self.kind.wire is int:
-                value = checked(self.wire, arguments.digits, value)
+                value = check_argument(self.wire, arguments.digits, value)
         return self.validate(self.wire, self.kind.read or self.kind.check, value)
 
 
@@ -100,9 +100,9 @@ class Spec:
     def fields(self) -> tuple[Field, ...]:
         """The arguments, in order. Protobuf fields are numbered in this order, so add new arguments last."""
         hints: dict[str, Any] = {}
-        for each in reversed(self.kind.__mro__):
-            if each not in (Call, Stream):
-                hints |= inspect.get_annotations(each)
+        for base in reversed(self.kind.__mro__):
+            if base not in (Call, Stream):
+                hints |= inspect.get_annotations(base)
         segments = iter(re.findall(r"{(\w+)}", self.path))
         return tuple(self._field(name, hint, next(segments, "")) for name, hint in hints.items())
 
@@ -166,11 +166,13 @@ class Call:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         values = vars(self)
-        for position, each in enumerate(self.spec.fields):
-            value = args[position] if position < len(args) else kwargs.pop(each.name, each.default)
-            is_default = value is each.default is not REQUIRED
-            values[each.name] = (
-                value if is_default else each.validate(each.name, each.kind.check, value)
+        for position, field in enumerate(self.spec.fields):
+            value = (
+                args[position] if position < len(args) else kwargs.pop(field.name, field.default)
+            )
+            is_default = value is field.default is not REQUIRED
+            values[field.name] = (
+                value if is_default else field.validate(field.name, field.kind.check, value)
             )
         assert len(args) <= len(values), f"{type(self).__name__} has {len(values)} fields"
         assert not kwargs, f"{type(self).__name__} has no field {[*kwargs]}"
@@ -192,14 +194,14 @@ class Call:
     def to_request(self) -> Request:
         """Convert to a request. Defaults are omitted, because nodes of earlier releases reject new fields."""
         request = Request([], {}, {}, {})
-        for each in self.spec.fields:
-            value = vars(self)[each.name]
-            if each.place == "path":
-                request.path.append(str(each.kind.write(value)))
-            elif each.place and value != each.default:
-                value = each.kind.write(value)
-                value = int(value) if each.kind.wire is bool and each.place != "body" else value
-                getattr(request, each.place)[each.wire] = value
+        for field in self.spec.fields:
+            value = vars(self)[field.name]
+            if field.place == "path":
+                request.path.append(str(field.kind.write(value)))
+            elif field.place and value != field.default:
+                value = field.kind.write(value)
+                value = int(value) if field.kind.wire is bool and field.place != "body" else value
+                getattr(request, field.place)[field.wire] = value
         return request
 
     @classmethod
@@ -207,19 +209,19 @@ class Call:
         """Build the operation from a request. Raises `InvalidInput` for an unknown, missing or invalid field."""
         spec = cls.spec
         for noun, place in ("query parameter", "query"), ("field", "body"):
-            allowed = [each.wire for each in spec.at(place)]
+            allowed = [field.wire for field in spec.at(place)]
             if unknown := sorted(getattr(request, place).keys() - {*allowed}):
                 hint = (
                     f"the known ones are: {', '.join(allowed)}" if allowed else "this path has none"
                 )
                 raise InvalidInput(f"unknown {noun} {unknown[0]!r:.60}; {hint}")
         self, segments = cls.__new__(cls), iter(request.path)
-        for each in spec.fields:
-            if each.place == "path":
+        for field in spec.fields:
+            if field.place == "path":
                 value = next(segments)
             else:
-                value = getattr(request, each.place, {}).get(each.wire, REQUIRED)
-            vars(self)[each.name] = each.read(value)
+                value = getattr(request, field.place, {}).get(field.wire, REQUIRED)
+            vars(self)[field.name] = field.read(value)
         return self
 
 
@@ -231,7 +233,7 @@ class Operation(Call, Generic[R]):
         """Return an entry for the handler table. The type checker verifies the handler's signature."""
         return cls, handler
 
-    def intercepted(self) -> tuple[str, str, str] | None:
+    def interceptor_info(self) -> tuple[str, str, str] | None:
         """Return the kind, run id and name to pass to interceptors, or None if this call is not intercepted."""
         return None
 
@@ -252,7 +254,7 @@ class Operation(Call, Generic[R]):
         return ""
 
     # -------------------------------------------------------------- on a client
-    async def repeatable(self, perform: Perform) -> Self | None:
+    async def make_idempotent(self, perform: Perform) -> Self | None:
         """Return this operation in a form that is safe to resend, or None if there is nothing to do."""
         return self
 
@@ -279,7 +281,7 @@ class Stream(Call, Generic[R]):
         """Return an entry for the handler table. The type checker verifies the handler's signature."""
         return cls, handler
 
-    def resumed(self, last_id: str) -> Self:
+    def resume_after(self, last_id: str) -> Self:
         """Return the stream that continues after the event with this id."""
         return self
 

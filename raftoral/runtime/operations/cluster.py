@@ -14,33 +14,33 @@ from raftoral.security.tokens import checked_scopes, digest_of
 _DURATION: Kind = get_args(Duration)[1]
 
 
-def _node(value: object) -> str:
+def _check_node(value: object) -> str:
     return str(arguments.NUMBER.check(value)) if isinstance(value, int) else arguments.name(value)
 
 
-def _scopes(value: object) -> list[str]:
+def _check_scopes(value: object) -> list[str]:
     many = isinstance(value, Iterable) and not isinstance(value, str)
     check = arguments.list_of(arguments.TEXT).check if many else arguments.text
     return checked_scopes(check(value))
 
 
-def _replicas(value: object) -> int:
+def _check_replicas(value: object) -> int:
     if (replicas := arguments.NUMBER.check(value)) not in (3, 5):
         raise arguments.expected("3, which survives one failure, or 5, which survives two", value)
     return int(replicas)
 
 
-def _matching(pattern: str, what: str) -> Kind:
+def _matching(pattern: str, description: str) -> Kind:
     def check(value: object) -> str:
         string = arguments.text(value)
         if not (re.fullmatch(pattern, string) and string.isprintable()):
-            raise ValueError(f"must be {what}")  # Do not quote the value: it may be a token.
+            raise ValueError(f"must be {description}")  # Do not quote the value: it may be a token.
         return string
 
     return Kind(check)
 
 
-def _lifetime(value: object) -> object:
+def _check_lifetime(value: object) -> object:
     if not timedelta(0) < (lifetime := _DURATION.check(value)) <= timedelta(days=3_660):
         raise arguments.expected("a duration of up to ten years", value)
     return lifetime
@@ -68,14 +68,14 @@ class RemoveNode(Operation[None], route="POST /v1/nodes/{node}/remove", scope="a
     `grace` is how long its running activities have to finish, such as `10m`; one hour by default.
     """
 
-    node: Annotated[int | str, Kind(_node)]
+    node: Annotated[int | str, Kind(_check_node)]
     grace: Duration | None = None
 
 
 class SetReplicas(Operation[None], route="PUT /v1/replicas", scope="admin"):
     """Keep 3 or 5 replicas of each group. The groups change a few at a time; the status shows the progress."""
 
-    replicas: Annotated[int, Kind(_replicas, int)]
+    replicas: Annotated[int, Kind(_check_replicas, int)]
 
 
 class Queues(
@@ -116,9 +116,9 @@ class AddToken(Operation[TokenView], route="POST /v1/tokens", scope="admin", bod
     """Add a token. The token is a long random string, and `digest` is its SHA-256 in hexadecimal."""
 
     digest: Annotated[str, _matching("[0-9a-f]{64}", "a SHA-256, as 64 hexadecimal digits")]
-    scopes: Annotated[Any, Kind(_scopes, list[str])]
+    scopes: Annotated[Any, Kind(_check_scopes, list[str])]
     name: Annotated[str, _matching(".{0,100}", "at most 100 printable characters")] = ""
-    expires: Annotated[timedelta | str, _DURATION._replace(check=_lifetime)] = "90d"
+    expires: Annotated[timedelta | str, _DURATION._replace(check=_check_lifetime)] = "90d"
 
     def subject(self, response: TokenView) -> str:
         return f"{response.id} with {','.join(response.scopes)}"

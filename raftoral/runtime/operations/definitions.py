@@ -1,4 +1,8 @@
-"""The operations on workflow definitions and their versions."""
+"""The operations on workflow definitions and their versions.
+
+Each class declares one API call, and its docstring is the call's description in OpenAPI. A *meaning hash* identifies
+the code of a version. A version's *share* is the percentage of new runs that it receives.
+"""
 
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
@@ -16,19 +20,19 @@ if TYPE_CHECKING:
     from raftoral.registry import definition as stored
 
 
-def _class() -> "type[stored.Definition]":
+def _definition_class() -> "type[stored.Definition]":
     from raftoral.registry.definition import Definition  # Lazy import: the CLI rarely needs it.
 
     return Definition
 
 
-def _encoded(definition: "stored.Definition") -> str:
+def _to_base64(definition: "stored.Definition") -> str:
     return b64encode(definition.encode()).decode()
 
 
-def _decoded(value: object) -> "stored.Definition":
+def _from_base64(value: object) -> "stored.Definition":
     try:
-        return _class().decode(b64decode(arguments.text(value), validate=True))
+        return _definition_class().decode(b64decode(arguments.text(value), validate=True))
     except (ValueError, CorruptionError):
         raise ValueError("must be a stored definition in base64") from None
 
@@ -40,11 +44,11 @@ def _from_hex(value: object) -> bytes:
         raise ValueError("must be written as hexadecimal digits") from None
 
 
-def _version(value: str) -> int | None:
+def _parse_version(value: str) -> int | None:
     return None if value == "newest" else int(arguments.NUMBER.check(arguments.digits(value)))
 
 
-def _failure_limit(value: object) -> float:
+def _check_failure_limit(value: object) -> float:
     is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
     try:
         number = float(str(value)) if is_number or isinstance(value, str) else -1.0
@@ -56,15 +60,19 @@ def _failure_limit(value: object) -> float:
 
 
 _DEFINITION = Kind(
-    lambda value: arguments.instance_of(_class(), "a Definition")(value), str, _encoded, _decoded
+    lambda value: arguments.instance_of(_definition_class(), "a Definition")(value),
+    str,
+    _to_base64,
+    _from_base64,
 )
 _BYTES = arguments.instance_of(bytes | bytearray, "bytes")
 Signature = Annotated[bytes, Kind(lambda value: bytes(_BYTES(value)), str, bytes.hex, _from_hex)]
 VersionOrNewest = Annotated[
-    int | None, Kind(arguments.NUMBER.check, str, lambda n: "newest" if n is None else n, _version)
+    int | None,
+    Kind(arguments.NUMBER.check, str, lambda n: "newest" if n is None else n, _parse_version),
 ]
 Percent = Annotated[int, arguments.whole(0, 100)]
-MaxFailed = Annotated[float | None, Kind(_failure_limit, float)]
+MaxFailed = Annotated[float | None, Kind(_check_failure_limit, float)]
 MinRuns = Annotated[int | None, arguments.whole(1)]
 Strings = Annotated[Sequence[str], list_of(arguments.TEXT)]
 
@@ -83,7 +91,7 @@ class Deploy(
     than `max_failed` percent of its runs fail or are parked, once `min_runs` (default: 20) have an outcome.
     """
 
-    what: Annotated[str, Wire("source")]
+    what: Annotated[str, Wire("source")]  # The text of the source.
     path: str = "<text>"
     percent: Percent = 100
     max_failed: MaxFailed = None
@@ -167,11 +175,11 @@ class Definition(
 
     def response_of(self, result: "stored.Definition") -> responses.StoredDefinition:
         return responses.StoredDefinition(
-            result.name, result.version, result.kind, result.source, _encoded(result)
+            result.name, result.version, result.kind, result.source, _to_base64(result)
         )
 
     def result_of(self, response: responses.StoredDefinition) -> "stored.Definition":
-        return _class().decode(b64decode(response.definition))
+        return _definition_class().decode(b64decode(response.definition))
 
 
 class Describe(
@@ -181,7 +189,8 @@ class Describe(
 
     name: Name
     version: VersionOrNewest = None
-    exact, slow = False, True
+    exact = False  # Clients request the response as JSON, not as packed values.
+    slow = True  # A helper process draws the diagram, which may take a minute.
 
 
 class SetVersion(

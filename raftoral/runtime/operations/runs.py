@@ -39,7 +39,7 @@ def _queue_key(value: object) -> str:
     return queue_key(str(value) if type(value) is int else arguments.text(value))
 
 
-def _dimensions(value: Any) -> list[str]:
+def _check_dimensions(value: Any) -> list[str]:
     words = [value] if isinstance(value, str) else map(arguments.text, value)
     dimension = one_of("status", "workflow", "version", "step")
     return [dimension.check(each) for each in ",".join(words).replace(",", " ").split()]
@@ -83,7 +83,7 @@ class Start(Operation[str], route="POST /v1/runs", scope="act", response=RunView
         op = super().with_ids(unique)
         return op if op.id else op.replace(id=f"{op.workflow.replace('/', '.')[:160]}-{unique()}")
 
-    def intercepted(self) -> tuple[str, str, str]:
+    def interceptor_info(self) -> tuple[str, str, str]:
         return "start", self.id or "", self.workflow
 
     async def respond(self, perform: Perform) -> RunView:
@@ -129,15 +129,15 @@ class Count(
 ):
     """Count runs by status, workflow, version or step (`by=status,workflow`). `where` is a filter."""
 
-    by: Annotated[Any, Kind(_dimensions, str, ",".join)] = ()
+    by: Annotated[Any, Kind(_check_dimensions, str, ",".join)] = ()
     where: Filter = ""
-    slow = True
+    slow = True  # Clients wait a minute longer for the response.
 
 
 class Attention(Operation[views.AttentionView], route="GET /v1/attention", scope="read"):
     """List the runs that need attention, grouped by cause."""
 
-    slow = True
+    slow = True  # Clients wait a minute longer for the response.
 
 
 class Changes(
@@ -169,7 +169,8 @@ class Stops(Operation[views.ReplayView], route="GET /v1/runs/{id}/stops", scope=
     first: int | None = None
     last: int | None = None
     whole: bool = False
-    exact, slow = False, True
+    exact = False  # Clients request the response as JSON, not as packed values.
+    slow = True  # A helper process replays the run, which may take a minute.
 
 
 class Show(Operation[RunView], route="GET /v1/runs/{id}", scope="read"):
@@ -214,23 +215,23 @@ class History(
     exact = False  # A history can exceed the item limit of a packed list, and JSON preserves its events too.
 
     def response_of(self, result: HistoryView) -> responses.History:
-        events = _events(0, result.times, result.events)
+        events = _encode_events(0, result.times, result.events)
         return responses.History(
-            **{name: getattr(result, name) for name in _HEAD},
+            **{name: getattr(result, name) for name in _SHARED_HISTORY_FIELDS},
             ir=b64encode(result.ir).decode(),
             events=[responses.HistoryEvent(*each) for each in events],
             stored=[b64encode(data).decode() for data in result.stored],
         )
 
     def result_of(self, response: responses.History) -> HistoryView:
-        events = [*map(_stored, response.events)]
+        events = [*map(_event_bytes, response.events)]
         if sha256(b"".join(events)).hexdigest() != response.sha256:
             raise CorruptionError(
                 f"the history of run {response.run_id} arrived incomplete or damaged. Nodes before "
                 "0.4 truncate the history of a retried run: upgrade them, or use `follow`"
             )
         return HistoryView(
-            **{name: getattr(response, name) for name in _HEAD},
+            **{name: getattr(response, name) for name in _SHARED_HISTORY_FIELDS},
             ir=b64decode(response.ir),
             events=events,
             times=[each.at for each in response.events],
@@ -238,18 +239,27 @@ class History(
         )
 
 
-_HEAD = ("run_id", "name", "version", "meaning_hash", "node", "sha256", "kind", "source")
+_SHARED_HISTORY_FIELDS = (
+    "run_id",
+    "name",
+    "version",
+    "meaning_hash",
+    "node",
+    "sha256",
+    "kind",
+    "source",
+)
 
 
 _Event = tuple[int, int, str, dict[str, Any], str, str]
 
 
-def _events(first: int, times: list[int], events: list[bytes]) -> list[_Event]:
+def _encode_events(first: int, times: list[int], events: list[bytes]) -> list[_Event]:
     pairs = enumerate(zip(times, events, strict=True), first)
-    return [_event(position, at, data) for position, (at, data) in pairs]
+    return [_encode_event(position, at, data) for position, (at, data) in pairs]
 
 
-def _event(position: int, at: int, data: bytes) -> _Event:
+def _encode_event(position: int, at: int, data: bytes) -> _Event:
     # Lazy imports: clients do not need them.
     from raftoral.replay.describe import describe
     from raftoral.replay.history import decode
@@ -259,7 +269,7 @@ def _event(position: int, at: int, data: bytes) -> _Event:
     return position, at, kind, event._asdict(), describe(event), b64encode(data).decode()
 
 
-def _stored(event: responses.HistoryEvent) -> bytes:
+def _event_bytes(event: responses.HistoryEvent) -> bytes:
     if not event.bytes:
         raise Forbidden("the events of a history need the scope values")
     return b64decode(event.bytes)
@@ -279,7 +289,7 @@ class Follow(
     wait_ms: int | None = None
     event = "step"
 
-    def resumed(self, last_id: str) -> Self:
+    def resume_after(self, last_id: str) -> Self:
         generation, _, position = last_id.partition(".")
         try:
             place = arguments.digits(generation), arguments.digits(position) + 1
@@ -290,14 +300,14 @@ class Follow(
         return self.replace(generation=place[0], position=place[1])
 
     def events_of(self, item: Steps) -> Iterator[tuple[Any, str]]:
-        for event in _events(item.position, item.times, item.events):
+        for event in _encode_events(item.position, item.times, item.events):
             yield responses.StreamedEvent(*event, item.generation), f"{item.generation}.{event[0]}"
 
     async def items_of(self, bodies: AsyncIterator[Any]) -> AsyncGenerator[Steps]:
         generation, position = self.generation, self.position
         async for body in bodies:
             generation, position = body.generation, body.position + 1
-            yield Steps(generation, body.position, [_stored(body)], [body.at], complete=False)
+            yield Steps(generation, body.position, [_event_bytes(body)], [body.at], complete=False)
         yield Steps(generation, position, [], [], complete=True)
 
 
@@ -324,7 +334,7 @@ class Signal(Operation[None], route="POST /v1/runs/{id}/signals/{name}", scope="
     id: MailId = None
     by: Actor = ""
 
-    def intercepted(self) -> tuple[str, str, str]:
+    def interceptor_info(self) -> tuple[str, str, str]:
         return "signal", self.run_id, self.signal
 
 
@@ -347,7 +357,7 @@ class Update(
     timeout: Timeout = 25
     by: Actor = ""
 
-    def intercepted(self) -> tuple[str, str, str]:
+    def interceptor_info(self) -> tuple[str, str, str]:
         return "update", self.run_id, self.update
 
     async def respond(self, perform: Perform) -> responses.UpdateResult:
@@ -443,7 +453,7 @@ class Retry(
     new_keys: bool = False
     by: Actor = ""
 
-    async def repeatable(self, perform: Perform) -> Self:
+    async def make_idempotent(self, perform: Perform) -> Self:
         if self.generation is not None:
             return self
         try:

@@ -61,7 +61,7 @@ class DropSchedule(Operation[None], route="DELETE /v1/schedules/{id}", scope="op
     id: NewId
     revision: int | None = None
 
-    async def repeatable(self, perform: Perform) -> Self | None:
+    async def make_idempotent(self, perform: Perform) -> Self | None:
         if self.revision is not None:
             return self
         try:
@@ -108,7 +108,7 @@ class TriggerSchedule(
     def response_of(self, result: str) -> responses.StartedRuns:
         return responses.StartedRuns([result])
 
-    async def repeatable(self, perform: Perform) -> Self:
+    async def make_idempotent(self, perform: Perform) -> Self:
         return self.replace(at=self.at or datetime.now(UTC))
 
     def result_of(self, response: responses.StartedRuns) -> str:

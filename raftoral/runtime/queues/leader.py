@@ -41,9 +41,9 @@ class QueueLeader:
         self._proposals: dict[GroupId, asyncio.Task[None]] = {}
         self._notifications: set[asyncio.Task[None]] = set()
 
-    def leads(self, group: GroupId, leads: bool) -> None:
+    def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Start or stop maintaining a group's queues when its leadership changes."""
-        if leads:
+        if is_leader:
             self._led[group] = {}
         else:
             self._led.pop(group, None)
@@ -52,7 +52,7 @@ class QueueLeader:
         """Process the events that a group has just applied."""
         for event in events:
             if isinstance(event, execution.Permitted):
-                self._permits.permitted(group, event.session, event.number)
+                self._permits.on_granted(group, event.session, event.number)
                 if group in self._led:
                     self._notify(group, event)
             elif isinstance(event, execution.QueuesUsed) and self._led.get(group, 0) is None:
@@ -71,21 +71,21 @@ class QueueLeader:
 
     def tick(self) -> None:
         """Check all queues that are in use."""
-        for group, seen in self._led.items():
-            if seen is not None and group not in self._proposals:
-                self._check(group, seen)
+        for group, last_turns in self._led.items():
+            if last_turns is not None and group not in self._proposals:
+                self._check(group, last_turns)
 
-    def _check(self, group: GroupId, seen: dict[str, tuple[int, float]]) -> None:
+    def _check(self, group: GroupId, last_turns: dict[str, tuple[int, float]]) -> None:
         state, loop = self._routing.state(group), asyncio.get_running_loop()
         turns = {each.name: each.turn for each in queues.sessions(state)}
         silent = []
         for name, turn in turns.items():
-            if name not in seen or seen[name][0] != turn:
-                seen[name] = turn, loop.time()
-            elif loop.time() - seen[name][1] > queues.LAPSED_S:
+            if name not in last_turns or last_turns[name][0] != turn:
+                last_turns[name] = turn, loop.time()
+            elif loop.time() - last_turns[name][1] > queues.LAPSED_S:
                 silent.append(name)
-        for name in seen.keys() - turns.keys():
-            del seen[name]
+        for name in last_turns.keys() - turns.keys():
+            del last_turns[name]
         if silent or queues.may_grant(state, self._now(group)):
             command = TendQueues(silent, [turns[name] for name in silent]).encode()
             task = loop.create_task(_log_failure(self._routing.propose(group, command)))

@@ -112,14 +112,14 @@ class Permits:
             )
             self._declared[queue] = asyncio.get_running_loop().create_task(proposal)
 
-    def permitted(self, group: GroupId, session: str, number: int) -> None:
+    def on_granted(self, group: GroupId, session: str, number: int) -> None:
         """Handle the notification that a session's call was granted its permit."""
         current = self._sessions.get(group)
         if current is not None and current.name == session:
-            current.permitted(number)
+            current.on_granted(number)
 
     async def _serve_permitted(self, group: int, session: str, number: int) -> None:
-        self.permitted(GroupId(group), session, number)
+        self.on_granted(GroupId(group), session, number)
 
     def _on_end(self, session: _Session) -> None:
         if self._sessions.get(session.group) is session:
@@ -194,7 +194,7 @@ class _Session:
             self._releases.append(number)
             self._has_work.set()
 
-    def permitted(self, number: int) -> None:
+    def on_granted(self, number: int) -> None:
         """Allow a call to start, unless the lease has expired."""
         permit = self._permits.get(number)
         if permit is None or permit.held:
@@ -246,7 +246,7 @@ class _Session:
             if turn == 1:
                 self._to_end = [each for each in others[0] if not each.startswith(self._process)]
             for number in held:
-                self.permitted(number)
+                self.on_granted(number)
 
     async def _wait_for_work(self) -> bool:
         """Wait for new work or for the next renewal. Return False if the session is no longer needed."""

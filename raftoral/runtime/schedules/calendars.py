@@ -64,12 +64,12 @@ class Calendar:
 
     def __init__(self, when: str, zone: str = "UTC") -> None:
         self._zone = _zone_of(zone)
-        self._every: tuple[int, int] | None = None
+        self._interval: tuple[int, int] | None = None
         self._cron = when.strip()
         if len(when) > WHEN_LENGTH_MAX:
             raise UsageError(f"`when` can have at most {WHEN_LENGTH_MAX} characters")
         if self._cron.lower().startswith("every"):
-            self._every = _every(self._cron)
+            self._interval = _parse_interval(self._cron)
             return
         self._cron = _NICKNAMES.get(self._cron.lower(), self._cron)
         try:
@@ -82,7 +82,7 @@ class Calendar:
 
     def check_new(self) -> None:
         """Raise `UsageError` for syntax that is accepted only in schedules that are already stored."""
-        if self._every and _MONTHS.search(self._cron):
+        if self._interval and _MONTHS.search(self._cron):
             raise UsageError(
                 f"{self._cron!r} is ambiguous: write m for minutes, or for months '@monthly' or a cron "
                 "expression such as '0 0 1 */3 *'"
@@ -90,7 +90,7 @@ class Calendar:
 
     def describe(self) -> str:
         """Return the rule in English, such as ``At 03:00 every day``."""
-        return self._cron.capitalize() if self._every else CronSim(self._cron, EPOCH).explain()
+        return self._cron.capitalize() if self._interval else CronSim(self._cron, EPOCH).explain()
 
     def after(self, timestamp: Millis) -> Millis | None:
         """Return the first time after a timestamp (milliseconds since 1970), or None if there is none."""
@@ -106,10 +106,10 @@ class Calendar:
 
         The count is approximate, because a backward search may treat a clock change differently from a forward one.
         """
-        if self._every is not None:
-            return Millis(max(0, end - self._every[0] * count + 1))
+        if self._interval is not None:
+            return Millis(max(0, end - self._interval[0] * count + 1))
         with suppress(OverflowError):
-            times = CronSim(self._cron, self._wall(end // 1000 * 1000 + 1000), reverse=True)
+            times = CronSim(self._cron, self._wall_time(end // 1000 * 1000 + 1000), reverse=True)
             for wall in islice(times, count - 1, count):
                 return Millis(
                     max([0, *(each for each in self._timestamps_of(wall) if each <= end)])
@@ -119,13 +119,15 @@ class Calendar:
     def _times(self, timestamp: Millis) -> Iterator[Millis]:
         """Yield the times after a timestamp, up to the last time that can be stored."""
         times = (
-            self._intervals(timestamp) if self._every is not None else self._cron_times(timestamp)
+            self._intervals(timestamp)
+            if self._interval is not None
+            else self._cron_times(timestamp)
         )
         return takewhile(lambda time: time <= DUE_MAX, times)
 
     def _intervals(self, timestamp: Millis) -> Iterator[Millis]:
-        assert self._every is not None
-        span, offset = self._every
+        assert self._interval is not None
+        span, offset = self._interval
         first = (timestamp - offset) // span * span + offset + span
         return map(Millis, count(first, span))
 
@@ -143,25 +145,25 @@ class Calendar:
         """
         *_, minute, hour = self._cron.split()[:-3]
         is_fixed = not (minute.startswith("*") or hour.startswith("*"))
-        start = self._wall(second)
-        first, again = self._timestamps_of(start)
+        start = self._wall_time(second)
+        first_reading, second_reading = self._timestamps_of(start)
         # The clock is about to be set back, so earlier wall times will recur.
-        if second == first < again:
-            start -= timedelta(milliseconds=again - first)
+        if second == first_reading < second_reading:
+            start -= timedelta(milliseconds=second_reading - first_reading)
         repeated: deque[int] = deque()
         for wall in CronSim(self._cron, start):
-            first, again = self._timestamps_of(wall)
-            while repeated and repeated[0] < first:
+            first_reading, second_reading = self._timestamps_of(wall)
+            while repeated and repeated[0] < first_reading:
                 yield repeated.popleft()
-            if first <= again:
-                yield first
-                if first < again and not is_fixed:
-                    repeated.append(again)
+            if first_reading <= second_reading:
+                yield first_reading
+                if first_reading < second_reading and not is_fixed:
+                    repeated.append(second_reading)
             elif is_fixed:  # A skipped time: find the clock change between its two readings.
-                seconds = range(again, first + 1, 1000)
-                yield seconds[bisect_left(seconds, wall, key=self._wall)]
+                seconds = range(second_reading, first_reading + 1, 1000)
+                yield seconds[bisect_left(seconds, wall, key=self._wall_time)]
 
-    def _wall(self, timestamp: int) -> datetime:
+    def _wall_time(self, timestamp: int) -> datetime:
         """Convert a timestamp to the naive wall time in the schedule's zone."""
         return instant_of(timestamp).astimezone(self._zone).replace(tzinfo=None, fold=0)
 
@@ -203,7 +205,7 @@ def _zone_of(name: str) -> tzinfo:
         ) from None
 
 
-def _every(text: str) -> tuple[int, int]:
+def _parse_interval(text: str) -> tuple[int, int]:
     """Parse an interval, and return its length and offset in milliseconds."""
     matched = _EVERY.fullmatch(text.lower())
     if matched is None:

@@ -48,7 +48,7 @@ class ScheduleRunner:
         self._now = now
         self._loops: dict[GroupId, _GroupScheduleLoop] = {}
 
-    def leads(self, group: GroupId, is_leader: bool) -> None:
+    def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Start or stop firing the schedules of a group."""
         if is_leader:
             self._loops[group] = _GroupScheduleLoop(group, self._routing, self._now)

@@ -37,7 +37,7 @@ from raftoral.machines.commands import (
 )
 from raftoral.machines.schedules import Spec
 from raftoral.runtime.base.routing import from_wire, to_wire
-from raftoral.runtime.base.sealing import hidden
+from raftoral.runtime.base.sealing import mask_value
 from raftoral.runtime.peer_records import read_response, to_map, to_row
 from raftoral.runtime.schedules.calendars import Calendar, warning_of
 from raftoral.runtime.views import RecentView, ScheduleView, SpecView
@@ -96,26 +96,26 @@ class Schedules:
         """Return the current state of a schedule. Raises `UnknownSchedule`."""
         group = self._routing.group_of(runs.check_run_id(schedule))
         if not self._routing.is_here(group):
-            return _view_of(await self._routing.call_group(group, "schedule.show", [schedule]))
+            return _decode_view(await self._routing.call_group(group, "schedule.show", [schedule]))
         await self._routing.barrier(group)
         record = schedules.find(self._routing.state(group), schedule)
         if record is None:
             raise UnknownSchedule(f"there is no schedule {schedule!r:.200}")
-        return await self._decrypted(self._view(record))
+        return await self._decrypt_view(self._view(record))
 
     def _view(self, record: schedules.Schedule) -> ScheduleView:
         state = self._routing.state(self._routing.group_of(record.id))
-        view = _view(record, record.current or scheduled_runs.first(state, record.id))
+        view = _view(record, record.current or scheduled_runs.oldest_id(state, record.id))
         if (refusal := schedules.last_refusal(state, record)) is None:
             return view
         warnings = (_refusal_warning(record.plan.name, *refusal), view.warning)
         return replace(view, warning="; ".join(filter(None, warnings)))
 
-    async def _decrypted(self, view: ScheduleView) -> ScheduleView:
+    async def _decrypt_view(self, view: ScheduleView) -> ScheduleView:
         try:
             arguments = await self._routing.encryption.open(view.spec.input)
         except CodecFailed:
-            arguments = hidden(view.spec.input)
+            arguments = mask_value(view.spec.input)
         return replace(view, spec=replace(view.spec, input=arguments))
 
     def _cluster_format(self) -> int:
@@ -127,7 +127,7 @@ class Schedules:
     async def all(self) -> list[ScheduleView]:
         """Return the schedules of all groups, sorted by id."""
         per_node = await self._routing.gather_groups(self._list_on_node, self._routing.groups())
-        views = [await self._decrypted(view) for view in chain.from_iterable(per_node)]
+        views = [await self._decrypt_view(view) for view in chain.from_iterable(per_node)]
         views.sort(key=lambda view: view.id)
         if not self._routing.supports("schedule_recent"):
             return views
@@ -164,7 +164,7 @@ class Schedules:
         while True:
             request: list[Value] = [to_wire(groups), views[-1].id if views else ""]
             page = cast("list[Value]", await self._routing.call(node, "schedule.list", request))
-            views += map(_view_of, page)
+            views += map(_decode_view, page)
             if len(page) < PAGE_MAX:
                 return views
 
@@ -250,11 +250,11 @@ class Schedules:
         """Validate a spec against the currently deployed workflow, and return its stored form."""
         encryption = self._routing.encryption
         if encryption.is_on:
-            await encryption.registered_sealer()
+            await encryption.register_sealer()
         definition = await self._starts.definitions.find(spec.name, spec.version or None)
-        arguments = self._starts.portable(spec.input)
+        arguments = self._starts.to_portable(spec.input)
         if definition.kind == "rwf":
-            arguments = PLAIN_VALUES.data(arguments)
+            arguments = PLAIN_VALUES.encode(arguments)
         if not isinstance(arguments, (dict, list)):
             raise InvalidInput(
                 "the input of a schedule must map parameters to values, or list them"
@@ -399,8 +399,8 @@ class Schedules:
         try:
             await self._starts.command(RunId(view.id), spec.name, spec.version or None, spec.input)
         except InvalidInput as error:
-            what = f"the input of schedule {view.id} no longer fits workflow {spec.name}"
-            raise InvalidInput(what).quoting(str(error)) from None
+            message = f"the input of schedule {view.id} no longer fits workflow {spec.name}"
+            raise InvalidInput(message).quoting(str(error)) from None
 
     async def _propose(self, schedule: str, command: Command) -> None:
         await self._routing.propose(self._routing.group_of(schedule), command.encode())
@@ -448,7 +448,7 @@ def _spec_view(spec: Spec) -> SpecView:
     )
 
 
-def _view_of(data: Value) -> ScheduleView:
+def _decode_view(data: Value) -> ScheduleView:
     """Decode a peer's view of a schedule, and derive the warning, which earlier releases do not send."""
     view = read_response(ScheduleView, data)
     return replace(view, warning=view.warning or warning_of(view.spec.when, view.spec.zone))

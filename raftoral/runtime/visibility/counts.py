@@ -21,7 +21,7 @@ from raftoral.machines.counters import Cause
 from raftoral.replay.describe import last_key
 from raftoral.runtime.base.routing import to_wire
 from raftoral.runtime.execution.step_counts import StepCountKey, StepCounts
-from raftoral.runtime.explanations import awaited, failing, literal, main_step
+from raftoral.runtime.explanations import awaited_signals, failing_steps, literal, main_step
 from raftoral.runtime.pagination import cursor_of
 from raftoral.runtime.peer_records import read_response, to_row
 from raftoral.runtime.views import AttentionView, CauseView, CountView, QueueView
@@ -104,7 +104,7 @@ class Counts:
             if key.need
         ]
         rows += _read_rows(Cause, await self._gather_rows("run.causes", self._causes))
-        merged = _merged(rows)
+        merged = _merge_rows(rows)
         causes = [await self._view(*row) for row in merged[:CAUSES_MAX]]
         return AttentionView(causes, len(merged) > CAUSES_MAX, silent)
 
@@ -191,7 +191,7 @@ class Counts:
         cluster_format = management.cluster_format(self._routing.topology)
         return [
             [to_row(cause, cluster_format), number, oldest]
-            for cause, number, oldest in _merged(rows)
+            for cause, number, oldest in _merge_rows(rows)
         ]
 
     def _is_expected(self, cause: Cause) -> bool:
@@ -255,7 +255,7 @@ class Counts:
             first = main_step(steps)
             name = first.name if first.kind in ("signal", "update") else last_key(first.path)
             key, since = key._replace(step=f"{first.kind} {name}", line=first.line), first.since
-            if run.status == runs.RUNNING and (failing(steps) or awaited(steps)):
+            if run.status == runs.RUNNING and (failing_steps(steps) or awaited_signals(steps)):
                 need = "failing" if first.error else "waits"
                 key = key._replace(need=need, name=first.name, error=first.error)
         cached = self._executors[group].cached.get(run_id)
@@ -278,7 +278,7 @@ def _read_rows(kind: type[_Key], rows: Iterable[Any]) -> list[tuple[_Key, int, l
     ]
 
 
-def _merged(rows: list[_CauseRow]) -> list[_CauseRow]:
+def _merge_rows(rows: list[_CauseRow]) -> list[_CauseRow]:
     """Merge the rows that have the same cause, and sort them by urgency."""
     by_cause: dict[Cause, _CauseRow] = {}
     for cause, number, oldest in rows:

@@ -22,7 +22,7 @@ class CountEnabler:
         self._host = host
         self._pending: set[GroupId] = set()
 
-    def leads(self, group: GroupId, is_leader: bool) -> None:
+    def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Called when this node starts or stops leading a group."""
         (self._pending.add if is_leader else self._pending.discard)(group)
 

@@ -82,7 +82,7 @@ class Where:
         with suppress(TooManyErrors):
             tree = parse_expression(Source("", text), diagnostics)
         if tree is None or diagnostics.has_errors:
-            raise _invalid(diagnostics.all()[0].message)
+            raise _invalid_filter(diagnostics.all()[0].message)
         self.matches = self._predicate(tree, 0)
         self.alternatives = _alternatives(tree)
         """Every matching run meets all conditions of at least one alternative. Used to choose indexes."""
@@ -90,7 +90,7 @@ class Where:
     def _predicate(self, node: ast.Expr, depth: int) -> Predicate:
         match node:
             case _ if depth > DEPTH_MAX:
-                raise _invalid("it is nested too deeply")
+                raise _invalid_filter("it is nested too deeply")
             case ast.Unary(_, "not", operand):
                 # As in SQL, a run without the checkpoint never matches. Otherwise a misspelt name would select
                 # all runs.
@@ -113,7 +113,7 @@ class Where:
             case ast.Binary(_, op, left, right) if op in _OPERATORS:
                 return self._comparison(op, left, right)
             case _:
-                raise _invalid("each part must compare a field with a value")
+                raise _invalid_filter("each part must compare a field with a value")
 
     def _comparison(self, op: str, left: ast.Expr, right: ast.Expr) -> Predicate:
         match left:
@@ -122,12 +122,12 @@ class Where:
                 self.cells.add(cell.text)
                 if op != "==":
                     self.ranged.add(cell.text)
-                read: Callable[[RunView, int], object] = partial(_cell, cell.text)
+                read: Callable[[RunView, int], object] = partial(_read_checkpoint, cell.text)
             case ast.Name(_, name) if name in _FIELDS:
-                expected, read = _typed(name, _literal(right)), _FIELDS[name][1]
+                expected, read = _check_literal(name, _literal(right)), _FIELDS[name][1]
                 self.reads_step |= name == "step"
             case _:
-                raise _invalid(f"the fields are {', '.join(_FIELDS)} and checkpoints.NAME")
+                raise _invalid_filter(f"the fields are {', '.join(_FIELDS)} and checkpoints.NAME")
         return lambda run, now: _compare(op, read(run, now), expected)
 
 
@@ -160,20 +160,20 @@ def _conditions(op: str, left: ast.Expr, values: list[Any], *, negated: bool) ->
         case ast.Name(_, "status") if op == "in" and negated:
             return [Condition("status", op, [*{*get_args(Status)} - {*values}])]
         case ast.Name(_, "started" | "age" as name) if op != "in" and negated:
-            return [Condition(name, _OPPOSITES[op], [_typed(name, values[0])])]
+            return [Condition(name, _OPPOSITES[op], [_check_literal(name, values[0])])]
         case ast.Name(_, name) if not negated:
-            return [Condition(name, op, [_typed(name, each) for each in values])]
+            return [Condition(name, op, [_check_literal(name, each) for each in values])]
         case ast.Member(name=cell) if not negated:
             return [Condition(CELL + cell.text, op, values)]
         case _:
             return []
 
 
-def _cell(name: str, run: RunView, _now: int) -> object:
+def _read_checkpoint(name: str, run: RunView, _now: int) -> object:
     return run.attributes.get(name)
 
 
-def _invalid(problem: str) -> InvalidInput:
+def _invalid_filter(problem: str) -> InvalidInput:
     return InvalidInput(
         f'invalid filter: {problem}. Example: status == "failed" and checkpoints.total > 100'
     )
@@ -186,21 +186,23 @@ def _literal(node: ast.Expr) -> Any:
         case ast.Unary(_, "-", ast.Literal(_, int() | Decimal() as number)):
             return -number
         case _:
-            raise _invalid("the right side must be a literal value; strings need double quotes")
+            raise _invalid_filter(
+                "the right side must be a literal value; strings need double quotes"
+            )
 
 
-def _typed(name: str, value: Any) -> Any:
+def _check_literal(name: str, value: Any) -> Any:
     kind = _FIELDS[name][0]
     if name == "status" and value not in get_args(Status):
-        raise _invalid(f"a status must be one of {', '.join(get_args(Status))}")
-    if kind is datetime and isinstance(value, str) and (at := instant_in(value)) is not None:
+        raise _invalid_filter(f"a status must be one of {', '.join(get_args(Status))}")
+    if kind is datetime and isinstance(value, str) and (at := parse_instant(value)) is not None:
         return at
     if type(value) is not kind:
-        raise _invalid(f"{name} must be compared with {_EXAMPLES[kind]}")
+        raise _invalid_filter(f"{name} must be compared with {_EXAMPLES[kind]}")
     return value
 
 
-def instant_in(text: str) -> int | None:
+def parse_instant(text: str) -> int | None:
     """Parse an ISO 8601 string to milliseconds since 1970; return None if it is not a time."""
     with suppress(ValueError, OverflowError):
         at = datetime.fromisoformat(text)
@@ -214,7 +216,7 @@ def _compare(op: str, value: Any, expected: Any) -> bool:
         return value.currency == expected.currency and _OPERATORS[op](value.amount, expected.amount)
     try:
         if isinstance(value, datetime):
-            value, expected = millis_since_epoch(value), _typed("started", expected)
+            value, expected = millis_since_epoch(value), _check_literal("started", expected)
         elif isinstance(value, float):
             value = Decimal(repr(value))
         return isinstance(value, bool) == isinstance(expected, bool) and _OPERATORS[op](

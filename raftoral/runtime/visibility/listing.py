@@ -2,7 +2,7 @@
 
 A list reflects what the responding members have applied; it does not wait for a read barrier in every group. Each
 node receives one request that covers all groups assigned to it. The next page continues after the last run seen,
-across all groups.
+across all groups. That cursor is a `Place`: the run's start time and id.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftoral.machines import listing, management
 from raftoral.machines.listing import Filter, Range
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
-from raftoral.runtime.pagination import Place, place_of
+from raftoral.runtime.pagination import Place, parse_cursor
 from raftoral.runtime.peer_records import read_request, to_map, to_request
 from raftoral.runtime.views import RunView, run_of
 
@@ -57,7 +57,9 @@ class Listing:
             check_upgraded(self._routing, "a filter")
         start_after = None
         if after is not None:
-            start_after = place_of(after) or _place(await self._lookup.show(after, local=True))
+            start_after = parse_cursor(after) or _position_of_view(
+                await self._lookup.show(after, local=True)
+            )
 
         async def fetch(node: NodeId, groups: list[GroupId]) -> list[RunView]:
             if node == self._routing.node:
@@ -65,7 +67,7 @@ class Listing:
             return await self._list_remote(node, groups, run_filter, limit, start_after)
 
         pages = await self._routing.gather_groups(fetch, self._routing.groups())
-        return sorted(chain.from_iterable(pages), key=_place, reverse=True)[:limit]
+        return sorted(chain.from_iterable(pages), key=_position_of_view, reverse=True)[:limit]
 
     async def changes(self, where: str, limit: int) -> AsyncGenerator[list[RunView]]:
         """Yield the first page now, then poll and yield it again whenever it has changed."""
@@ -84,7 +86,7 @@ class Listing:
     ) -> list[RunView]:
         """Return the newest matching runs of some local groups."""
         encryption = self._routing.encryption
-        where = _where(run_filter)
+        where = _parse_where(run_filter)
         if (
             where
             and where.ranged
@@ -96,11 +98,11 @@ class Listing:
             )
         views = await self._scan(groups, run_filter, where, limit, start_after)
         if run_filter.cells and encryption.is_on:
-            for cells in encryption.searched(run_filter.cells):
+            for cells in encryption.to_index_form(run_filter.cells):
                 if cells != run_filter.cells:
                     sealed = replace(run_filter, cells=cells)
                     views += await self._scan(groups, sealed, where, limit, start_after)
-            views = sorted(views, key=_place, reverse=True)[:limit]
+            views = sorted(views, key=_position_of_view, reverse=True)[:limit]
         return views
 
     async def _scan(
@@ -115,8 +117,8 @@ class Listing:
         self._routing.check_here(groups)
         now = self._now()
         states = {group: self._routing.state(group) for group in groups}
-        # Short lists are read by people, who do not notice pauses that let commits go first. Long lists are read
-        # by programs.
+        # A short, unfiltered list is probably read by a person. So load evicted runs to show their steps (`wake`),
+        # and pause often to let commits go first. Other lists are read by programs, which want throughput.
         wake = not where and limit <= 100
         pause, pause_every = (0.001, 4) if wake else (0, LIST_SLICE)
         runs = await self._candidates(
@@ -136,7 +138,7 @@ class Listing:
                 view = self._lookup.with_details(self._lookup.view(group, run), run, wake=wake)
                 if run.encrypted:
                     view = await self._routing.encryption.view(
-                        view, needed=bool(where and where.cells)
+                        view, required=bool(where and where.cells)
                     )
                     self._routing.check_here(groups)
                 if where is None or where.matches(view, now):
@@ -183,8 +185,12 @@ class Listing:
                 if (seeks := seeks + 1) % pause_every == 0:
                     await asyncio.sleep(pause)
                     self._routing.check_here([*states])
-        runs = merge(*scans, key=_place_of, reverse=True)
-        return runs if len(sources) == 1 else (next(same) for _, same in groupby(runs, _place_of))
+        runs = merge(*scans, key=_position_of_run, reverse=True)
+        return (
+            runs
+            if len(sources) == 1
+            else (next(same) for _, same in groupby(runs, _position_of_run))
+        )
 
     async def _list_remote(
         self,
@@ -209,7 +215,7 @@ class Listing:
             views += [run_of(each) for each in page]
             if not more:
                 break
-            start_after = _place(views[-1])
+            start_after = _position_of_view(views[-1])
         return views
 
     async def _serve_list(
@@ -220,12 +226,12 @@ class Listing:
         start_after: list[Any] | None,
     ) -> Value:
         """Return as many views as one message can hold, and whether there are more."""
-        place = None if start_after is None else read_request(Place, start_after)
+        position = None if start_after is None else read_request(Place, start_after)
         requested = read_request(Filter, run_filter)
         cluster_format = management.cluster_format(self._routing.topology)
         page: list[Value] = []
         size = 0
-        for view in await self._list_local(from_wire(groups), requested, limit, place):
+        for view in await self._list_local(from_wire(groups), requested, limit, position):
             plain = to_map(view, cluster_format)
             size += len(pack_message(plain, 2 * PAGE_BYTES_MAX))
             if page and size > PAGE_BYTES_MAX:
@@ -234,10 +240,10 @@ class Listing:
         return [page, False]
 
 
-def check_upgraded(routing: Routing, what: str) -> None:
-    """Raise `UsageError` while the cluster may have nodes of release 0.2, which do not support ``what``."""
+def check_upgraded(routing: Routing, feature: str) -> None:
+    """Raise `UsageError` while the cluster may have nodes of release 0.2, which do not support ``feature``."""
     if not routing.supports("filters"):
-        raise UsageError(f"{what} needs the upgrade to be finished: `raftoral upgrade --finish`")
+        raise UsageError(f"{feature} needs the upgrade to be finished: `raftoral upgrade --finish`")
 
 
 def _runs_of(state: Reader, source: Range | RunId, start_after: Place | None) -> Iterator[Run]:
@@ -249,15 +255,15 @@ def _runs_of(state: Reader, source: Range | RunId, start_after: Place | None) ->
         yield run
 
 
-def _place_of(pair: tuple[GroupId, Run]) -> Place:
+def _position_of_run(pair: tuple[GroupId, Run]) -> Place:
     return Place(pair[1].started_at, pair[1].id)
 
 
-def _place(view: RunView) -> Place:
+def _position_of_view(view: RunView) -> Place:
     return Place(Millis(view.started_at), RunId(view.id))
 
 
-def _where(run_filter: Filter) -> Where | None:
+def _parse_where(run_filter: Filter) -> Where | None:
     if not run_filter.where:
         return None
     from raftoral.runtime.visibility.filters import where_of  # Lazy import: it loads the parser.

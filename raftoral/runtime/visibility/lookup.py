@@ -121,7 +121,7 @@ class Lookup:
                     raise
                 run, unconfirmed = copy, True
             if run.encrypted and run.live and not local:
-                await self._executors[group].decrypted(checked_id)
+                await self._executors[group].wait_until_decrypted(checked_id)
                 self._routing.check_here([group])
             # Call this first: it replays the run if this member is not following it yet.
             attempts = [] if local else self._attempts(group, run)
@@ -268,7 +268,7 @@ class Lookup:
         await self._routing.barrier(group)
         run = runs.find(self._routing.state(group), run_id)
         if run is None:
-            absence = purged_runs.absence(self._routing.state(group), run_id)
+            absence = purged_runs.missing_run_error(self._routing.state(group), run_id)
             raise refusal_of(["refused", *absence])
         return run
 
@@ -313,7 +313,7 @@ class Lookup:
                 for each in (mail.set_aside_of(state, run.id) if may_have_mail else ())
             ],
             unassigned=is_unassigned(run.status, run.reason),
-            unread=mail.unread(state, run, UNREAD_LISTED_MAX)
+            unread=mail.describe_unread(state, run, UNREAD_LISTED_MAX)
             if may_have_mail and not run.live
             else [],
         )
@@ -334,14 +334,18 @@ class Lookup:
             declared=view.error is not None
             and self.declares(run.name, run.version, view.error.name),
             queue=run.queue[1] if queued_runs.is_waiting(run) else "",
-            owners=[OwnerView(*each) for each in audit.owners(state, run)] if whole else [],
-            actions=[ActionView(*each) for each in audit.actions(state, run.id)] if whole else [],
-            unread=mail.unread(state, run) if whole and (run.live or view.unread) else view.unread,
+            owners=[OwnerView(*each) for each in audit.owner_history(state, run)] if whole else [],
+            actions=[ActionView(*each) for each in audit.user_actions(state, run.id)]
+            if whole
+            else [],
+            unread=mail.describe_unread(state, run)
+            if whole and (run.live or view.unread)
+            else view.unread,
         )
 
     async def wait_until_replayed(self, group: GroupId, run_id: RunId) -> None:
         """Wait until this node has replayed a live run, however long its history is."""
-        await self._executors[group].decrypted(run_id)
+        await self._executors[group].wait_until_decrypted(run_id)
 
     def is_ending(self, group: GroupId, run_id: RunId) -> bool:
         """Return whether this node's replay shows that a run's code has finished, and does not continue as new."""
@@ -358,7 +362,9 @@ class Lookup:
         """Return the steps that a run is waiting for, as far as replayed here, or the step that failed it."""
         state, executor = self._routing.state(group), self._executors[group]
         if not run.live:
-            error, event = counters.failure(state, run) if run.status == runs.FAILED else ("", None)
+            error, event = (
+                counters.find_failure(state, run) if run.status == runs.FAILED else ("", None)
+            )
             if event is None:
                 return []
             failed = StandingView(
@@ -367,7 +373,9 @@ class Lookup:
             return [replace(failed, attempt=getattr(event, "attempts", 0), error=error)]
         pending, steps = executor.pending_steps(run.id, wake=wake), []
         is_busy = any(each.kind == "compute" for each in pending)
-        attempted = {wait.path: wait for wait, _ in executor.attempted(run.id)} if is_busy else {}
+        attempted = (
+            {wait.path: wait for wait, _ in executor.attempted_steps(run.id)} if is_busy else {}
+        )
         for path, kind, name, line, position in pending:
             due = keyspace.number_of(state.get(keyspace.timer_key(run.id, path)))
             step = StandingView(path, kind, name, line, runs.settled_at(state, run, position), due)
@@ -389,7 +397,7 @@ class Lookup:
     def _attempts(self, group: GroupId, run: runs.Run) -> list[AttemptView]:
         """Return the steps of a run that are being attempted, whichever node owns it."""
         executor = self._executors[group]
-        attempted = executor.attempted(run.id) if run.live else []
+        attempted = executor.attempted_steps(run.id) if run.live else []
         now = executor.now()
         is_running = run.status == runs.RUNNING
         return [

@@ -1,7 +1,7 @@
 """Chooses the index ranges to scan for a filter.
 
 A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a
-matching run.
+matching run. A *facet* is one index of runs by start time: those with one status, workflow or checkpoint value.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftoral.errors import InvalidInput, RaftoralError
 from raftoral.ids import RunId
 from raftoral.machines import keyspace, runs, search
 from raftoral.machines.listing import Range
-from raftoral.runtime.visibility.filters import CELL, Condition, instant_in
+from raftoral.runtime.visibility.filters import CELL, Condition, parse_instant
 from raftoral.values import EXACT, Money, instant_of, millis_of
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
         case bool():
             return [value]
         case str():
-            if (at := instant_in(value)) is None:
+            if (at := parse_instant(value)) is None:
                 return [value]
             if is_sealed:  # A digest covers microseconds too.
                 raise InvalidInput("this value is not indexed")
@@ -149,12 +149,12 @@ def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
 
 def _decimals(number: Decimal) -> list[Decimal]:
     """Return a number with every count of trailing zeros that can be stored."""
-    op, digits, exponent = number.as_tuple()
+    sign, digits, exponent = number.as_tuple()
     significant = "".join(map(str, digits)).rstrip("0")
     if not significant or len(significant) > EXACT.prec:
         raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
     exponent = int(exponent) + len(digits) - len(significant)
     return [
-        Decimal(f"{'-' * op}{significant}{'0' * zeros}E{exponent - zeros}")
+        Decimal(f"{'-' * sign}{significant}{'0' * zeros}E{exponent - zeros}")
         for zeros in range(EXACT.prec - len(significant) + 1)
     ]

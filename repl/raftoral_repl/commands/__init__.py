@@ -10,7 +10,7 @@ from raftoral.errors import UsageError
 from raftoral_repl.breakpoints import did_you_mean
 from raftoral_repl.commands import change, draft, keep, load, look, move, stop
 from raftoral_repl.commands.table import COMMANDS, command
-from raftoral_repl.words import printable
+from raftoral_repl.words import sanitize_lines
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -44,7 +44,7 @@ def execute(session: Session, line: str) -> Iterator[Line]:
     if (rest and not chosen.usage) or (not rest and chosen.usage and chosen.usage[0] != "["):
         raise UsageError(f"usage: {chosen.name} {chosen.usage}".rstrip())
     is_deploy = getattr(session.pending_action, "is_deploy", False)
-    yield from printable(chosen.run(session, rest))
+    yield from sanitize_lines(chosen.run(session, rest))
     if chosen.name not in _NOT_IN_SCRIPTS and not is_deploy:
         session.command_log.append(f"{chosen.name} {rest}".rstrip())
 
@@ -96,17 +96,17 @@ def _help(session: Session, word: str) -> Output:
     """List the commands, or explain a command or a group of commands."""
     if not word:
         for group in GROUPS:
-            names = " ".join(name for name, each in COMMANDS.items() if each.group == group)
+            names = " ".join(name for name, entry in COMMANDS.items() if entry.group == group)
             yield fill(f"{group:7} {names}", 78, subsequent_indent=" " * 8, break_on_hyphens=False)
         yield "`help step` explains a command, `help move` a group. `quit` exits."
         yield "Any other line is an expression. An empty line repeats the last move."
         return
-    matches = [each for each in COMMANDS.values() if each.group == word] or find_commands(word)
+    matches = [entry for entry in COMMANDS.values() if entry.group == word] or find_commands(word)
     if not matches:
         raise UsageError(f"unknown command `{word}`{did_you_mean(word, COMMANDS)}")
-    for each in matches:
-        yield f"{' | '.join([each.name, *each.aliases])} {each.usage}"
-        yield fill(each.help, 78, initial_indent="    ", subsequent_indent="    ")
+    for entry in matches:
+        yield f"{' | '.join([entry.name, *entry.aliases])} {entry.usage}"
+        yield fill(entry.help, 78, initial_indent="    ", subsequent_indent="    ")
 
 
 @command("quit q exit")

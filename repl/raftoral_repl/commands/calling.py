@@ -16,7 +16,7 @@ from raftoral.ids import Epoch, RunId
 from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import ActivityContext, attempt_context
-from raftoral.replay.failures import as_error, raised
+from raftoral.replay.failures import as_error, attempt_failure
 from raftoral.replay.packing import pack_result
 from raftoral.replay.waits import ComputeWait
 from raftoral_repl.words import Line
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 
-def function_of(session: Session, wait: ComputeWait) -> Callable[..., Any]:
+def activity_function(session: Session, wait: ComputeWait) -> Callable[..., Any]:
     """Return the function of a step's activity. Raises `UsageError` if the application lacks it."""
     invocation = wait.effect.call
     return (None if invocation.unbound else invocation.function) or session.sources.activity(
@@ -37,11 +37,12 @@ def function_of(session: Session, wait: ComputeWait) -> Callable[..., Any]:
     )
 
 
-def call(session: Session, step: PendingStep) -> Generator[Line | str, None, Outcome]:
+def call_activity(session: Session, step: PendingStep) -> Generator[Line | str, None, Outcome]:
     """Run one attempt, yield its output, and return its result or error."""
     wait, run = step.wait, session.run
     assert isinstance(wait, ComputeWait)
-    invocation, function = wait.effect.call, function_of(session, wait)
+    invocation, function = wait.effect.call, activity_function(session, wait)
+    # The result goes into the current fork or local run, or into a new fork if this is the recorded history.
     fork = run.root.name if run.root.parent or run.root.is_local else run.next_name
     # Never reuse the real run's idempotency key, not even a key that the step sets explicitly.
     fork_id = run.ids.setdefault(fork, f"{run.view.run_id}-fork-{secrets.token_hex(4)}")
@@ -68,10 +69,11 @@ def call(session: Session, step: PendingStep) -> Generator[Line | str, None, Out
             str(error) if isinstance(error, RaftoralError) else traceback.format_exc().rstrip(),
             "error",
         )
-        return as_error(raised(error, invocation.errors))
+        return as_error(attempt_failure(error, invocation.errors))
 
 
 def _discard_part(_part: str, _value: Any) -> Future[None]:
+    """Acknowledge a result of `remember` without storing it."""
     future: Future[None] = Future()
     future.set_result(None)
     return future

@@ -15,12 +15,12 @@ from raftoral.replay.waits import CallbackWait, ComputeWait, SignalWait, UpdateW
 from raftoral.values import millis_of, parse_span
 from raftoral_repl import words
 from raftoral_repl.breakpoints import did_you_mean, stops_at
-from raftoral_repl.commands.calling import call, function_of
-from raftoral_repl.commands.table import command, number
+from raftoral_repl.commands.calling import activity_function, call_activity
+from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.fork_run import FAILURES_MAX
 from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.hints import PendingStep, pending_steps
-from raftoral_repl.history import BY_USER, NEXT
+from raftoral_repl.history import CANCEL_REASON, NEXT
 from raftoral_repl.rwf import RwfCode
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
@@ -110,25 +110,27 @@ def _apply_and_report(
     top = session.run.root
     if top.is_local:
         yield from [f"created {top.name}, because this changes earlier events"] * is_new
-        yield from words.stopped(session)
+        yield from words.describe_stop(session)
     else:
         yield f"{top.name} has {len(session.run.current.times)} events; you are at event {cut}"
-        yield from words.ending(top)
+        yield from words.describe_ending(top)
 
 
-def _event_number(session: Session, which: str | None) -> int:
-    """Return the number of the event that ``which`` names: a number, a key (its last event), or the current one."""
+def _event_number(session: Session, selector: str | None) -> int:
+    """Return the number of the event that ``selector`` names: a number, a key (its last event), or the current one."""
     trace = session.trace
-    if not which:
+    if not selector:
         return min(session.stop.position - (session.stop.kind == "raise"), len(trace.events) - 1)
-    if which.isdecimal():
-        return number(which, "an event", len(trace.events))
+    if selector.isdecimal():
+        return parse_number(selector, "an event", len(trace.events))
     positions = [
-        trace.stops[at].position for at in stops_at(trace, which) if trace.stops[at].kind == "event"
+        trace.stops[at].position
+        for at in stops_at(trace, selector)
+        if trace.stops[at].kind == "event"
     ]
     if len({path_of(trace.events[at]) for at in positions}) != 1:
         raise UsageError(
-            f"`{which}` does not name exactly one step; `history {which}` lists the event numbers"
+            f"`{selector}` does not name exactly one step; `history {selector}` lists the event numbers"
         )
     return positions[-1]
 
@@ -178,8 +180,8 @@ def _evaluate_error(code: Code, text: str, scope: Any) -> Exception:
 @command("edit", "[N|KEY] result = EXPR | fails ERROR")
 def _edit(session: Session, rest: str) -> Output:
     """Fork the run with a different result for an event. If the step fails, its retries fail too."""
-    which, fails, text = _parse_outcome("edit KEY", rest)
-    at = _event_number(session, which)
+    selector, fails, text = _parse_outcome("edit KEY", rest)
+    at = _event_number(session, selector)
     event = session.trace.events[at]
     if not isinstance(event, _EDITABLE):
         raise UsageError(
@@ -198,9 +200,9 @@ def _edit(session: Session, rest: str) -> Output:
 
 
 @command("drop", "[N|KEY]")
-def _drop(session: Session, which: str) -> Output:
+def _drop(session: Session, selector: str) -> Output:
     """Fork the run without an event: a signal or cancellation never arrives, or a step stays pending."""
-    at = _event_number(session, which)
+    at = _event_number(session, selector)
     event = session.trace.events[at]
     if isinstance(event, h.Yielded | h.RunStarted | h.TimerStarted):
         raise UsageError(
@@ -279,7 +281,7 @@ def _update(session: Session, rest: str) -> Output:
 @command("cancel")
 def _cancel(session: Session, _: str) -> Output:
     """Cancel this run now. `Cancelled` is raised in its code, and its steps are compensated."""
-    event = h.CancelRequested(BY_USER)
+    event = h.CancelRequested(CANCEL_REASON)
     return _apply_and_report(
         session, *_change_point(session), "cancel", lambda builder: builder.run.add(event)
     )
@@ -321,7 +323,7 @@ def _pending_steps(session: Session) -> list[PendingStep]:
     """Return the pending steps of the whole tree, those of the current run and its children first."""
     run = session.run
     return sorted(
-        pending_steps(run.root), key=lambda each: each.route[: len(run.route)] != run.route
+        pending_steps(run.root), key=lambda step: step.route[: len(run.route)] != run.route
     )
 
 
@@ -352,6 +354,7 @@ def _select_step(session: Session, name: str | None) -> PendingStep:
 
 
 def _result_action(step: PendingStep, outcome: Outcome) -> Callable[[ForkBuilder], None]:
+    """Return a change to a fork that resolves ``step`` with ``outcome``."""
     path = step.wait.path
     return lambda builder: builder.run.resolve(builder.run.replay.waits[path], outcome, once=True)
 
@@ -363,8 +366,8 @@ def _end_position(step: PendingStep) -> tuple[Route, int]:
 @command("answer", "[KEY] result = EXPR | fails ERROR")
 def _answer(session: Session, rest: str) -> Output:
     """Give a result or an error to one attempt of a pending step. The default is the first pending step."""
-    which, fails, text = _parse_outcome("answer KEY", rest)
-    step = _select_step(session, which)
+    selector, fails, text = _parse_outcome("answer KEY", rest)
+    step = _select_step(session, selector)
     outcome = _evaluate_outcome(step.history.trace, step.wait, fails, text)
     return _apply_and_report(
         session, *_end_position(step), f"answer {rest}", _result_action(step, outcome)
@@ -379,9 +382,11 @@ def _mock(session: Session, rest: str) -> Output:
     """
     if match := re.fullmatch(r"(\S+)\s+real", rest):
         return _confirm_all_calls(session, match[1])
-    which, fails, text = _parse_outcome("mock ACTIVITY", rest)
+    selector, fails, text = _parse_outcome("mock ACTIVITY", rest)
     steps = [
-        each for each in _matching_steps(session, which) if not isinstance(each.wait, CallbackWait)
+        each
+        for each in _matching_steps(session, selector)
+        if not isinstance(each.wait, CallbackWait)
     ]
     if steps:
         step, trace = steps[0], steps[0].history.trace
@@ -389,8 +394,8 @@ def _mock(session: Session, rest: str) -> Output:
         with_scope = partial(trace.with_scope, trace.steps[step.wait.path][0])
     else:
         name, code, where = (
-            which or "",
-            _caller_of(session, which or ""),
+            selector or "",
+            _caller_of(session, selector or ""),
             _pending_position(session),
         )
         with_scope = partial(_in_empty_scope, code)
@@ -408,6 +413,7 @@ def _in_empty_scope(code: Code, func: Callable[[Any], object]) -> object:
 
 
 def _pending_position(session: Session) -> tuple[Route, int]:
+    """Return the route and end position of the first run with a pending step, or else of this run."""
     return next(
         map(_end_position, _pending_steps(session)), (session.run.route, len(session.trace.events))
     )
@@ -431,18 +437,18 @@ def _caller_of(session: Session, name: str) -> Code:
 
 
 @command("real", "[KEY]")
-def _real(session: Session, which: str) -> Output:
+def _real(session: Session, selector: str) -> Output:
     """Call the activity of a pending step in this process, after you confirm with `yes`.
 
     The call has an idempotency key that is unique to the fork.
     """
-    step = _select_step(session, which)
+    step = _select_step(session, selector)
     if not isinstance(step.wait, ComputeWait):
         raise UsageError(f"`{step.wait.path}` is not an activity; use `answer` to give it a result")
-    function_of(session, step.wait)
+    activity_function(session, step.wait)
 
     def confirmed() -> Output:
-        outcome = yield from call(session, step)
+        outcome = yield from call_activity(session, step)
         change = f"real {step.wait.path}"
         yield from _apply_and_report(
             session, *_end_position(step), change, _result_action(step, outcome)
@@ -458,7 +464,7 @@ def _confirm_all_calls(session: Session, name: str) -> Output:
         each.wait for each in _matching_steps(session, name) if isinstance(each.wait, ComputeWait)
     ]
     if waits:
-        function_of(session, waits[0])
+        activity_function(session, waits[0])
         name = waits[0].effect.call.activity
     else:
         session.sources.activity(name)
@@ -488,7 +494,7 @@ def call_allowed_activities(session: Session) -> Output:
         ),
         None,
     ):
-        outcome = yield from call(session, step)
+        outcome = yield from call_activity(session, step)
         _apply_change(
             session, *_end_position(step), f"real {step.wait.path}", _result_action(step, outcome)
         )
@@ -519,9 +525,9 @@ def _forks(session: Session, _: str) -> Output:
         )
         mark = ">" if history is session.run.root else " "
         yield f"{mark} {indent}{history.name} ({len(history.times)} events, {state})  {history.change}"
-        for each in session.run.histories:
-            if each.parent is history:
-                yield from subtree(each, f"{indent}  ")
+        for other in session.run.histories:
+            if other.parent is history:
+                yield from subtree(other, f"{indent}  ")
 
     return subtree(session.run.histories[0], "")
 
@@ -535,4 +541,4 @@ def _fork(session: Session, name: str) -> Output:
             f"there is no fork `{name}`{did_you_mean(name, histories) or '; `forks` lists them'}"
         )
     session.switch(histories[name], session.at, session.run.route)
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)

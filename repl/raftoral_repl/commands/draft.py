@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from raftoral import system
 from raftoral.convert import from_json
 from raftoral.errors import UsageError
-from raftoral.runtime.history.rhx import exported
+from raftoral.runtime.history.rhx import build_history_view
 from raftoral.testing.world import START_TIME
 from raftoral_repl import words
 from raftoral_repl.commands.change import call_allowed_activities, go_to_end
 from raftoral_repl.commands.table import command
 from raftoral_repl.fork_run import initial_history, start_event
 from raftoral_repl.forks import ForkBuilder
-from raftoral_repl.opening import Cluster, verdicts
+from raftoral_repl.opening import Cluster, run_tests
 from raftoral_repl.reloading import reload
-from raftoral_repl.rwf import source_of
+from raftoral_repl.rwf import read_source
 from raftoral_repl.session import Run
 from raftoral_repl.words import Line
 
@@ -50,11 +50,11 @@ def _new(session: Session, rest: str) -> Output:
         raise UsageError(draft.problem)
     if rest or session.last_new:
         code, arguments = _parse_input(session, rest or session.last_new)
-        stored = code.stored_input(arguments)
+        stored = code.encode_input(arguments)
     elif old is not None:  # Reuse the input of the open test or run.
         started = old.root.started
         code = draft.workflow(started.name, started.version)
-        stored = code.checked_start(started)
+        stored = code.validate_start_input(started)
     else:
         calls = " or ".join(
             f"new {c.call_text(c.definition.name, c.inputs())}" for c in draft.codes
@@ -68,7 +68,7 @@ def _new(session: Session, rest: str) -> Output:
     )
     with closing(ForkBuilder(first, 1)) as builder:
         top = replace(builder.finish(name.rpartition(".")[2], ""), parent=None)
-    view = exported(code.test_id, code.definition, top.trace.history, top.times)
+    view = build_history_view(code.test_id, code.definition, top.trace.history, top.times)
     session.opened, session.last_new = Run(view, False, [top], top), rest or session.last_new
     if rest:
         session.allowed_activities.clear()
@@ -76,7 +76,7 @@ def _new(session: Session, rest: str) -> Output:
     if draft.problem:
         yield Line(f"{draft.path} has errors; using the last version that loaded", "note")
     yield from call_allowed_activities(session)
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)
 
 
 def _parse_input(session: Session, text: str) -> tuple[Code, object]:
@@ -88,7 +88,7 @@ def _parse_input(session: Session, text: str) -> tuple[Code, object]:
     if version and code.definition.version != int(version):
         raise UsageError(f"{session.draft.path} has no version {version} of {name}")
     if file:
-        return code, from_json(source_of(file.strip()).text.removeprefix("\ufeff"))
+        return code, from_json(read_source(file.strip()).text.removeprefix("\ufeff"))
     return code, code.arguments(arguments or "")
 
 
@@ -106,7 +106,7 @@ def _tests(session: Session, _: str) -> Output:
         raise UsageError(
             "run the tests of a Python workflow with pytest; `record-test` writes such a test"
         )
-    results = verdicts(path)
+    results = run_tests(path)
     for verdict in results:
         yield f'{"ok    " if verdict.passed else "FAILED"} "{verdict.trial.title}"'
         yield from (Line(f"  {message}", "error") for _, message in verdict.wrong)

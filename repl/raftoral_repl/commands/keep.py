@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 from raftoral import system
 from raftoral.errors import ResultExpired, UnknownRun, UsageError
-from raftoral.runtime.history.rhx import exported, with_children, write_rhx
+from raftoral.runtime.history.rhx import build_history_view, with_children, write_rhx
 from raftoral_repl import words
 from raftoral_repl.breakpoints import parse_line, stops_at
-from raftoral_repl.commands.table import ExpectationFailed, command, number
-from raftoral_repl.recording import test_of, untested_branches
-from raftoral_repl.redacting import redacted
+from raftoral_repl.commands.table import ExpectationFailed, command, parse_number
+from raftoral_repl.recording import generate_test, untested_branches
+from raftoral_repl.redacting import redact_run
 
 if TYPE_CHECKING:
     from raftoral.runtime.views import HistoryView
@@ -46,7 +46,7 @@ def _record_test(session: Session, rest: str) -> Output:
         raise UsageError(
             'usage: record-test "TITLE" [FILE], where FILE is in the same language as the workflow'
         )
-    text = test_of(session.run.root, title, Path(files[0]) if files else None)
+    text = generate_test(session.run.root, title, Path(files[0]) if files else None)
     if files:
         draft, had_changed = session.sources.draft, session.has_changed
         _write(files[0], text.encode(), "ab")
@@ -71,9 +71,11 @@ def _export(session: Session, rest: str) -> Output:
         raise UsageError("usage: export FILE.rhx, or export FILE.rhx --redact card,email")
     trace = session.trace
     run_id, events = (
-        redacted(trace, set(re.split(r"[\s,]+", names))) if names else (trace.run_id, trace.history)
+        redact_run(trace, set(re.split(r"[\s,]+", names)))
+        if names
+        else (trace.run_id, trace.history)
     )
-    view = exported(run_id, trace.code.definition, events, session.run.current.times)
+    view = build_history_view(run_id, trace.code.definition, events, session.run.current.times)
     if session.run.view.stored and not names:
         if view.events != session.run.view.events:
             raise UsageError(
@@ -81,7 +83,7 @@ def _export(session: Session, rest: str) -> Output:
             )
         view = session.run.view
     if not names:
-        view = with_children(view, partial(_exported_child, session))
+        view = with_children(view, partial(_child_for_export, session))
     _write(file, write_rhx(view))
     descendants = len(getattr(view, "below", ()))
     yield f"{len(events):,} events written to {file}" + f", with {descendants:,} more runs" * bool(
@@ -89,7 +91,7 @@ def _export(session: Session, rest: str) -> Output:
     )
 
 
-def _exported_child(session: Session, run_id: str) -> HistoryView | None:
+def _child_for_export(session: Session, run_id: str) -> HistoryView | None:
     """Return the history of a child for an export.
 
     For a recorded run it comes from the cluster or the opened export, so that an encrypted child stays encrypted.
@@ -103,9 +105,11 @@ def _exported_child(session: Session, run_id: str) -> HistoryView | None:
         return next(
             (view for view in getattr(run.view, "below", ()) if view.run_id == run_id), None
         )
-    for _, each in run.root.tree():
-        if each.trace.run_id == run_id and each is each.newest:
-            return exported(run_id, each.trace.code.definition, each.trace.history, each.times)
+    for _, descendant in run.root.tree():
+        if descendant.trace.run_id == run_id and descendant is descendant.newest:
+            return build_history_view(
+                run_id, descendant.trace.code.definition, descendant.trace.history, descendant.times
+            )
     return None
 
 
@@ -144,7 +148,7 @@ def _expect_stop(session: Session, where: str) -> Output:
         )
     if not passed:
         raise ExpectationFailed(
-            f"the run stopped at {words.place(session.stop)}, after {session.stop.position} events"
+            f"the run stopped at {words.format_location(session.stop)}, after {session.stop.position} events"
         )
     yield "ok"
 
@@ -153,7 +157,7 @@ def _expect_stop(session: Session, where: str) -> Output:
 def _expect_diverge(session: Session, rest: str) -> Output:
     """Fail the script unless the code diverges from this history (at event N, if given)."""
     at = session.trace.stops[-1].position
-    expected = number(rest.removeprefix("at").strip(), "an event") if rest else at
+    expected = parse_number(rest.removeprefix("at").strip(), "an event") if rest else at
     if not session.trace.diverges:
         raise ExpectationFailed("the code does not diverge from the history")
     session.run.current.may_diverge = True

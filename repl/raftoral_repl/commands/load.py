@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 from raftoral.convert import from_json
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.replay.notation import PYTHON
-from raftoral.replay.rewording import reworded
+from raftoral.replay.rewording import reword
 from raftoral.runtime.explanations import waits_for
 from raftoral.runtime.views import Status
 from raftoral_repl import words
-from raftoral_repl.commands.table import command, number
-from raftoral_repl.history import without_restarts
+from raftoral_repl.commands.table import command, parse_number
+from raftoral_repl.history import strip_restarts
 from raftoral_repl.opening import Cluster
 from raftoral_repl.trace import Trace
 
@@ -33,15 +33,15 @@ def _open(session: Session, rest: str) -> Output:
         if not session.draft.path.endswith(".rwf"):
             raise UsageError("only a `.rwf` file has tests that can be opened")
         session.open_draft(rest[1:-1])
-    elif (found := _find_child(session, rest)) is not None:
-        session.child(*found)
-        session.enter((*found[0], found[1]))
-        yield from words.stopped(session)
+    elif (child_match := _find_child(session, rest)) is not None:
+        session.child(*child_match)
+        session.enter((*child_match[0], child_match[1]))
+        yield from words.describe_stop(session)
         return
     else:
         target, _, on = rest.partition(" on ")
         session.open(target, on or None)
-    yield from words.opened(session)
+    yield from words.describe_opened(session)
 
 
 def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
@@ -52,7 +52,7 @@ def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
     for route, history in (*run.current.tree(run.route), *run.root.tree()):
         for path, at in history.trace.child_stops.items():
             event: Any = history.trace.events[history.trace.stops[at].position]
-            if name == event.id or "/".join(("", *without_restarts(route), path)).endswith(
+            if name == event.id or "/".join(("", *strip_restarts(route), path)).endswith(
                 f"/{name}"
             ):
                 return route, path
@@ -81,7 +81,7 @@ def _runs(session: Session, rest: str) -> Output:
         if not equals:
             filters["status" if word in get_args(Status) else "name"] = word
         elif name in ("version", "limit"):
-            filters[name] = number(value, name)
+            filters[name] = parse_number(value, name)
         else:
             try:
                 filters["attributes"][name] = from_json(value)
@@ -89,7 +89,7 @@ def _runs(session: Session, rest: str) -> Output:
                 filters["attributes"][name] = value
     runs = session.sources.cluster.runs(**filters)
     for run in runs:
-        reason = run.error.name if run.error else reworded(run.reason) or waits_for(run, PYTHON)
+        reason = run.error.name if run.error else reword(run.reason) or waits_for(run, PYTHON)
         yield f"{run.id}  {run.name}@{run.version}  {run.status}  {reason}"
     if not runs:
         yield "no matching runs"
@@ -108,8 +108,10 @@ def _follow(session: Session, _: str) -> Output:
         session.apply_update(view)
         session.go(len(session.trace.stops) - 1)
         first = len(before) if view.events[: len(before)] == before else 0
-        yield from (words.event(session.run.current, at) for at in range(first, len(view.events)))
-    yield from words.stopped(session)
+        yield from (
+            words.format_event(session.run.current, at) for at in range(first, len(view.events))
+        )
+    yield from words.describe_stop(session)
 
 
 @command("replay", "vN|FILE")
@@ -121,4 +123,4 @@ def _replay(session: Session, on: str) -> Output:
     session.switch(new, len(trace.stops) - 1)
     if not trace.problem:
         yield f"all {len(trace.events)} events replay on {on}"
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)

@@ -17,7 +17,7 @@ from raftoral.values import format_span, span_of
 from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
 from raftoral_repl.commands.move import resolve_target
-from raftoral_repl.commands.table import command, number
+from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.history import NEXT
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
@@ -79,7 +79,7 @@ def _display(session: Session, text: str) -> Output:
     """Show an expression after each move."""
     if text and session.trace.evaluate_everywhere(text) and text not in session.displays:
         session.displays.append(text)
-    values = session.displayed()
+    values = session.evaluate_displays()
     yield from (f"{each}: {values.get(each, 'no value here')}" for each in session.displays)
 
 
@@ -95,7 +95,9 @@ def _list(session: Session, rest: str) -> Output:
     """Show the source around this statement, or around a line."""
     stop = session.trace.stops[session.focus]
     lines = session.trace.code.lines(stop.file)
-    bounds = [number(each, "a line") for each in rest.replace(",", " ").split()] or [stop.line]
+    bounds = [parse_number(each, "a line") for each in rest.replace(",", " ").split()] or [
+        stop.line
+    ]
     first, last = bounds[:2] if len(bounds) > 1 else (bounds[0] - 5, bounds[0] + 5)
     if first > len(lines):
         raise UsageError(f"{stop.file} has {len(lines)} lines")
@@ -109,13 +111,13 @@ def _where(session: Session, _: str) -> Output:
     for count, at in enumerate(session.frames()):
         stop = session.trace.stops[at]
         marker = ">" if at == session.focus else " "
-        yield f"{marker} {count} {words.place(stop)}: {words.statement(session.trace, stop)}"
+        yield f"{marker} {count} {words.format_location(stop)}: {words.format_statement(session.trace, stop)}"
     run = session.run
     for depth, path in reversed([*enumerate(run.route)]):
         if path != NEXT:
             parent = run.root.at(run.route[:depth]).trace
             stop = parent.stops[parent.child_stops[path]]
-            yield f"  called at {words.place(stop)}: {words.statement(parent, stop)}"
+            yield f"  called at {words.format_location(stop)}: {words.format_statement(parent, stop)}"
 
 
 @command("children")
@@ -161,18 +163,19 @@ def _history(session: Session, rest: str) -> Output:
             if trace.stops[at].kind == "event"
         ]
     yield from (
-        f"{'>' if at == here else ' '}{words.event(session.run.current, at)}" for at in chosen
+        f"{'>' if at == here else ' '}{words.format_event(session.run.current, at)}"
+        for at in chosen
     )
     if len(chosen) < len(trace.events):
         yield Line(f"{len(chosen):,} of {len(trace.events):,} events", "note")
 
 
 @command("show", "N")
-def _show(session: Session, which: str) -> Output:
+def _show(session: Session, selector: str) -> Output:
     """Show one event with all its fields."""
-    at = number(which, "an event", len(session.trace.events))
+    at = parse_number(selector, "an event", len(session.trace.events))
     event = session.trace.events[at]
-    yield f"{type(event).__name__} at {words.instant(session.run.current.times[at])}"
+    yield f"{type(event).__name__} at {words.format_timestamp(session.run.current.times[at])}"
     notation = session.trace.code.notation
     for name, value in event._asdict().items():
         yield f"  {name}: {field_text(event, name, value, notation)}"
@@ -198,7 +201,7 @@ def _timeline(session: Session, _: str) -> Output:
             else format_span(span_of(end_time - start_time))
         )
         bar = " " * left + "#" * (right - left + 1)
-        yield f"{words.since_start(history, start_time):>9} |{bar:{BAR_WIDTH}}| {path} {duration}"
+        yield f"{words.format_elapsed(history, start_time):>9} |{bar:{BAR_WIDTH}}| {path} {duration}"
     if not shown:
         yield "the run has not waited for any step"
 
@@ -211,7 +214,7 @@ def _mailbox(session: Session, _: str) -> Output:
     """
     history = session.run.current
     lines = [
-        f"received later: {words.event(history, at).strip()}"
+        f"received later: {words.format_event(history, at).strip()}"
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.MailReceived)
     ]
@@ -233,7 +236,7 @@ def _timers(session: Session, _: str) -> Output:
         waits = waits_in_source(awaited, session.trace.code.notation)
         texts = {path: each.text for each in waits for path in each.paths}
         lines = [
-            f"{words.instant(due)} ({words.since_start(history, due)}) {verb} {texts[wait.path]}"
+            f"{words.format_timestamp(due)} ({words.format_elapsed(history, due)}) {verb} {texts[wait.path]}"
             for wait in replay.waits.values()
             for field, verb in (("due", "ends"), ("not_before", "retries"))
             if (due := getattr(wait, field, None))
@@ -251,14 +254,14 @@ def _retries(session: Session, key: str) -> Output:
             case h.AttemptFailed(_, attempt, failed, retry_at):
                 error, outlook = (
                     as_error(failed),
-                    f"retried at {words.since_start(history, retry_at)}",
+                    f"retried at {words.format_elapsed(history, retry_at)}",
                 )
             case h.ActivityEnded(_, _, False, value, attempt):
                 error, outlook = as_error(value), "not retried"
             case _:
                 continue
         count += 1
-        yield f"{path_of(event)}: attempt {attempt} at {words.since_start(history, history.times[at])}, {outlook}"
+        yield f"{path_of(event)}: attempt {attempt} at {words.format_elapsed(history, history.times[at])}, {outlook}"
         details = trace.code.notation.value(error.details, "error", error.name, TEXT_MAX)
         yield Line(f"  {error} {details if error.details else ''}", "error")
         if error.where:

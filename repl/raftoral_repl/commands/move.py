@@ -11,7 +11,7 @@ from raftoral.errors import RaftoralError, UsageError
 from raftoral.values import millis_of, millis_since_epoch, parse_span
 from raftoral_repl import words
 from raftoral_repl.breakpoints import stops_at
-from raftoral_repl.commands.table import command, number
+from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.history import NEXT
 from raftoral_repl.words import Line
 
@@ -44,22 +44,22 @@ def is_move(line: str) -> bool:
     return line.split()[0].removeprefix("reverse-") in _MOVES
 
 
-def _move_handler(how: Move, direction: int) -> Handler:
+def _move_handler(move: Move, direction: int) -> Handler:
     def run(session: Session, rest: str) -> Output:
-        argument = number(rest, "a line" if how == "until" else "a count") if rest else 0
+        argument = parse_number(rest, "a line" if move == "until" else "a count") if rest else 0
         before, trace = session.trace.stops[session.focus], session.run.current
-        if direction > 0 and session.is_live and (how == "continue" or session.stop.kind == "end"):
+        if direction > 0 and session.is_live and (move == "continue" or session.stop.kind == "end"):
             try:
                 if (view := session.fetch_update()) is not None:
                     session.apply_update(view)
             except RaftoralError as error:
                 yield Line(f"{error}; showing the history as it was last fetched", "error")
-        for _ in range(1 if how == "until" else argument or 1):
+        for _ in range(1 if move == "until" else argument or 1):
             start = session.run.route, session.at
-            session.move(how, direction, argument)
-            if (session.run.route, session.at) == start or (session.hit and how != "continue"):
+            session.move(move, direction, argument)
+            if (session.run.route, session.at) == start or (session.hit and move != "continue"):
                 break
-        yield from words.stopped(session, before if session.run.current is trace else None)
+        yield from words.describe_stop(session, before if session.run.current is trace else None)
         if direction < 0 and session.at <= 1 and not session.run.route:
             yield Line("at the start of the run", "note")
 
@@ -79,7 +79,7 @@ def _run(session: Session, _: str) -> Output:
     """Go from the start to the first breakpoint."""
     session.enter((), 0)
     session.move("continue", 1)
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)
 
 
 @command("reverse-run")
@@ -87,7 +87,7 @@ def _reverse_run(session: Session, _: str) -> Output:
     """Go from the end to the last breakpoint."""
     session.enter((), len(session.run.root.trace.stops) - 1)
     session.move("continue", -1)
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)
 
 
 @command("goto g", "N|:LINE|KEY|TIME|'MARK|start|end|cause")
@@ -101,7 +101,9 @@ def _goto(session: Session, target: str) -> Output:
         yield from _to_cause(session)
     else:
         session.go(resolve_target(session, target))
-    yield from words.stopped(session, before if session.run.current is history_before else None)
+    yield from words.describe_stop(
+        session, before if session.run.current is history_before else None
+    )
 
 
 def _to_cause(session: Session) -> Output:
@@ -141,7 +143,7 @@ def resolve_target(session: Session, target: str) -> int:
             raise UsageError(f"this history has no mark `{target[1:]}`; `info` lists the marks")
         return at
     if target.isdecimal():
-        return by_event[number(target, "a position", len(by_event))]
+        return by_event[parse_number(target, "a position", len(by_event))]
     if (timestamp := _parse_time(target, history.times[0])) is not None:
         return by_event[min(bisect_left(history.times, timestamp), len(by_event) - 1)]
     stops = stops_at(trace, target.replace("line ", ":", 1))
@@ -167,15 +169,17 @@ def _mark(session: Session, name: str) -> Output:
 
 
 @command("frame f", "[N|BRANCH]")
-def _frame(session: Session, which: str) -> Output:
+def _frame(session: Session, selector: str) -> Output:
     """Select one of the frames that `where` lists."""
     frames = session.frames()
     matches = [
-        at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{which}")
+        at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{selector}")
     ]
-    if which:
-        session.focus = matches[0] if matches else frames[number(which, "a frame", len(frames))]
-    yield from words.stopped(session)
+    if selector:
+        session.focus = (
+            matches[0] if matches else frames[parse_number(selector, "a frame", len(frames))]
+        )
+    yield from words.describe_stop(session)
 
 
 @command("up u")
@@ -191,7 +195,7 @@ def _up(session: Session, _: str) -> Output:
         session.enter(route[:-1], parent.stops[parent.child_stops[route[-1]]].statement)
     else:
         raise UsageError("this is the outermost frame")
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)
 
 
 @command("down d")
@@ -206,4 +210,4 @@ def _down(session: Session, _: str) -> Output:
         session.enter((*session.run.route, path))
     else:
         raise UsageError("this is the innermost frame")
-    yield from words.stopped(session)
+    yield from words.describe_stop(session)

@@ -8,22 +8,22 @@ from typing import TYPE_CHECKING
 from raftoral.errors import UsageError
 from raftoral_repl import words
 from raftoral_repl.breakpoints import Breakpoint
-from raftoral_repl.commands.table import command, number
+from raftoral_repl.commands.table import command, parse_number
 
 if TYPE_CHECKING:
     from raftoral_repl.commands.table import Output
     from raftoral_repl.session import Session
 
 
-def _describe(session: Session, which: int) -> str:
-    each = session.breakpoints[which]
-    count = sum(len(each.hits(history.trace)) for _, history in session.run.root.tree())
+def _describe(session: Session, breakpoint_id: int) -> str:
+    point = session.breakpoints[breakpoint_id]
+    count = sum(len(point.hits(history.trace)) for _, history in session.run.root.tree())
     state = (
         f"{count:,} {'hit' if count == 1 else 'hits'} in this history"
-        if each.enabled
+        if point.enabled
         else "disabled"
     )
-    return f"{each.kind} {which}, {each}: {state}"
+    return f"{point.kind} {breakpoint_id}, {point}: {state}"
 
 
 def _add(session: Session, rest: str, *, once: bool) -> Output:
@@ -63,11 +63,11 @@ def _info(session: Session, _: str) -> Output:
     """List breakpoints and marks."""
     yield from [_describe(session, each) for each in session.breakpoints] or ["no breakpoints"]
     for name, (history, route, at) in session.run.marks.items():
-        yield f"mark {name}: {words.place(history.at(route).trace.stops[at])} of {history.name}"
+        yield f"mark {name}: {words.format_location(history.at(route).trace.stops[at])} of {history.name}"
 
 
 def _parse_numbers(session: Session, rest: str) -> list[int]:
-    numbers = {number(word, "a breakpoint") for word in rest.split()}
+    numbers = {parse_number(word, "a breakpoint") for word in rest.split()}
     if unknown := numbers - session.breakpoints.keys():
         raise UsageError(f"there is no breakpoint {min(unknown)}; `info` lists them")
     return sorted(numbers or session.breakpoints)
@@ -76,21 +76,21 @@ def _parse_numbers(session: Session, rest: str) -> list[int]:
 @command("delete clear", "[N...]")
 def _delete(session: Session, rest: str) -> Output:
     """Remove the given breakpoints, or all."""
-    for each in _parse_numbers(session, rest):
-        yield f"{session.breakpoints.pop(each).kind} {each} removed"
+    for breakpoint_id in _parse_numbers(session, rest):
+        yield f"{session.breakpoints.pop(breakpoint_id).kind} {breakpoint_id} removed"
 
 
 @command("disable", "[N...]")
 def _disable(session: Session, rest: str) -> Output:
     """Disable the given breakpoints, or all, until you `enable` them."""
-    for each in _parse_numbers(session, rest):
-        session.breakpoints[each].enabled = False
-        yield _describe(session, each)
+    for breakpoint_id in _parse_numbers(session, rest):
+        session.breakpoints[breakpoint_id].enabled = False
+        yield _describe(session, breakpoint_id)
 
 
 @command("enable", "[N...]")
 def _enable(session: Session, rest: str) -> Output:
     """Enable the given breakpoints, or all."""
-    for each in _parse_numbers(session, rest):
-        session.breakpoints[each].enabled = True
-        yield _describe(session, each)
+    for breakpoint_id in _parse_numbers(session, rest):
+        session.breakpoints[breakpoint_id].enabled = True
+        yield _describe(session, breakpoint_id)

@@ -46,9 +46,9 @@ def command(names: str, usage: str = "", help: str = "") -> Callable[[Handler], 
     return register
 
 
-def number(text: str, what: str, below: int = 10**9) -> int:
+def parse_number(text: str, description: str, below: int = 10**9) -> int:
     """Parse a non-negative integer less than ``below``. Raises `UsageError` for anything else."""
     if not (text.isascii() and text.isdecimal() and len(text) < 10 and int(text) < below):
         bounds = f" from 0 to {below - 1}" if below < 10**9 else ""
-        raise UsageError(f"{what} must be a number{bounds}, not `{text}`")
+        raise UsageError(f"{description} must be a number{bounds}, not `{text}`")
     return int(text)

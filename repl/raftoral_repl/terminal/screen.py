@@ -40,7 +40,7 @@ from raftoral.errors import RaftoralError
 from raftoral.replay.text import visible
 from raftoral_repl import words
 from raftoral_repl.breakpoints import parse_line
-from raftoral_repl.rwf import source_of
+from raftoral_repl.rwf import read_source
 from raftoral_repl.terminal.editor import (
     POLL_INTERVAL_S,
     STYLE,
@@ -70,7 +70,7 @@ KEYS: Final = {
 HINTS: Final = (
     " F1 help  F5 continue  F6 reverse  F7 forks  F9 break  F10 next  F11 step  Tab panes"
 )
-NARROW: Final = 100
+NARROW_COLUMNS: Final = 100
 """Below this many columns, the source pane takes the full width."""
 
 
@@ -123,8 +123,10 @@ class Pane(UIControl):
         """Move the cursor to the next row that contains ``text``."""
         size, row, current = self.rows
         order = (*range(current + 1, size), *range(current))
-        found = (at for at in order if text.lower() in "".join(part[1] for part in row(at)).lower())
-        self.scroll(next(found, current) - current)
+        matches = (
+            at for at in order if text.lower() in "".join(part[1] for part in row(at)).lower()
+        )
+        self.scroll(next(matches, current) - current)
 
 
 class FullScreen:
@@ -179,7 +181,7 @@ class FullScreen:
         rows = [
             Window(FormattedTextControl(lambda: self._bar), height=1, style="class:bar"),
             DynamicContainer(
-                lambda: narrow if get_app().output.get_size().columns < NARROW else wide
+                lambda: narrow if get_app().output.get_size().columns < NARROW_COLUMNS else wide
             ),
             log,
             self._input.window,
@@ -280,12 +282,12 @@ class FullScreen:
             self._bar = visible(
                 f" {'■' * done}{'□' * (10 - done)} {here}/{total}  "
                 f"{'local' if top.is_local else history.trace.run_id}  {code.name}@{code.version}  "
-                f"{'live' if session.is_live else top.name}  {words.instant(history.times[max(0, here - 1)])}"
+                f"{'live' if session.is_live else top.name}  {words.format_timestamp(history.times[max(0, here - 1)])}"
             )
 
             def event(at: int) -> StyleAndTextTuples:
                 style = "class:place" if at == here else "class:faint" * (at > here)
-                return [(style, f"{'▶' if at == here else ' '}{words.event(history, at)}")]
+                return [(style, f"{'▶' if at == here else ' '}{words.format_event(history, at)}")]
 
             self._events.rows = Rows(total, event, min(here, total - 1))
             source, shown = _source_rows(session), session.trace.stops[session.focus]
@@ -305,7 +307,7 @@ class FullScreen:
         if self._session.opened is not None:
             file = self._session.trace.stops[self._session.focus].file
             place = line if file == self._session.trace.code.file else f"{file}:{line}"
-            number = _breakpoints(self._session).get(line)
+            number = _breakpoints_by_line(self._session).get(line)
             self._submitted.put(f"delete {number}" if number else f"break {place}")
 
     # -------------------------------------------------------------- the drawing thread
@@ -374,7 +376,7 @@ class FullScreen:
         return keys
 
 
-def _breakpoints(session: Session) -> dict[int, int]:
+def _breakpoints_by_line(session: Session) -> dict[int, int]:
     """Return the numbers of the breakpoints in the displayed file, by line."""
     file = session.trace.stops[session.focus].file
     places = (
@@ -391,7 +393,7 @@ def _breakpoints(session: Session) -> dict[int, int]:
 
 def _source_rows(session: Session) -> Rows:
     stops = session.trace.stops
-    stop, breakpoints = stops[session.focus], _breakpoints(session)
+    stop, breakpoints = stops[session.focus], _breakpoints_by_line(session)
     lines = session.trace.code.lines(stop.file)
     highlight_line = _highlight_file(lexer_of(session), "\n".join(lines))
     marks = {stops[at].line: "▷" for at in session.frames() if stops[at].file == stop.file} | {
@@ -412,7 +414,7 @@ def _source_rows(session: Session) -> Rows:
 def _draft_rows(session: Session) -> Rows:
     """Return the rows of the draft, for when no run is open."""
     try:
-        text = source_of(session.draft.path).text
+        text = read_source(session.draft.path).text
     except RaftoralError:
         return Rows()
     highlight_line = _highlight_file(lexer_of(session), text)
@@ -432,8 +434,8 @@ def _state_rows(session: Session) -> Rows:
     before = stops[max(0, stop.statement - 1)].variables
     lines = [Line(f" in {stop.frame.name}", "place")]
     lines += [Line(f" raises {stop.error}", "error")] * bool(stop.error)
-    for name, text in {**stop.variables, **session.displayed()}.items():
+    for name, text in {**stop.variables, **session.evaluate_displays()}.items():
         is_new = name in stop.variables and before.get(name) != text
         lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" * is_new))
-    shown = [*words.printable(lines)]
+    shown = [*words.sanitize_lines(lines)]
     return Rows(len(shown), lambda at: highlight(session, shown[at]))

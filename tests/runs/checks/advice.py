@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftoral import RunConflict, RunEnded
-from raftoral.cli.runs import _next_commands
+from raftoral.cli.runs import _suggested_commands
 
 
 def check_offer(player, request):
@@ -12,6 +12,6 @@ def check_offer(player, request):
         return
     if request.id and isinstance(request.value, RunConflict):
         return  # The id belongs to another request.
-    offered = any(f"raftoral {request.do} " in line for line in _next_commands(request.before))
+    offered = any(f"raftoral {request.do} " in line for line in _suggested_commands(request.before))
     if offered and not isinstance(request.value, RunEnded):
         player.report(f"advice/{request.do} is offered and refused", request.value)

@@ -68,7 +68,7 @@ def check_whole(service, data):
 def kept(service):
     """Return how many states the running nodes keep."""
     engines = filter(None, map(service.engine_of, service.nodes.values()))
-    return sum(len(engine.services.backups._states) for engine in engines)
+    return sum(len(engine.services.backups._exports) for engine in engines)
 
 
 def test_a_slow_backup_is_whole_from_any_node(service) -> None:

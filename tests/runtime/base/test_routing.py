@@ -98,7 +98,7 @@ def test_what_concerns_all_groups_is_asked_once_a_node() -> None:
 
 def test_every_refusal_of_a_machine_is_an_error_of_its_own() -> None:
     """Each code that stands in a machine is that of an error class."""
-    known = errors.plain_kinds()
+    known = errors.message_only_errors()
     text = "".join(path.read_text() for path in MACHINES.glob("*.py"))
     codes = set(re.findall(r'Refused\(\s*"(\w+)"', text))
     codes |= set(re.findall(r'\["refused", "(\w+)"', text))

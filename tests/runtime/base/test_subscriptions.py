@@ -245,8 +245,8 @@ def test_which_events_change_which_side() -> None:
 
         async def woken(event: execution.Event) -> set[str]:
             with (
-                member._registered(sides[STEPS]) as steps,
-                member._registered(sides[STATE]) as standing,
+                member._register_waiter(sides[STEPS]) as steps,
+                member._register_waiter(sides[STATE]) as standing,
             ):
                 member.applied(GROUP, [event])
                 return {side for side, each in ((STEPS, steps), (STATE, standing)) if each.is_set()}

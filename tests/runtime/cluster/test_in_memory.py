@@ -42,9 +42,9 @@ def test_nodes_in_memory_own_runs_and_their_death_stops_nothing(seed: int) -> No
     cluster.start_runs(20)
     assert owners(cluster) == {1}
     assert count_runs(cluster) == 20
-    assert management.staying(zero(cluster)) == [1, 2, 3], "they may only be cut off"
+    assert management.staying_nodes(zero(cluster)) == [1, 2, 3], "they may only be cut off"
     cluster.until(cluster.is_settled, 2 * MEMORY_LOST_S)
-    assert set(management.gone(zero(cluster))) == {2, 3}
+    assert set(management.departed_nodes(zero(cluster))) == {2, 3}
 
 
 def test_a_node_in_memory_leaves_with_one_word() -> None:

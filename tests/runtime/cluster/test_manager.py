@@ -230,10 +230,10 @@ def test_old_runs_are_removed_until_few_are_left() -> None:
             await end(host, run)
         manager._ticks = 1
         await turn(manager)
-        assert len(list(runs.removable(host.state))) == 800, "not each tick"
+        assert len(list(runs.expiring_histories(host.state))) == 800, "not each tick"
         manager._ticks = FORGET_EVERY_TICKS
         await turn(manager)
-        assert not list(runs.removable(host.state))
+        assert not list(runs.expiring_histories(host.state))
         assert (
             sum(isinstance(each, Forget) for each in host.proposed) == 800 * 3 // FORGET_LIMIT + 1
         )

@@ -29,7 +29,7 @@ def check_gone(cluster: Topology, number: int, *, rest: set[int], all_runs: int)
     """Check that the cluster goes on without a node, with everything it had."""
     state = zero(cluster)
     assert management.is_gone(state, NodeId(number))
-    assert set(management.staying(state)) == rest
+    assert set(management.staying_nodes(state)) == rest
     assert owners(cluster) <= rest
     assert count_runs(cluster) == all_runs
     cluster.check_equal()
@@ -276,12 +276,12 @@ def test_a_lost_node_is_removed_after_a_while_if_that_is_wished_and_others_take_
     cluster.grow(4)
     cluster.nodes[NodeId(2)].kill()
     cluster.run(15)
-    assert management.staying(zero(cluster)) == [1, 2, 3, 4]
+    assert management.staying_nodes(zero(cluster)) == [1, 2, 3, 4]
     cluster.until(lambda: management.is_gone(zero(cluster), NodeId(2)), SETTLES_S)
     cluster.until(cluster.is_settled, SETTLES_S)
     cluster.nodes[NodeId(3)].kill()
     cluster.run(60)
-    assert management.staying(zero(cluster)) == [1, 3, 4], "nobody is left to take its places"
+    assert management.staying_nodes(zero(cluster)) == [1, 3, 4], "nobody is left to take its places"
 
 
 @pytest.mark.parametrize("seed", range(100, 106))

@@ -96,7 +96,7 @@ def test_a_node_comes_back_to_a_group_that_it_left() -> None:
     assert move(3, 4) == "ok"
     cluster.until(lambda: bool(closed), 20)
     assert move(4, 3) == "refused", "it has not said yet that its data is gone"
-    cluster.until(lambda: not management.moved_out(zero(cluster), GroupId(1)), 20)
+    cluster.until(lambda: not management.moved_out_nodes(zero(cluster), GroupId(1)), 20)
     assert move(4, 3) == "ok"
     cluster.until(cluster.is_settled, 20)
     assert management.groups(zero(cluster)) == {1: [1, 2, 3]}

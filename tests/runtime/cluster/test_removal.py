@@ -34,5 +34,5 @@ def test_no_node_is_removed_from_a_group_that_can_decide_nothing() -> None:
             "of its voters 1 and 2 and 3, 2 and 3 do not respond"
         )
         zero.remove(3, 1, 4, 5, 6)  # Asked again, while it is leaving.
-    assert management.leaving(zero.state) == [3]
+    assert management.leaving_nodes(zero.state) == [3]
     ask(6, 1, 4, 5, 6)

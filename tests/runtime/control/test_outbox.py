@@ -90,7 +90,7 @@ class World:
 
     def _leader(self, group: GroupId) -> Outboxes:
         leader = Outboxes(cast("Routing", self), cast("Starts", self), cast("Lookup", self))
-        leader.leads(group, leads=True)
+        leader.on_leadership(group, is_leader=True)
         return leader
 
     def change_leader(self, group: GroupId) -> None:

@@ -14,7 +14,7 @@ import pytest
 from raftoral import Compute, Flow, Parallel, Registry, Saga, Sleep, workflow
 from raftoral.ids import RunId
 from raftoral.machines.commands import Cancel
-from raftoral.registry.calls import unbound
+from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.effects import Activity
 from raftoral.replay.history import ActivityEnded, RunEnded
 from tests import virtual
@@ -69,7 +69,7 @@ def test_each_step_finds_the_one_member_that_has_its_activity(seed):
     async def story():
         calls, names = [], ["a", "b", "c", "a", "c", "b", "a"]
         registries = [having(calls, name) for name in "abc"]
-        async with cluster(*registries, seed=seed, loss=0.1, generators_max=1) as made:
+        async with cluster(*registries, seed=seed, loss=0.1, cached_runs_max=1) as made:
             ids = [f"r{number}" for number in range(4)]
             for each in ids:
                 made.start(each, steps, names=names)
@@ -134,6 +134,10 @@ def test_a_decorator_may_add_arguments_whatever_signature_it_advertises():
         return query("session", order)
 
     with_session.__signature__ = inspect.signature(query)
-    assert unbound(with_session, 1, ()) == unbound(with_session, 0, ["order"]) == ""
-    assert "too many positional" in unbound(with_session, 2, ())
-    assert "unexpected keyword" in unbound(with_session, 1, ["session"])
+    assert (
+        why_arguments_mismatch(with_session, 1, ())
+        == why_arguments_mismatch(with_session, 0, ["order"])
+        == ""
+    )
+    assert "too many positional" in why_arguments_mismatch(with_session, 2, ())
+    assert "unexpected keyword" in why_arguments_mismatch(with_session, 1, ["session"])

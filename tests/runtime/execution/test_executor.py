@@ -1008,7 +1008,7 @@ def patient(number: int) -> Flow[list[object]]:
 async def test_runs_that_wait_need_no_generator() -> None:
     """Beyond the bound resting generators are dropped; timers and signals reach their runs."""
     ours = registry(patient)
-    async with cluster(ours, ours, generators_max=5) as made:
+    async with cluster(ours, ours, cached_runs_max=5) as made:
         ids = [f"r{number}" for number in range(40)]
         for number, run_id in enumerate(ids):
             made.start(run_id, patient, number=number)
@@ -1020,7 +1020,7 @@ async def test_runs_that_wait_need_no_generator() -> None:
         asleep = next(each for each in owner.evicted if made.find(each).owner == owner._node)
         assert owner.waiting_for(asleep) == "signal say (say#0)"
         for run_id in ids:  # As a list by step does.
-            await owner.decrypted(run_id)
+            await owner.wait_until_decrypted(run_id)
             assert [each.name for each in owner.pending_steps(run_id, wake=False)] == ["say"]
         await made.until(lambda: len(owner.cached) <= 5)
         for run_id in ids:
@@ -1035,7 +1035,7 @@ async def test_runs_that_wait_need_no_generator() -> None:
 async def test_an_heir_wakes_the_runs_that_it_takes_over() -> None:
     """Runs without a generator go on elsewhere, when their owner is lost, with their timers."""
     ours = registry(patient)
-    async with cluster(ours, ours, ours, generators_max=3) as made:
+    async with cluster(ours, ours, ours, cached_runs_max=3) as made:
         ids = [f"r{number}" for number in range(20)]
         for number, run_id in enumerate(ids):
             made.start(run_id, patient, number=number)
@@ -1113,7 +1113,7 @@ async def test_what_happens_does_not_wait_for_all_that_a_restart_brought() -> No
 async def test_no_run_is_replayed_twice_because_its_start_is_not_known_yet() -> None:
     """Runs beyond the bound are replayed once the group knows of the node's start, not before."""
     ours = registry(patient)
-    async with cluster(ours, generators_max=5) as made:
+    async with cluster(ours, cached_runs_max=5) as made:
         ids = [f"r{number}" for number in range(20)]
         for number, run_id in enumerate(ids):
             made.start(run_id, patient, number=number)

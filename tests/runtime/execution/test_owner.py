@@ -151,7 +151,7 @@ def test_branches_are_settled_once_though_proposals_are_lost_and_owners_change(s
 
     async def story() -> None:
         ours = registry(mixed)
-        options: dict[str, Any] = {"seed": seed, "loss": 0.2, "generators_max": 2 + seed}
+        options: dict[str, Any] = {"seed": seed, "loss": 0.2, "cached_runs_max": 2 + seed}
         async with cluster(ours, ours, ours, **options) as made:
             ids = [f"r{number}" for number in range(5)]
             for number, run_id in enumerate(ids):

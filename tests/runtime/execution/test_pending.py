@@ -144,7 +144,7 @@ async def test_an_attempt_outlives_a_snapshot() -> None:
     async with cluster(registry(w)) as made:
         made.start("r", w)
         await made.until(lambda: len(begun) == 1)
-        made.members[0].executor.replaced()
+        made.members[0].executor.reload()
         await made.ended("r")
         assert begun == [1]
 
@@ -160,7 +160,7 @@ async def test_an_interrupted_attempt_still_counts_after_a_snapshot() -> None:
         owner.executor.stop()
         owner.executor.attempts_in_flight()[0].task.cancel()
         await made.until(lambda: not owner.executor.attempts_in_flight())
-        owner.executor.replaced()
+        owner.executor.reload()
         made.commit(TakeOver(owner.node, [], 0).encode())
         await made.until(lambda: owner.executor.tick() or len(begun) == 2)
         assert begun == [1, 2]

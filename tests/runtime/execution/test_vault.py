@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftoral import Checkpoint, Compute, Flow, Parallel, ReceiveSignal, activity, workflow
-from raftoral.codec import bare, pack
+from raftoral.codec import normalize_packed, pack
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines.commands import Pause, Resume, Signal, StartRun
 from raftoral.runtime.base.sealing import Sealer
@@ -66,7 +66,7 @@ def test_each_step_is_settled_once_and_sealed(seed: int, monkeypatch: pytest.Mon
 
     async def story() -> None:
         apps = [registry(busy, activities={"echo": echo})] * 3
-        async with cluster(*apps, seed=seed, loss=0.1, generators_max=1 + seed % 3) as made:
+        async with cluster(*apps, seed=seed, loss=0.1, cached_runs_max=1 + seed % 3) as made:
             for run in ids:
                 given = pack(await sealer.seal({"given": 3}))
                 made.do(StartRun(run, busy.name, Version(1), "m", given, Index(0)))
@@ -85,7 +85,7 @@ def test_each_step_is_settled_once_and_sealed(seed: int, monkeypatch: pytest.Mon
             result = [each for turn in range(3) for each in (*echoes, f"given{turn}")]
             for run in ids:
                 check_history(made, run)
-                assert bare(pack(end(made, run).value)) == sealer.bare(pack(result))
+                assert normalize_packed(pack(end(made, run).value)) == sealer.bare(pack(result))
             assert not any(b"secret" in command for _, _, command in made.log)
 
     virtual.run(story())

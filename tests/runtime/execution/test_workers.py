@@ -17,7 +17,7 @@ import pytest
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay.effects import Activity, Compute, Flow, Race, Sleep, activity, workflow
 from raftoral.replay.history import ActivityEnded, RunEnded
-from raftoral.runtime.execution.worker import framed
+from raftoral.runtime.execution.worker import encode_frame
 from tests.runtime.execution.computing import (
     Hidden,
     Order,
@@ -223,6 +223,6 @@ def test_a_process_ends_with_a_node_that_was_killed_before_it_read_all() -> None
     with theirs:
         process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
     with mine:
-        mine.sendall(framed("path", sys.path))
+        mine.sendall(encode_frame("path", sys.path))
         assert select.select([mine], [], [], 30)[0], "it says that it is ready"
     assert process.wait(30) == 0

@@ -51,7 +51,7 @@ class World:
         """Let a node lead the group, in place of the one that did."""
         self.stand_still()
         self.leader = ScheduleRunner(cast("Routing", _Routing(self)), lambda _group: self.now)
-        self.leader.leads(GROUP, is_leader=True)
+        self.leader.on_leadership(GROUP, is_leader=True)
 
     def stand_still(self) -> None:
         """Let nobody lead the group."""

@@ -86,7 +86,7 @@ class MovingCluster(StackCluster):
         if plan.move is not None:
             return f"{plan.move} is to come: {plan.why}"
         for group, members in management.groups(state).items():
-            told = management.placed(state, group)
+            told = management.last_placement(state, group)
             if told is None or told[1] != sorted(members):
                 return f"group {group} is meant to be {members}, and told {told}"
         return None

@@ -68,7 +68,7 @@ def _hurry_moves(right: Callable[..., None]) -> object:
 
 
 def _all_planned(_right: object) -> object:
-    return owners.losses
+    return owners.owner_loss_times
 
 
 ROUTINE_MUTANTS: Final = (
@@ -98,7 +98,12 @@ MOVE_MUTANTS: Final = (
 )
 
 OWNER_MUTANTS: Final = (
-    Mutant("take from two mailboxes at once", RunOwner, "_take", _take_at_once),
+    Mutant("take from two mailboxes at once", RunOwner, "_receive_oldest", _take_at_once),
     Mutant("cut off what may have worked", decisions, "decide", _cut_off_always),
-    Mutant("count no attempt that was lost with its owner", owners, "losses", _forget_lost_owners),
+    Mutant(
+        "count no attempt that was lost with its owner",
+        owners,
+        "owner_loss_times",
+        _forget_lost_owners,
+    ),
 )

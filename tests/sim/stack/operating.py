@@ -287,7 +287,7 @@ class Rotating(Operated):
             if len(file) < len(everything):
                 self._merge(node, everything)
         for node, file in self._files.items():
-            if bytes.fromhex([*file][-1]) not in encryption_keys.active(state):
+            if bytes.fromhex([*file][-1]) not in encryption_keys.active_ids(state):
                 return f"the newest key of node {node} is not active"
         return super()._unfinished()
 
@@ -306,7 +306,7 @@ def _ignore_the_queue(_right: object) -> object:
 
 def _grant_lifts_a_pause(right: Any) -> object:
     def lift(step: Any, command: Grant) -> object:
-        return ["ok", lifecycle._release(step, get_run(step, command.run_id))]
+        return ["ok", lifecycle._lift_pause(step, get_run(step, command.run_id))]
 
     return lambda step, handler, command: right(
         step, lift if isinstance(command, Grant) else handler, command
@@ -332,5 +332,5 @@ OPERATION_MUTANTS: Final = (
     Mutant("a grant lifts a pause", execution, "_whole", _grant_lifts_a_pause),
     Mutant("a restored run does not park", RunOwner, "_may_repeat", _never_park),
     Mutant("a child does not inherit the mark", outbox, "encode", _unmarked_child),
-    Mutant("activate a key that one node has", encryption_keys, "shared", _any_node_suffices),
+    Mutant("activate a key that one node has", encryption_keys, "common_ids", _any_node_suffices),
 )

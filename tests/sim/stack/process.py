@@ -172,7 +172,7 @@ class StackProcess(Process):
     def _check_takeover(self, host: Host, gid: GroupId, command: TakeOver) -> None:
         """Compare the decision to take a voter's runs with what the network has really delivered."""
         lost, cluster = command.lost, self.stack
-        leaves = lost in management.leaving(host.groups[MANAGEMENT].state)
+        leaves = lost in management.leaving_nodes(host.groups[MANAGEMENT].state)
         if lost == self.node.id or leaves or lost not in host.groups[gid].raw.conf.voters:
             return
         process, at = self.transport.heard.get(lost, (None, 0.0))

@@ -29,7 +29,7 @@ from raftoral.replay.history import (
     SignalReceived,
     TimerFired,
     decode,
-    in_history,
+    filter_history_events,
 )
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class Promises:
         """Look at what was settled: the first time an event is seen it is counted."""
         for event in events:
             if isinstance(event, told.Settled):
-                for offset, data in enumerate(in_history(event.events)):
+                for offset, data in enumerate(filter_history_events(event.events)):
                     self._settled(node, event.run, event.base + offset, data)
             elif isinstance(event, told.OwnerChanged):
                 self._count["owners changed"] += 1

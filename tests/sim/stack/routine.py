@@ -210,7 +210,7 @@ class RoutineCluster(MovingCluster):
         (node,) = [n for n in self.nodes.values() if n.process and n.process.loop is process]
         for gid in self.execution:
             if (group := node.member(gid)) and (run := runs.find(group.state, run_id)):
-                losses = owners.losses(group.state, run)
+                losses = owners.owner_loss_times(group.state, run)
                 crashes = {*losses} - {*owners.planned_losses(group.state, run)}
                 killed = sum(each in self._killed for each in self._attempts[run_id])
                 if len(losses) == owners.LOSSES_KEPT:

@@ -44,7 +44,7 @@ class Command(BaseCommand):
     def run_from_argv(self, argv: list[str]) -> None:
         """Bypass Django's parser, since options such as `--help` and `--version` belong to the commands."""
         try:
-            code = _run(_without_djangos_options(argv[2:]), ends_process=True)
+            code = _run(_strip_django_options(argv[2:]), ends_process=True)
         except (ImproperlyConfigured, UsageError) as error:
             self.stderr.write(f"raftoral: {error}")
             code = 2
@@ -56,15 +56,15 @@ class Command(BaseCommand):
             raise CommandError(f"raftoral {' '.join(args[:1])} failed", returncode=code)
 
 
-def _without_djangos_options(words: Sequence[str]) -> list[str]:
+def _strip_django_options(words: Sequence[str]) -> list[str]:
     """Remove the options that Django has already handled."""
-    kept, rest = [], iter(words)
+    remaining, rest = [], iter(words)
     for word in rest:
         if word in ("--settings", "--pythonpath"):
             next(rest, None)
         elif not word.startswith(("--settings=", "--pythonpath=")):
-            kept.append(word)
-    return kept
+            remaining.append(word)
+    return remaining
 
 
 def _run(words: Sequence[str], *, ends_process: bool) -> int:
