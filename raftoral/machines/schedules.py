@@ -467,11 +467,14 @@ def _store(context: CommandContext, new: Schedule, old: Schedule | None) -> None
             context.txn.delete(keyspace.due_key(before, new.id))
         if after is not None:
             context.txn.put(keyspace.due_key(after, new.id), b"")
-    fields = astuple(new)[
-        1 : None if new.refused else -1
-    ]  # Release 0.4 does not know the last field.
-    context.txn.put(keyspace.schedule_key(new.id), pack_record(fields))
+    context.txn.put(keyspace.schedule_key(new.id), encode(new))
     context.events.append(ScheduleChanged(new.id))
+
+
+def encode(schedule: Schedule) -> bytes:
+    """Return a schedule's stored record. An empty ``refused`` is omitted, since release 0.4 does not know it."""
+    fields = astuple(schedule)[1:]
+    return pack_record(fields if schedule.refused else fields[:-1])
 
 
 def _decode(schedule: str, data: bytes) -> Schedule:

@@ -218,7 +218,6 @@ class Scheduler:
 
     def _throw(self, branch: Branch, error: BaseException) -> None:
         branch.blocked = None
-        branch.scopes.may_unwind = True
         self._ready.append((branch, error, None))
 
     def _read(self, event: Any, kind: Any) -> Any:
@@ -273,7 +272,6 @@ class Scheduler:
                     except (RaftoralError, Cancelled) as refused:
                         error = refused
                     if error is not None:
-                        branch.scopes.may_unwind = True
                         effect = generator.throw(error)
                         continue
                     if branch.blocked is not None or result is _LATER or self.ended:
@@ -728,7 +726,6 @@ class Scheduler:
     # -------------------------------------------------------------- compensation
     def _compensate(self, branch: Branch, effect: Compensate | AwaitCompensations) -> None:
         """Start a compensation, or wait for running ones. A cancelled branch does not wait."""
-        branch.scopes.may_unwind = True
         if isinstance(effect, AwaitCompensations):
             if branch.cancelling:
                 _detach(effect)
@@ -857,15 +854,10 @@ class Scheduler:
         return is_in_cleanup(branch.generator) if self.body.is_python else branch.scopes.cleanup > 0
 
     def _is_unwinding(self, branch: Branch) -> bool:
-        """Return whether a branch is cleaning up after an exception, which a retry of the run may withdraw.
-
-        Python frames are inspected only where a retry could drop the step: after an exception, or in a saga.
-        """
+        """Return whether a branch is cleaning up after an exception, which a retry of the run may withdraw."""
         scopes = branch.scopes
         if not self.rules.retries_undo_end or scopes.unwinding:
             return self.rules.retries_undo_end
-        if not scopes.may_unwind and scopes.undo is None:
-            return False
         return self.body is not None and self.body.is_python and is_unwinding(branch.generator)
 
     def _abandon_wait(

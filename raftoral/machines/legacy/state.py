@@ -5,10 +5,10 @@ The output may depend only on the old state and must never change, so that all m
 
 from __future__ import annotations
 
-from dataclasses import astuple, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError
 from raftoral.formats import MIGRATED_TO
 from raftoral.ids import Position, RunId
@@ -55,7 +55,7 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
             yield key, _convert_message(value)
         elif section == keyspace.SCHEDULES:
             schedule = schedules.Schedule("", *unpack_record(value))
-            yield key, pack_record(astuple(schedule)[1:])
+            yield key, schedules.encode(schedule)
         elif key == keyspace.CLOCK:
             yield key, value
             yield keyspace.AGE, age_at(keyspace.number_of(value))

@@ -24,7 +24,6 @@ class Scopes:
         "cancel_deferred",
         "cleanup",
         "is_bug",
-        "may_unwind",
         "run_id",
         "shield",
         "undo",
@@ -46,8 +45,6 @@ class Scopes:
         """Whether clean-up code has deferred a cancellation that is still to be raised."""
         self.unwinding = 0
         """Positive in `.rwf` clean-up that an exception has triggered, and in the branches that such clean-up opens."""
-        self.may_unwind = False
-        """Whether the branch has received an exception or compensated, so that its Python code may be unwinding."""
         self.is_bug: Callable[[BaseException], bool] = lambda _error: False
         """Returns whether an exception is a bug rather than a deliberate failure. Set by the interpreter."""
 
