@@ -199,6 +199,8 @@ def _should_replace(existing: Run, command: commands.StartRun) -> bool:
         return True
     request, sent = runs.split_start(existing.request)
     if command.request and command.request == request:
+        if command.parent:  # Joining changes the state here, so every release must decide alike.
+            return False
         same_input = has_same_input(existing, command)
         if existing.name != command.name or not deduplication.is_same_start(
             sent, command.sent, same_input=same_input

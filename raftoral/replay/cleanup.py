@@ -14,6 +14,7 @@ from __future__ import annotations
 import dis
 from functools import lru_cache
 from inspect import isgenerator
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -34,9 +35,14 @@ def is_in_cleanup(generator: object) -> bool:
 
 def is_unwinding(generator: object) -> bool:
     """Like `is_in_cleanup`, but only if an exception led there. A `finally` after a normal exit does not count."""
-    return any(
-        frame.f_lasti in _analyze(frame.f_code).unwinding for frame in _delegation_frames(generator)
-    )
+    # This runs for every step, so it avoids `_delegation_frames` and skips code without handlers.
+    while type(generator) is GeneratorType:
+        code = generator.gi_code
+        frame = generator.gi_frame if code.co_exceptiontable else None
+        if frame is not None and frame.f_lasti in _analyze(code).unwinding:
+            return True
+        generator = generator.gi_yieldfrom
+    return False
 
 
 def is_in_try_except(generator: object) -> bool:

@@ -533,24 +533,30 @@ class _PytestWriter:
 
 
 def _stub_workflows(tree: _Tree) -> Iterator[tuple[str, str]]:
-    """Yield a stub workflow for each mocked child. It returns the result of an activity of the same name."""
+    """Yield the function name and source of a stub workflow for each child whose code the session lacks.
+
+    The stub of a mocked child returns the result of an activity of the same name. That of a detached child does
+    nothing.
+    """
+    known = {run.started.name for run in tree.runs}
+    for _, event in tree.settled:
+        if isinstance(event, h.ChildRequested) and event.detached and event.name not in known:
+            yield _stub(event.name, event.version, event.input, "yield from ()")
     for step in tree.mocked_steps.values():
         if isinstance(step.wait, ChildWait):
-            effect, name = step.wait.effect, "mocked_" + re.sub(r"\W", "_", step.name)
-            arguments = effect.given
-            names = (
-                arguments
-                if isinstance(arguments, dict)
-                else [f"input{n}" for n in range(len(arguments))]
-            )
-            parameters = ", ".join(f"{each}=None" for each in names if each.isidentifier())
-            yield (
-                name,
-                (
-                    f"@workflow({step.name!r}, version={effect.version or 1})\ndef {name}({parameters}):\n"
-                    f"    return (yield from Compute('result', {step.name!r}))\n"
-                ),
-            )
+            body = f"return (yield from Compute('result', {step.name!r}))"
+            yield _stub(step.name, step.wait.effect.version, step.wait.effect.given, body)
+
+
+def _stub(workflow: str, version: int | None, arguments: Any, body: str) -> tuple[str, str]:
+    """Return the function name and source of a workflow that accepts ``arguments``, by name or by position."""
+    name = "mocked_" + re.sub(r"\W", "_", workflow)
+    names = (
+        arguments if isinstance(arguments, dict) else [f"input{n}" for n in range(len(arguments))]
+    )
+    parameters = ", ".join(f"{each}=None" for each in names if each.isidentifier())
+    header = f"@workflow({workflow!r}, version={version or 1})\ndef {name}({parameters}):"
+    return name, f"{header}\n    {body}\n"
 
 
 def _import_of(function: Any, file: Path) -> str:

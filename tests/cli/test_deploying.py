@@ -386,7 +386,7 @@ def test_checkpoints_have_one_name(node: BlockingNode, capsys: pytest.CaptureFix
     node.wait(node.start_run("claim", [], id="c-1").id, 30)
     assert main(["show", "c-1"]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert 'checkpoints { "total": 7 }' in shown
+    assert "checkpoints total = 7" in shown
     assert main(["list", "--help"]) == 0
     shown = " ".join(capsys.readouterr().out.split())
     assert "--attr CHECKPOINT=JSON Only runs where this searchable checkpoint has" in shown

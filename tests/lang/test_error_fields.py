@@ -117,7 +117,7 @@ def test_a_test_can_expect_fields(fields, holds):
     """Its report shows all of them."""
     compiled = compile_source(Source("order.rwf", ORDER % fields))
     wrong = run_trial(compiled.tests[0], compiled).wrong
-    assert ["'sku': 'lamp'" in words for _, words in wrong] == ([] if holds else [True])
+    assert ['sku: "lamp"' in words for _, words in wrong] == ([] if holds else [True])
 
 
 @pytest.mark.parametrize("fields", ["(skew: 1)", "(sku: 1)"])
