@@ -1,8 +1,11 @@
 """Canonical MessagePack encoding of everything that is stored, hashed or sent. No other module uses msgpack.
 
 Equal values encode to equal bytes on every node and every Python build: map keys are sorted, integers use the
-shortest form, and floats need an explicit opt-in. Extension types 1 to 4 are the exact types, 5 is a value sealed
-by a codec, and 6 marks a tag of `raftoral.tagged`. Decoding is bounded both before and during parsing.
+shortest form, and floats need an explicit opt-in. Decoding is bounded both before and during parsing.
+
+Extension types 1 to 4 are `Decimal`, `Money`, `timedelta` and `datetime`. Type 5 is a *sealed* value: one that an
+application's codec has encoded, usually to encrypt it. Type 6 marks a *tag*, which records a value's original Python
+type (`raftoral.tagged`).
 
 Source: the MessagePack specification.
 """
@@ -48,7 +51,7 @@ ITEMS_MAX: Final = 100_000
 MEDIA_TYPE: Final = "application/msgpack"
 """The HTTP content type of this encoding."""
 TAGS_HEADER: Final = "raftoral-tags"
-"""Header sent by clients that understand tags. Responses to other clients are `strip_tags`."""
+"""Header sent by clients that understand tags. Responses to other clients go through `strip_tags`."""
 TAGS_REJECTED_TEXT: Final = "extension 6"
 """Substring of the error with which a node rejects tags, including nodes of releases without tags."""
 
@@ -117,7 +120,7 @@ def is_tagged(data: bytes) -> bool:
 
 
 def strip_tags(data: bytes) -> bytes:
-    """Convert packed bytes to the form that releases before format 3 can read. See `raftoral.tagged.flatten`."""
+    """Convert packed bytes to the untagged form that releases before 0.4 read. See `raftoral.tagged.flatten`."""
     return _transform(data, partial(flatten, packable=True))
 
 
@@ -303,10 +306,12 @@ def _canonical_tagged(value: Any, depth: int) -> list[Any]:
 
 
 def _is_flat(extra: Any) -> bool:
+    """Return whether a tag's ``extra`` is an int, or a list of strings, bytes and ints."""
     return type(extra) is int or all(type(item) in (str, bytes, int) for item in extra)
 
 
 def _from_list(items: list[Any]) -> Any:
+    """Decoding hook: turn a list that starts with `_MARK` into its tagged value, and keep any other list."""
     if not items or items[0] is not _MARK:
         return items
     if len(items) == 3 and type(items[2]) is dict and type(items[1]) is str and not items[1]:
@@ -354,6 +359,7 @@ def _canonical_map(
 
 
 def _to_ext(value: object) -> msgpack.ExtType:
+    """Return the MessagePack extension for a value; raise `_Unstorable` if its type has none."""
     if isinstance(value, Decimal):
         # Bypass the ExtType constructor: its checks are redundant here and dominate the cost.
         return tuple.__new__(msgpack.ExtType, (_DECIMAL, _decimal_text(value).encode()))
@@ -390,6 +396,7 @@ def _decimal_text(number: Decimal) -> str:
 
 
 def _from_ext(code: int, data: bytes) -> Any:
+    """Decoding hook: the inverse of `_to_ext`. Raises `ValueError` for an unknown or malformed extension."""
     if code == _TAGGED and data == _MARK.data:
         return _MARK
     if code == _DECIMAL:
@@ -440,7 +447,7 @@ _UNSORTED: Final = _pack([_MARK, "", None])[:-1]
 
 
 def _unpack_flat(data: bytes) -> dict[str, Value] | None:
-    """Decode the canonical bytes of a flat map. Return None for any other bytes."""
+    """Decode the canonical bytes of a flat map (one of scalars). Return None for any other bytes."""
     plain = data.removeprefix(_UNSORTED)
     if plain[:1] not in _FLAT_HEADS:
         return None

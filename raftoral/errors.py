@@ -161,7 +161,7 @@ class DefinitionRefused(UsageError):
 
 
 class NotRepeatable(UsageError):
-    """A workflow read a clock or a random number, or did I/O (RPY15); the message says what to use."""
+    """A workflow read a clock or a random number, or did I/O (diagnostic RPY15); the message says what to use."""
 
     code = "not_repeatable"
 

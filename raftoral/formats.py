@@ -1,12 +1,13 @@
 """Format numbers: which release reads which format, and which format each feature needs.
 
-Nodes of two releases run together during a rolling upgrade, so a node must write nothing that another cannot
-read. Group 0 stores the cluster's *format*. It increases only when every node can read the next one and an
-operator has finished the upgrade (`raftoral.runtime.cluster.releases`).
+Nodes of two releases run together during a rolling upgrade, so a node must write nothing that another cannot read.
+The management group stores the cluster's *format*, the version of what nodes may write. It increases only when every
+node can read the next one and an operator has finished the upgrade (`raftoral.runtime.cluster.releases`).
 
-Add a new command, event or field to `NEEDS` under the next format, as ``tag``, ``tag.field``, ``event:tag`` or
-``event:tag.field``. A field counts only where it is written: trailing fields with default values are omitted. Add
-anything else to `FEATURES`. Code calls `supports` with a name and never compares format numbers.
+Each command and event is stored with a short name, its ``tag``. Add a new command, event or field to `NEEDS` under
+the next format, as ``tag``, ``tag.field``, ``event:tag`` or ``event:tag.field``. A field counts only where it is
+written: trailing fields with default values are omitted. Add anything else to `FEATURES`. Code calls `supports` with
+a name and never compares format numbers.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ RELEASES: Final = {1: "0.2", 2: "0.3", 3: "0.4", 4: "0.5"}
 """The first release that reads each format."""
 
 MIGRATED_TO: Final = 3
-"""The format that commit a8fbda7's unnumbered data is migrated to, by this and every later release."""
+"""The format to which every release migrates legacy data, which has no format number (commit a8fbda7)."""
 
 MIGRATED: Final = "+migrated"
 """Suffix that a migrated cluster's nodes add to the cluster id, so that unmigrated nodes cannot connect."""
@@ -49,7 +50,7 @@ NEEDS: Final = {
     "by": 2,
     "addtoken": 2,
     "revoke": 2,
-    "codec": 2,  # No value is sealed before this is committed.
+    "codec": 2,  # No value is encrypted before this is committed.
     "start.rules": 3,
     "settle.rules": 3,
     "event:run.rules": 3,

@@ -68,7 +68,10 @@ class Tracing(Interceptor):
 
     @contextmanager
     def send(self, message: Sending) -> Iterator[None]:
-        """Link the caller's trace and the run's trace in both directions."""
+        """Link the caller's trace and the run's trace in both directions.
+
+        A PRODUCER span in the caller's trace covers the request; a CONSUMER span in the run's trace links back.
+        """
         context = propagate.extract(message.headers) if message.headers else None
         if self._disabled or not trace.get_current_span(context).get_span_context().is_valid:
             yield
@@ -139,9 +142,11 @@ class _Spans:
         self._started: h.RunStarted = self._events[0][1]
 
     def _id(self, step: str = "", attempt: int = 0) -> trace.SpanContext:
+        """Return the span context of this run, or of one of its steps or attempts."""
         return context_of(self._history.run_id, self._started.generation, step, attempt)
 
     def all(self) -> Iterator[ReadableSpan]:
+        """Yield the span of the run, then that of each step followed by those of its attempts."""
         (start, _), (end, last) = self._events[0], self._events[-1]
         failure = (
             last.value if isinstance(last, h.RunEnded) and last.status != "completed" else None
@@ -164,7 +169,10 @@ class _Spans:
         )
 
     def _steps(self) -> dict[str, tuple[str, int, list[tuple[int, Any]]]]:
-        """Return each step's branch group, start time and events. A step starts at its branch's previous event."""
+        """Return, by path, each step's enclosing group of branches, start time and timestamped events.
+
+        A step starts at the previous event of its branch, or else when its group was opened.
+        """
         steps: dict[str, tuple[str, int, list[tuple[int, Any]]]] = {}
         last, groups = {"": self._events[0][0]}, dict[str, int]()
         for at, event in self._events:
@@ -187,6 +195,7 @@ class _Spans:
     def _attempts(
         self, path: str, start: int, events: list[tuple[int, Any]]
     ) -> Iterator[ReadableSpan]:
+        """Yield a span for each attempt of a step, including attempts that left no event."""
         last, last_number = events[-1][1], 0
         name = (
             describe_call(last.call).partition("(")[0]
@@ -216,12 +225,14 @@ class _Spans:
         end: int,
         failure: Any,
     ) -> ReadableSpan:
+        """Build a finished span. Times are in milliseconds; ``failure`` is a stored failure, or None."""
         run, limits = self._history, self._limits
         fields: dict[str, str | int] = {
             "run": run.run_id, "workflow": run.name, "version": run.version, "step": step, "attempt": attempt,
         }  # fmt: skip
         status, events = trace.Status(), []
         if failure is not None:
+            # `stored` is set for an encrypted run, whose messages must not be exported.
             error = as_error([failure[0], "encrypted", {}] if run.stored else failure)
             status = trace.Status(trace.StatusCode.ERROR, str(error))
             details = {

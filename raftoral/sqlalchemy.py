@@ -1,4 +1,8 @@
-"""Transactional activities for SQLAlchemy, sync and async; needs the extra ``sqlalchemy``."""
+"""Transactional activities for SQLAlchemy, sync and async; needs the extra ``sqlalchemy``.
+
+An activity's SQL and its result are committed in one transaction, so a repeated attempt returns the stored result
+instead of running the SQL again. `raftoral.transactions` has the algorithm; this module adapts it.
+"""
 
 from __future__ import annotations
 
@@ -114,6 +118,7 @@ class Transactions:
         return self._run(lambda: transactions.purge(self._database(), call_node, older_than))
 
     def _run(self, work: Callable[[], Any]) -> Any:
+        """Call ``work``; with an async engine, return an awaitable that calls it in SQLAlchemy's greenlet."""
         return greenlet_spawn(work) if self._is_async else work()
 
     def _database(self) -> _Database:
@@ -149,6 +154,7 @@ class _Database:
 
     @contextmanager
     def transaction(self) -> Iterator[Any]:
+        """Open a transaction that the activity cannot commit itself, and yield the activity's handle to it."""
         with self._engine.connect() as connection, connection.begin():
             _refuse_autocommit(connection)
             self._connection, handle = connection, self._handle(connection)
@@ -163,6 +169,7 @@ class _Database:
                     self._session.close()
 
     def _handle(self, connection: sa.Connection) -> Any:
+        """Return the activity's first argument: the connection or a session bound to it, sync or async."""
         handle = connection if self._async is None else AsyncConnection(self._async, connection)
         if self._sessions is None:
             return handle
@@ -177,6 +184,7 @@ class _Database:
             raise Duplicate from None
 
     def update(self, key: str, result: bytes) -> int:
+        """Flush the session and store the result; return the rows changed, or 0 if the transaction has ended."""
         if not self._connection.in_transaction():
             return 0
         if self._session is not None:
@@ -224,6 +232,7 @@ class _Database:
             ).rowcount
 
     def wait(self, future: Future[bytes]) -> bytes:
+        """Wait for the node to encrypt or decrypt a result, without blocking an async engine's event loop."""
         if self._async is None or future.done():
             return future.result(CODEC_WAIT_S)
         return await_only(_result_of(future))

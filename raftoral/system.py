@@ -93,6 +93,7 @@ def lock_folder(path: Path) -> Iterator[None]:
 
 @contextmanager
 def _exclusive(lock: Path) -> Iterator[None]:
+    """Hold a lock by creating the file ``lock``, waiting up to `LOCK_WAIT_S` for another holder to delete it."""
     deadline = time.monotonic() + LOCK_WAIT_S
     while True:
         with suppress(FileExistsError):

@@ -7,6 +7,8 @@ can ignore tags.
 
 A tag is either empty (a map with unsorted keys) or one character followed by a name. The name only selects among
 the classes that the code declares; it is never imported. Tags nest from the outside in: ``#Size|$tuple``.
+
+A *record* is an object stored as its fields. Its *marks* are flags per field, such as "has its default value".
 """
 
 from __future__ import annotations
@@ -233,7 +235,8 @@ def normalize(
 ) -> Any:
     """Normalize a stored value for comparison: remove tags, key order and UTC offsets.
 
-    Fields with ``mark`` are omitted, and their records are appended to ``left_out``. With ``whole``, 3.0 becomes 3.
+    Fields that have the flag ``mark`` are omitted, and each record that loses a field is appended to ``left_out``.
+    With ``whole``, 3.0 becomes 3.
     """
     kind = type(value)
     if kind is dict or kind is TaggedMap:

@@ -195,6 +195,8 @@ def row_key(context: ActivityContext, incarnation: str) -> str:
 
     The key changes whenever the step's default idempotency key does, and also when a run id is reused. Stored
     rows depend on this formula.
+
+    ``incarnation`` tells apart runs that had the same id at different times.
     """
     parts = (context.run_id, incarnation, context.generation, context.path, context.part)
     return sha256(pack_record(parts)).hexdigest()[:32]
@@ -222,6 +224,7 @@ class _Step:
         self.row = Row(key, context.run_id, context.generation, context.path, _now())
 
     def run(self, call: Callable[[Any], Any]) -> Any:
+        """Insert the row, run the activity and commit; or return the result that an earlier attempt committed."""
         inserted = committing = False
         try:
             with _transaction(self._database) as handle:
@@ -247,7 +250,7 @@ class _Step:
         self._database.insert(self.row)
 
     def _execute(self, call: Callable[[Any], Any], handle: Any) -> Any:
-        """Run the activity, and write its result into the row."""
+        """Run the activity, and write its result into the row, encrypted ("sealed") if the run is."""
         context, name = self._context, self._function.__qualname__
         memory = Memory(
             refusal=UsageError(
@@ -302,6 +305,7 @@ class _Step:
         raise error
 
     def _explain_missing_table(self) -> None:
+        """Raise `UsageError` if the table is missing. Ignore any failure of the check itself."""
         try:
             self._database.check_table()
         except UsageError:

@@ -1,7 +1,8 @@
 """Append events to a run's history, enforce its size limits, and end runs.
 
-Every run ends through `mark_ended`. An *arrival* is an event that the group appends itself. It makes any settlement in
-flight stale, so the owner has to build that settlement again.
+Events have two sources. The run's owner, the node that executes it, proposes them in batches called *settlements*.
+An *arrival*, such as a cancellation, is an event that the Raft group appends itself. It makes any settlement in
+flight stale, so the owner has to rebuild it. Every run ends through `mark_ended`.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ def append_events(context: CommandContext, old: Run, run: Run, events: list[byte
 
 
 def _is_full(run: Run) -> bool:
+    """Return whether the history has reached its normal limit, which retries multiply by ``run.capacity``."""
     events, size = history.HISTORY_EVENTS_MAX, history.HISTORY_BYTES_MAX
     return run.length >= run.capacity * events or run.size >= run.capacity * size
 
@@ -59,7 +61,7 @@ def is_short(length: int, size: int) -> bool:
 
 
 def append_arrival(context: CommandContext, old: Run, run: Run, event: history.Event) -> Run:
-    """Append an external event to a live run, regardless of the history's limits."""
+    """Append an arrival to a live run, regardless of the history's limits; store ``run`` in place of ``old``."""
     return append_events(context, old, run, [encode(event, floats=True)])
 
 
@@ -73,9 +75,12 @@ def mark_ended(
 ) -> Run:
     """Return the run's record as ended, and clear the state that only a live run needs.
 
-    The mailboxes stay, so that unread messages are shown and a retry receives them. Before format 4, a completed
-    run lost them; it still does, unless ``keeps_mail`` is set or its rules say otherwise.
+    This also closes the run's children, releases its queue permit, and reports the end to its parent.
+
+    Mailboxes are kept, so that unread messages can be shown and a retry receives them. Only a completed run under
+    the replay rules from before cluster format 4 loses them, unless ``keeps_mail`` is set.
     """
+    # Key sections: t/ timers, p/ events stored outside the history, m/ and u/ mailboxes of signals and updates.
     sections = (b"t/", b"p/") if run.beside else (b"t/",)
     keys = keyspace.section_keys(context.txn, run.id, (*sections, b"m/", b"u/"))
     prefixes = tuple(keyspace.run_prefix(run.id) + each for each in sections) if keys else ()

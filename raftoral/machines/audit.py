@@ -29,7 +29,7 @@ def keep_owners(context: CommandContext, _command: object) -> Result:
 
 
 def owner_history(reader: Reader, run: Run) -> list[Any]:
-    """Return ``[position, node, at]`` for each owner of a run, the current owner last."""
+    """Return ``[history position, node, time]`` for each owner of a run, the current owner last."""
     data = reader.get(keyspace.run_prefix(run.id) + b"o")
     return [[0, run.owner, run.started_at]] if data is None else unpack_record(data)
 
@@ -38,7 +38,7 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     """Record a change of owner or generation. Nothing is stored for a run that has had only one owner."""
     if txn.get(KEEPS_OWNERS) is None:
         return
-    is_new_history = new.keys != old.keys
+    is_new_history = new.keys != old.keys  # Continue-as-new changes `keys`; a retry does not.
     entries = (
         []
         if is_new_history
@@ -54,7 +54,7 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
 
 
 def user_actions(reader: Reader, run_id: str) -> list[Any]:
-    """Return ``[at, who, what]`` for each change that a named user made to a run, oldest first."""
+    """Return ``[time, user, action]`` for each change that a named user made to a run, oldest first."""
     data = reader.get(keyspace.run_prefix(run_id) + b"b")
     return [] if data is None else unpack_record(data)
 

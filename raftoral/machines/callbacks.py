@@ -2,6 +2,9 @@
 
 A token identifies its run and step and contains a secret, so its holder can complete that step and no other. A
 callback is completed only once: repeating the same completion succeeds, and a different one is rejected.
+
+The run's *owner*, the node that executes it, opens callbacks and proposes their timeouts. The token's *holder* sends
+heartbeats and the result. The functions here apply both kinds of command to the Raft group's state.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ if TYPE_CHECKING:
 SECRET_BYTES: Final = 16
 
 TIMEOUT, HEARTBEAT_TIMEOUT = "Timeout", "HeartbeatTimeout"
-"""The names of the only failures with which an owner may settle a callback."""
+"""The names of the only failures with which an owner may end a callback."""
 
 ABANDONED: Final = b"abandoned"
 """The `Open.outcome` of a callback whose result the code cannot read. It is not part of the history."""
@@ -85,7 +88,7 @@ def token_of(text: str) -> Token:
 
 
 def _legacy_token(text: str) -> Token:
-    """Parse a token of commit a8fbda7: a single record that includes the secret."""
+    """Parse a token in the legacy format (commit a8fbda7): a single record that includes the secret."""
     match unpack_record(data := _from_base32(text)):
         case [str(run_id), int(generation), str(path), bytes(secret)] if (
             type(generation) is int and len(secret) == SECRET_BYTES and _to_base32(data) == text
@@ -98,10 +101,12 @@ def _legacy_token(text: str) -> Token:
 # ------------------------------------------------------------------ records
 @dataclass(frozen=True, slots=True)
 class Open:
-    """The stored state of a callback.
+    """The stored state of a callback that has been opened, whether it is pending or completed.
 
-    ``due`` is its deadline and ``beat`` its heartbeat timeout; 0 means none. ``beaten_at`` is the time of the
-    last heartbeat. ``outcome`` is the digest of its completion, `ABANDONED`, or empty while it is pending.
+    - ``token``: the SHA-256 of its token.
+    - ``due``, ``beat``: its deadline and its heartbeat timeout; 0 means none.
+    - ``beaten_at``: the time of the last heartbeat.
+    - ``outcome``: the digest of its completion, `ABANDONED`, or empty while it is pending.
     """
 
     token: bytes
@@ -224,6 +229,7 @@ def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result
 
 
 def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
+    """Return the run, step path and callback that a token identifies; raise `Refused` if there is none."""
     token = token_of(text)
     run = runs.find(context.txn, token.run_id)
     record = None if run is None else find(context.txn, run.id, token.path)

@@ -2,6 +2,10 @@
 
 A parent keeps a record of each child that it awaits or will close. Messages between groups can be duplicated, but
 a child is requested only once and its end is recorded only once.
+
+The *close policy* (cancel, terminate or abandon) says what happens to a child once its parent ends or stops waiting
+for it. Parent and child may be in different Raft groups, so they communicate through the group's *outbox*, a queue
+of messages that are resent until handled. `Begin` is the message that starts a run; `Say` carries any other command.
 """
 
 from __future__ import annotations
@@ -71,7 +75,10 @@ def parent_of(data: bytes) -> Parent | None:
 
 # ------------------------------------------------------------------ the child's side
 def report_end(context: CommandContext, run: Run, event: RunEnded) -> Run:
-    """Post a run's end to its parent, if the parent awaits it; return the updated run."""
+    """Post a run's end to its parent, if the parent awaits it; return the updated run.
+
+    The run's ``untold`` field holds the number of that outbox message until it is acknowledged.
+    """
     parent = parent_of(run.parent)
     if parent is None or not parent.awaited:
         return run
@@ -110,7 +117,11 @@ def start_rejected(begin: Begin, failure: Failure) -> Command | None:
 # ------------------------------------------------------------------ the parent's side
 @dataclass(frozen=True, slots=True)
 class Child:
-    """A parent's record of a child. ``begin`` is the number of the outbox message that starts it."""
+    """A parent's record of a child.
+
+    ``close`` is the close policy, and ``begin`` the number of the outbox message that starts the child. ``awaited``
+    and ``asked`` are as in `Parent`.
+    """
 
     id: RunId
     close: str
@@ -128,7 +139,10 @@ def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
 def request(
     context: CommandContext, run: Run, event: ChildRequested, *, revive: bool = False
 ) -> Run:
-    """Post the message that starts a child. Each step may request only one child."""
+    """Post the message that starts a child. Each step may request only one child.
+
+    With ``revive``, the message starts nothing new: it only retries a child that the parent's end had closed.
+    """
     parent = Parent(run.id, run.keys, event.path, not event.detached, context.index)
     if event.id != parent.child() or not event.path or event.version < 0:
         raise UsageError(f"the child of step `{event.path}` is {parent.child()}, not {event.id}")
@@ -153,7 +167,7 @@ def request(
 
 
 def revive_detached(context: CommandContext, run: Run, events: Iterable[Event]) -> None:
-    """Request the detached children in ``events`` again, which were closed when the retried ``run`` ended."""
+    """Revive the detached children in ``events``, which were closed when ``run`` ended before its retry."""
     for event in events:
         if isinstance(event, ChildRequested) and event.detached and event.close != "abandon":
             parent = Parent(run.id, run.keys, event.path, False, context.index)

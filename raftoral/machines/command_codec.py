@@ -131,6 +131,7 @@ class Decoder:
         Trailing fields with defaults may be absent, as in entries written before those fields existed. Raises
         `ReleaseTooOld` for a tag or an extra field that this release does not know.
         """
+        # The header is a MessagePack fixarray byte and a fixstr, whose low five bits are its length.
         head = data[: 2 + (data[1] & 0x1F)] if len(data) > 1 else b""
         if (cached := self._readers.get(head)) is not None:
             try:
@@ -150,6 +151,7 @@ class Decoder:
             raise ReleaseTooOld(f"a `{tag}` command with a new field")
         if not required <= len(values) or not all(map(_is_valid, values, types)):
             raise UsageError(f"the fields of this `{tag}` command are not what they must be")
+        # Cache a decoder only if the header has that form: fixarray (0x9_), then fixstr (0xA0 to 0xBF).
         if cached is None and data[0] & 0xF0 == 0x90 and data[1] & 0xE0 == 0xA0:
             record = GenericAlias(tuple, (str, *map(_reader_type, types[: len(values)])))
             self._readers[head] = kind, record_reader(record)
@@ -176,6 +178,7 @@ def _reader_type(kind: Any) -> Any:
 
 
 def _is_valid(value: Any, kind: Any) -> bool:
+    """Return whether a decoded field has the `_stored_type` ``kind``. Integers must not be negative."""
     if isinstance(kind, tuple):
         return type(value) is list and all(_is_valid(each, kind[0]) for each in value)
     if kind is NodeId:

@@ -6,6 +6,15 @@ Conventions: ``request`` is the id of a user's request, or empty. A command with
 once, however late a duplicate arrives (`raftoral.machines.deduplication`). With ``compared``, a digest of the
 request is stored too, so that its id is refused for any other request. User values (inputs, payloads,
 results) are packed bytes. Times are milliseconds on the group's clock.
+
+Terms:
+
+- Group 0 is the Raft group that manages the cluster. Groups 1..n, the *execution groups*, store runs.
+- A run's *owner* is the node that executes it. Each change of owner starts a new *epoch*. A command that is *fenced*
+  by a value, such as the epoch, is refused once that value is out of date.
+- A *settlement* is a `Settle` command. A *parked* run is stopped by a bug, or has no node that can own it.
+- A run starts a new *generation*, with its own history, when it is retried or continues as new.
+- The *format* is the cluster-wide version of what nodes may write (`raftoral.formats`).
 """
 
 from __future__ import annotations
@@ -70,7 +79,8 @@ class StartRun(Command):
 
     Other fields:
 
-    - ``catalog_index``: an index of group 0 at which the definition was known.
+    - ``meaning_hash``: the hash that pins the run to the code of its version.
+    - ``catalog_index``: a log index of group 0 at which the definition was known.
     - ``parent``: a packed `children.Parent`, or empty. Only a run with a parent may have slashes in its id.
     - ``search``: the checkpoints that lists can filter by.
     - ``owner``: the preferred owner, or 0 if unknown. It is the group's leader, whose settlements commit fastest.
@@ -183,7 +193,7 @@ class SkipStep(Command):
 class Pause(Command):
     """Stop a run's owner from starting new steps. Deduplicated by ``request``.
 
-    With ``separate``, the pause is tracked independently of the run's wait in a queue
+    With ``separate``, the user's pause is tracked independently of the run's wait in a queue
     (`raftoral.machines.queued_runs`).
     """
 
@@ -409,7 +419,11 @@ class RefuseStart(Command):
 
 @command
 class ChildEnded(Command):
-    """Report a child's end to its parent. Accepted only while the child requested at index ``asked`` is open."""
+    """Report a child's end to its parent. Accepted only while the child requested at index ``asked`` is open.
+
+    ``generation`` and ``path`` identify the parent's step. ``value`` is the packed result if ``ok``, else the
+    failure.
+    """
 
     tag = "child"
     parent_id: RunId
@@ -546,6 +560,9 @@ class PutQueue(Command):
 
     ``declared`` means that the limits come from application code. They are then ignored if the code declared the
     same limits last time. An operator's change is deduplicated by ``request``.
+
+    At most ``concurrency`` calls run at once, and at most ``per_key`` with the same key. At most ``rate`` calls
+    start within ``per`` milliseconds.
     """
 
     tag = "queue"
@@ -585,7 +602,10 @@ class AskPermits(Command):
 
 @command
 class Grant(Command):
-    """Give a queued run the permit that ``session`` requested. Idempotent; it does not lift a user's pause."""
+    """Give a queued run the permit that ``session`` requested. Idempotent; it does not lift a user's pause.
+
+    ``session`` is the name under which the run sent `AskPermits`.
+    """
 
     tag = "grant"
     run_id: RunId
@@ -680,7 +700,7 @@ class Migrate(Command):
 
 @command
 class OwnSlots(Command):
-    """Set the slots that the group owns, as a bitmap of 128 bytes. Idempotent."""
+    """Set the slots (hash buckets of run ids) that the group owns, as a bitmap of 128 bytes. Idempotent."""
 
     tag = "slots"
     bitmap: bytes
@@ -762,7 +782,10 @@ class RemoveNode(Command):
 
 @command
 class FillGroups(Command):
-    """Add nodes from ``living`` to the groups that have too few members."""
+    """Add nodes from ``living`` to the groups that have too few members.
+
+    ``living`` are the nodes that the proposer considers alive.
+    """
 
     tag = "fill"
     living: list[NodeId]
@@ -845,7 +868,7 @@ class DeployVersion(Command):
 
 @command
 class AmendVersion(Command):
-    """Replace the code of a deployed version, provided that its meaning hash is still ``instead_of``.
+    """Replace the code of a deployed version, provided that its code hash is still ``instead_of``.
 
     A duplicate changes nothing.
     """
@@ -857,7 +880,13 @@ class AmendVersion(Command):
 
 @command
 class DeployAll(Command):
-    """Add several definitions atomically; see `raftoral.registry.catalog.add_all`."""
+    """Add several definitions atomically; see `raftoral.registry.catalog.add_all`.
+
+    - ``checked_against``: for each definition, the code hash of the version whose runs it was checked against.
+    - ``checks``: the summaries of those replay checks.
+    - ``by``, ``note``: who deployed, and their comment.
+    - ``percent``, ``limit``: a canary's share of the new runs, and its failure limit (`registry.canary.Limit`).
+    """
 
     tag = "deployall"
     definitions: list[bytes]
@@ -871,7 +900,10 @@ class DeployAll(Command):
 
 @command
 class SetStanding(Command):
-    """Activate, retire or remove a version; see `raftoral.registry.catalog.set_state`."""
+    """Activate, retire or remove a version; see `raftoral.registry.catalog.set_state`.
+
+    ``state`` is the version's new state. The remaining fields are as in `DeployAll`.
+    """
 
     tag = "standing"
     name: str
@@ -885,7 +917,10 @@ class SetStanding(Command):
 
 @command
 class RollBack(Command):
-    """Retire a canary that has exceeded its failure limit; see `raftoral.registry.catalog.roll_back`."""
+    """Retire a canary that has exceeded its failure limit; see `raftoral.registry.catalog.roll_back`.
+
+    ``bad`` of its ``total`` runs count as failures. Ignored if the version's state changed after the time ``since``.
+    """
 
     tag = "rollback"
     name: str
@@ -950,7 +985,7 @@ class By(Command):
 
 @command
 class UseCodec(Command):
-    """Encrypt new runs with the codec that ``mark`` identifies. Refused if the cluster has a different codec."""
+    """Encrypt new runs with the codec whose fingerprint is ``mark``. Refused if the cluster has another."""
 
     tag = "codec"
     mark: bytes
@@ -958,7 +993,10 @@ class UseCodec(Command):
 
 @command
 class ReportKeys(Command):
-    """Report the key ``ids`` in a node's key file, in file order (`raftoral.machines.encryption_keys`). Idempotent."""
+    """Report the key ``ids`` in a node's key file, in file order (`raftoral.machines.encryption_keys`). Idempotent.
+
+    ``source`` is what the node encrypts with: a key file, a custom codec, or nothing.
+    """
 
     tag = "keys"
     node: NodeId

@@ -1,7 +1,8 @@
 """Counters of runs by version and status, and of stopped runs by cause, so that reading them needs no scan.
 
-A group starts counting at its first `CountRuns`, so runs stored by older releases are included. It processes its
-runs in batches; all runs up to the *cursor* are counted.
+A group starts counting at its first `CountRuns` command. Each such command backfills a batch of existing runs in
+order of start time, which includes those stored by older releases. The *cursor* is the index key of the last run
+counted. Changes to runs after the cursor are ignored until the backfill reaches them.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ EVENTS_SEARCHED: Final = 200
 
 
 class Cause(NamedTuple):
-    """Why a set of runs is failed, parked or paused. ``detail`` is the error's name or the reason."""
+    """Why a set of runs has the status ``kind``: failed, parked or paused. ``detail`` is the error name or reason."""
 
     kind: str
     workflow: str
@@ -53,6 +54,7 @@ def add(txn: Transaction, run: Run, delta: int) -> None:
 
 
 def _add_cause(txn: Transaction, run: Run) -> None:
+    """Count a run under its cause, and index it in both directions: cause by run, and runs by cause and time."""
     step, detail = "", run.reason[:200]
     if not run.live:
         detail, event = find_failure(txn, run)
@@ -66,6 +68,7 @@ def _add_cause(txn: Transaction, run: Run) -> None:
 
 
 def _remove_cause(txn: Transaction, run: Run) -> None:
+    """Undo `_add_cause`, using the cause that it stored for the run."""
     entry = txn.get(_CAUSE_OF_RUN + run.id.encode())
     assert entry is not None, "a counted run has no stored cause"
     txn.delete(_CAUSE_OF_RUN + run.id.encode())

@@ -37,7 +37,7 @@ _RESULTS: Final = {
     "pauseschedule": ("paused",),
     "resumeschedule": ("resumed",),
 }
-"""The possible results of each command. They distinguish operations where no digest was stored, before format 4."""
+"""The possible results of each command. They tell commands apart in old records, which have no digest."""
 
 
 class Request(Protocol):
@@ -117,16 +117,16 @@ def reused_id_message(request: str) -> str:
 
 # ------------------------------------------------------------------ starts
 def start_digest(options: Sequence[Value], given: bytes) -> str:
-    """Return `StartRun.sent`: a digest of the caller's options, followed by one of the packed input as it was sent."""
+    """Return `StartRun.sent`: a digest of the caller's ``options``, then one of the packed input ``given``."""
     size = START_DIGEST_LENGTH // 4
     parts = pack_record(options), normalize_packed(given)
     return "".join([blake2b(each, digest_size=size).hexdigest() for each in parts])
 
 
 def is_same_start(stored: str, sent: str, *, same_input: bool) -> bool:
-    """Return whether two `start_digest` results describe one request. ``same_input`` compares the stored inputs.
+    """Return whether two `start_digest` results describe one request. ``same_input``: the validated inputs match.
 
-    Either form of the input may match: validation can fill in a random default, and two clients can spell one
+    The input may match as sent or as validated: validation can add a random default, and two clients can spell one
     value differently.
     """
     if not (stored and sent):

@@ -1,11 +1,11 @@
-"""Track, in group 0, which encryption keys are active. Only key ids are stored.
+"""Track the active encryption keys in group 0, the cluster's management group. Only key ids are stored.
 
 Each node reports the ids in its key file. A key becomes *active* when it is the newest one that all nodes with a
 key file have; a node that has not reported is assumed to lack it. Every key that was ever active stays recorded,
 even after a restore, since stored values may need it. The record is seeded with the first report of each node
 that is present when reporting starts, because those keys may have been used already.
 
-Keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once all nodes have reported.
+Storage keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once all nodes have reported.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ _REPORTS: Final = b"k/"
 _ACTIVE: Final = b"U"
 _SEEDED: Final = b"I"
 KEPT_ON_RESTORE: Final = (_ACTIVE, _SEEDED)
-"""The keys of the state that survive a restore."""
+"""The storage keys that survive a restore."""
 
 
 class Report(NamedTuple):
-    """A node's most recent report."""
+    """A node's most recent report: its ``source`` (`FILE`, `CUSTOM` or `NONE`) and the key ids in its key file."""
 
     source: str
     ids: list[bytes]

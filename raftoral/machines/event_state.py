@@ -1,6 +1,10 @@
 """State that a group derives from single events: timers, searchable checkpoints and attempts in flight.
 
-These functions both apply a settlement and rebuild the state from a whole history. Only `check_timer_due` can refuse.
+These functions run when a run's owner appends events, and when the state is rebuilt from a whole history. Only
+`check_timer_due` can refuse an event.
+
+To keep histories short, heartbeats and some failed attempts are stored outside ("beside") the history, under the
+step's path, until the step ends. `Run.beside` counts them.
 """
 
 from __future__ import annotations

@@ -38,7 +38,10 @@ class Regenerated:
 
 @dataclass(frozen=True, slots=True)
 class OwnerChanged:
-    """A run has a new epoch and a new owner, which is `NOBODY` if it is parked."""
+    """A run has a new epoch and owner; the owner is `NO_NODE` if no node can own it.
+
+    ``lost`` is the previous owner, or `NO_NODE` if the owner is unchanged.
+    """
 
     run: Run
     lost: NodeId
@@ -46,14 +49,14 @@ class OwnerChanged:
 
 @dataclass(frozen=True, slots=True)
 class Parked:
-    """A run was parked by its owner, or unparked."""
+    """A run was parked (stopped because of a bug that its owner reported), or unparked."""
 
     run: Run
 
 
 @dataclass(frozen=True, slots=True)
 class Signalled:
-    """A signal or an update reached a mailbox."""
+    """A signal or an update reached the run's mailbox ``name``."""
 
     run_id: RunId
     name: str
@@ -98,7 +101,7 @@ class ScheduleChanged:
 
 @dataclass(frozen=True, slots=True)
 class Permitted:
-    """A queue granted a permit to call ``number`` of a session."""
+    """A queue granted a permit to call ``number`` of ``session``, the requests of one node process."""
 
     session: str
     number: int

@@ -152,7 +152,10 @@ _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] =
 
 
 def _apply(context: CommandContext, data: bytes, depth: int) -> Result:
-    """Apply one command. ``depth`` limits nesting: no `Many` in a `Many`, and no wrapper in a `Delivered`."""
+    """Apply one command, turning errors into refusals.
+
+    ``depth`` limits nesting. It is 0 for a log entry, 1 inside `Many`, and 2 inside `Delivered` or `By`.
+    """
     try:
         command = commands.decode(data)
         handler = _HANDLERS.get(type(command))

@@ -1,7 +1,8 @@
 """Start a new generation of a run: continue as new, retry, or fork.
 
-Each increases the generation and the epoch, so that settlements built for the old history are rejected. After
-continue as new, steps have new idempotency keys; a retry keeps the old ones. The previous generation's history is
+A *generation* is one history of a run. Starting one also increases the *epoch*, the owner's fencing token, so that
+events proposed for the old history are rejected. After continue as new, steps have new idempotency keys; a retry
+keeps the old ones. `Run.keys` is the generation that those keys contain. The previous generation's history is
 retained for as long as that of a finished run.
 """
 
@@ -97,6 +98,7 @@ def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, ru
 def clear_derived_state(context: CommandContext, run: Run) -> None:
     """Delete the state that was derived from a run's history. Mailboxes are kept."""
     search.clear(context.txn, run)
+    # Timers, callbacks, and events stored outside the history.
     for section in (b"t/", b"k/", b"p/"):
         keyspace.clear(context.txn, keyspace.run_prefix(run.id) + section)
 
@@ -111,7 +113,8 @@ def store_history(
 ) -> Run:
     """Store ``run`` with ``events`` as its whole history, in place of ``old``, and emit `Regenerated`.
 
-    ``losses`` are the times at which attempts of these events' steps were discarded. None counts as a crash.
+    ``times`` holds each event's timestamp. ``losses`` are the times at which attempts in flight were discarded;
+    they are all recorded as planned, not as crashes.
     """
     run = run._replace(
         length=Position(0), size=0, warned=False, full=False, losses=(), planned=(), beside=0
@@ -205,7 +208,9 @@ def _retry_ended(
 ) -> Run:
     """Start the next generation of an ended run, with its history cut before the cause of its end.
 
-    Repeated attempts keep their idempotency keys, unless ``renewed`` is set.
+    Repeated attempts keep their idempotency keys, unless ``renewed`` is set. With ``thorough``, every failure that
+    led to the end is retried, and open time limits restart. With ``keeps_refusals``, updates that the end refused
+    stay refused even if they were stored before cluster format 4.
     """
     check_capacity(context.txn)
     old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
@@ -251,7 +256,7 @@ def _retry_ended(
         events.append(history.CompensationsRetried())
         kept_times.append(context.now)
     if undoes_end and _ends_paused(events):
-        # The end lifted the pause. Otherwise the owner would assume that no attempt has started since.
+        # Record that the end lifted the pause, or the owner would assume that no attempt has started since.
         events.append(history.Resumed())
         kept_times.append(context.now)
     if next_run.queue:
@@ -262,6 +267,7 @@ def _retry_ended(
 
 
 def _ends_paused(events: Sequence[Event]) -> bool:
+    """Return whether the last pause in ``events`` has not been lifted."""
     changes = [each for each in events if isinstance(each, history.Paused | history.Resumed)]
     return bool(changes) and isinstance(changes[-1], history.Paused)
 

@@ -3,21 +3,21 @@
 Keys of the group::
 
     c                   clock
-    t                   the group's age
+    t                   the group's age: its total uptime, by which retention is measured
     k                   members
     b                   the versions whose code members lack
-    f/<node>            the recent starts of a member
+    f/<node>            the recent process starts of a member
     S/<node>            members that are stopping or leaving on purpose
-    s                   slots
+    s                   the slots (hash buckets of run ids) that the group owns
     n/<what>            counters
     y                   the number of the last outbox message
     x/<number>          outbox messages to other groups
     w/<group>           the oldest message from that group that may still arrive
     v/<group><number>   the runs that such messages started
     z/<id>              schedules
-    T/<id>/<run>        their additional live runs
-    g/<id>              results of requests about them
-    d/<due>             when they fire
+    T/<id>/<run>        a schedule's additional live runs
+    g/<id>              results of requests about a schedule, for deduplication
+    d/<due>             schedules by next firing time
     i/<digest>          reserved ids of purged runs
     j/<due>             when those ids are released
     u                   the prefix of an unfinished deletion
@@ -38,7 +38,7 @@ Keys of a run, under ``r/<id>/``::
     x/<id>                    signals that were set aside
     g                         results of requests about it
     p/<path>                  events of a step in flight that are stored outside the history
-    d/<path>                  steps that a retry dropped; after a zero byte, their parts
+    d/<path>                  steps that a retry dropped; after a zero byte, their partial results
     o                         its owners
     b                         the users who changed it
 
@@ -48,7 +48,7 @@ Indexes of runs::
     o/<node>/           by owner
     p/                  parked
     e/<due><generation> histories by expiry
-    l/<facet><started>  lists
+    l/<facet><started>  for listing, by filterable property (see `facet`) and start time
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ STOPPING: Final = b"S/"
 MIGRATED: Final = b"M/"
 
 STAMP_BYTES: Final = 6
-"""The size of the timestamp that precedes each stored event: when it was settled, on the group's clock."""
+"""The size of the timestamp that precedes each stored event: when it was appended, on the group's clock."""
 
 _TWO_U64: Final = Struct(">QQ")
 
@@ -277,7 +277,7 @@ def clear(txn: Transaction, prefix: bytes) -> None:
 
 
 def section_keys(txn: Transaction, run_id: str, sections: Sequence[bytes]) -> list[bytes]:
-    """Return the keys of several sections of a run in one scan. They must sort after its history."""
+    """Return the keys of several sections of a run, such as ``t/``, in one scan. They must sort after ``h/``."""
     prefix = run_prefix(run_id)
     prefixes = tuple(prefix + section for section in sections)
     return [key for key, _ in txn.scan(prefix, min(prefixes)) if key.startswith(prefixes)]

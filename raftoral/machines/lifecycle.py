@@ -1,7 +1,10 @@
 """Handlers that control a run from outside: cancel, terminate, skip, pause, resume, park, and a child's end.
 
-These commands can arrive at any time, and most append an arrival to the history. A duplicate request never
-appends a second event.
+These commands can arrive at any time. Most append an *arrival*: an event that does not come from the run's owner,
+the node that executes it. A duplicate request never appends a second event.
+
+A run is *parked* if it has no owner or has a *fault*, a bug that its owner reported. A run that waits in a queue is
+stored as paused until the queue grants its permit.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ def _cancel(context: CommandContext, run: Run, command: commands.Cancel) -> Resu
     check_live(run)
     event = history.CancelRequested(check_reason(command.reason))
     if queued_runs.is_waiting(run):
-        _lift_pause(context, _unpark(context, run))  # Otherwise it could not end before its turn.
+        _lift_pause(context, _unpark(context, run))  # So it can end without a permit.
         run = get_run(context, run.id)
     append_arrival(context, run, without_fault(context, run)._replace(cancel_asked=True), event)
     return ["ok", "cancelling"]
@@ -173,6 +176,7 @@ def _pause(context: CommandContext, run: Run, command: commands.Pause) -> Result
 
 
 def _set_paused(context: CommandContext, old: Run, run: Run, reason: str) -> None:
+    """Append `Paused`, and store ``run`` with the pause ``reason`` in place of ``old``."""
     paused = run._replace(
         paused=reason,
         status=status_of(run.owner, reason, run.fault),
@@ -182,11 +186,11 @@ def _set_paused(context: CommandContext, old: Run, run: Run, reason: str) -> Non
 
 
 def resume(context: CommandContext, command: commands.Resume) -> Result:
-    """Lift a pause. A run that waits in its queue, and was not paused by a user, starts ahead of its turn."""
+    """Lift a pause. A run that waits in its queue, and was not paused by a user, starts without a permit."""
     if context.origin is not None:
         run = get_run(context, command.run_id)
         if run.user_paused or run.needs_permit:
-            # A grant from a node that has not yet seen the end of the upgrade.
+            # This came from a queue: nodes that still use an older cluster format send grants as `Resume`.
             return grant(context, commands.Grant(run.id, command.request))
     return _apply_once(context, command, _resume)
 

@@ -1,7 +1,8 @@
 """List a group's runs by filter, newest first, and count them.
 
 A list is read from the narrowest applicable index. An index can contain runs that do not match, so the caller
-must check each run with `Filter.matches`.
+must check each run with `Filter.matches`. There is one index per *facet*: the hash of a property, such as a
+status, a workflow name or the value of a checkpoint (a replicated variable of a workflow).
 """
 
 from __future__ import annotations

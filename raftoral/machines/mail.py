@@ -8,7 +8,8 @@ There is one mailbox per name, in arrival order. Invariants:
 - An update's response is kept, and a refused update stays refused after a retry.
 - An acknowledged message that the run never received stays in its mailbox, where `describe_unread` finds it.
 
-Only commands of format 4 write the fields of `_MessageRecord` after ``response``.
+The cluster's *format* is the version of what its nodes may write. Before format 4, commands do not set the
+fields of `_MessageRecord` after ``response``.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ REASON_LENGTH_MAX: Final = 500
 ID_LENGTH_MAX: Final = 200
 
 AFTER_TIMER: Final = "after_timer"
-"""Ends the result of a signal that arrived directly after a timer fired, and so may be too late (`is_late`)."""
+"""Last item of a signal's result if it arrived directly after a timer fired, and so may be too late (`is_late`)."""
 
 
 class _MessageRecord(NamedTuple):
@@ -68,7 +69,10 @@ class _MessageRecord(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Kind:
-    """The kind of message (signal or update), and the sections of a run's keys that store it."""
+    """The kind of message (signal or update), and the sections of a run's keys that store it.
+
+    ``box`` is the key prefix of the mailboxes, and ``seen`` that of the records of message ids.
+    """
 
     noun: str
     box: bytes
@@ -155,6 +159,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
 
 
 def _check_name(run: Run, kind: _Kind, mail_id: str, seen: _MessageRecord, name: str) -> None:
+    """Raise `Refused` if a message id was already used with another name."""
     if seen.name != name:
         raise Refused(
             "run_conflict",
@@ -185,6 +190,7 @@ def _deliver(
     mail_id: str,
     payload: bytes,
 ) -> None:
+    """Validate a message, append it to its mailbox, and store ``seen`` as the record of its id."""
     name = seen.name
     if not run.live:
         raise Refused("run_ended", f"run {run.id} has ended; it accepts no more {kind.noun}s")
@@ -249,6 +255,7 @@ def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
 def _remove_oldest(
     txn: Transaction, run_id: RunId, kind: _Kind, mail_id: str, value: Value
 ) -> _MessageRecord:
+    """Remove a message and return its record; raise `Refused` unless it is the oldest and has this ``value``."""
     seen = kind.find(txn, run_id, mail_id)
     oldest = None if seen is None else runs.oldest_mail(txn, run_id, seen.name, kind.box)
     # Compare bytes, because `True == 1` in Python.
@@ -285,7 +292,10 @@ def oldest_log_index(reader: Reader, run_id: RunId, mailbox: str) -> int | None:
 
 # ------------------------------------------------------------------ retrying
 def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> None:
-    """Remove the updates that an ended run never responded to, because their senders got `RunEnded`."""
+    """Remove the updates that an ended run never responded to, because their senders got `RunEnded`.
+
+    Updates stored before format 4 stay in their mailboxes, unless ``of_any_format`` is set.
+    """
     for update_id, seen in [*UPDATE.pending(txn, run_id)]:
         if seen.ok is None and (seen.log_index or of_any_format):
             txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
@@ -302,6 +312,7 @@ def restore(
     """Return a message to its mailbox, because a retry drops the event that received it.
 
     From format 4 on, an update keeps its response, and one that its handler rejected is not returned.
+    ``of_any_format`` applies this to updates stored earlier too.
     """
     kind, mail_id = UPDATE, event[1]
     if isinstance(event, SignalReceived):
@@ -346,7 +357,7 @@ def describe_unread(reader: Reader, run: Run, limit: int | None = None) -> list[
 
 
 def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
-    """Return whether a signal arrived between a timer that let the code return and the commit of that result.
+    """Return whether a signal arrived after the workflow's last timer fired, but before its result was committed.
 
     No code could have received such a signal, so its sender gets `RunEnded`.
     """

@@ -1,14 +1,18 @@
 """The state machine of group 0: nodes, groups, the slot table, and the registry of definitions.
 
-It never sees the state of a run. `apply` accepts any input: an invalid command produces a refusal.
+Group 0 is the Raft group that manages the cluster; the *execution groups* 1..n store the runs. Run ids are hashed
+into *slots*, and each slot belongs to one execution group. A group's *target* members are those that group 0 has
+chosen for it; its *placement* is the membership that it last reported.
+
+Group 0 never sees the state of a run. `apply` accepts any input: an invalid command produces a refusal.
 
 Keys::
 
     C          the cluster
     c          clock
-    f          the format, unless it is the first
+    f          the cluster's data format, unless it is the first
     R          the number of replicas, unless it is three
-    K          the codec's mark, if values are encrypted
+    K          the codec's fingerprint, if values are encrypted
     n/<id>     nodes
     q/<id>     nodes that are leaving
     x/<id>     nodes that have left
@@ -71,7 +75,10 @@ Result: TypeAlias = "list[Any]"
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node of the cluster: its name, and its addresses for peers and for HTTP clients."""
+    """A node of the cluster: its name, and its addresses for peers and for HTTP clients.
+
+    ``zone`` is its failure domain. An ``in_memory`` node has no disk; if it ``learns``, it never votes.
+    """
 
     id: NodeId
     name: str
@@ -125,7 +132,7 @@ CODEC: Final = b"K"
 
 
 def codec_mark(reader: Reader) -> bytes:
-    """Return the mark that identifies the cluster's codec; empty if the cluster does not encrypt."""
+    """Return the fingerprint of the cluster's codec; empty if the cluster does not encrypt."""
     return reader.get(CODEC) or b""
 
 
@@ -222,6 +229,7 @@ def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
 
 
 def _members(reader: Reader, prefix: bytes) -> dict[GroupId, list[NodeId]]:
+    """Return the node lists stored under a key prefix, such as ``g/``, by group."""
     return {
         GroupId(int.from_bytes(key[2:], "big")): [NodeId(each) for each in unpack_record(data)]
         for key, data in reader.scan(prefix)
@@ -429,7 +437,7 @@ class Management:
                     tokens.revoke(txn, revoked)
                     return ["ok"], ()
                 case commands.Legacy(inner) if stored := txn.get(FORMAT):
-                    # Under the first format, group 0 applies commands as a8fbda7 did.
+                    # A migrated entry must apply as in the legacy commit a8fbda7, which matches the first format.
                     txn.delete(FORMAT)
                     outcome = self.apply(index, at, inner, txn)
                     txn.put(FORMAT, stored)
@@ -484,6 +492,7 @@ def _put_replicas(txn: Transaction, count: int) -> None:
 
 
 def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, Sequence[Event]]:
+    """Raise the cluster's format, provided that every node has confirmed that it can read it."""
     if command.format > NEWEST:
         raise ReleaseTooOld(f"a switch to the format of release {command.release}")
     if not {each.id for each in nodes(txn)} <= {*command.nodes}:
@@ -493,6 +502,7 @@ def _use_format(txn: Transaction, command: commands.UseFormat) -> tuple[Result, 
 
 
 def _put_format(txn: Transaction, number: int) -> None:
+    """Store the format if it is newer; raise `ReleaseTooOld` if this release cannot read it."""
     if number > NEWEST:
         raise ReleaseTooOld(f"format {number} of the cluster")
     if number > cluster_format(txn):
@@ -561,7 +571,10 @@ def _add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Sequ
 
 
 def _is_learner(former: Node | None, remaining: list[Node]) -> bool:
-    """Return whether a joining in-memory node is a learner. It may not replace a node that has a disk."""
+    """Return whether a joining in-memory node is a learner. It may not replace a node that has a disk.
+
+    ``former`` is the node that it replaces, if any. ``remaining`` are the nodes that are not leaving.
+    """
     if former is None:
         return any(not each.in_memory for each in remaining)
     if not former.in_memory:
@@ -584,6 +597,7 @@ def _assign_learner_groups(txn: Transaction, node_id: NodeId) -> None:
 
 
 def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
+    """Mark a node as leaving, and remove it from the target learners of all groups."""
     txn.put(b"q/" + node_id.to_bytes(4, "big"), b"")
     for group, members in learners(txn).items():
         if node_id in members:
@@ -596,6 +610,7 @@ def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
 
 
 def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
+    """Store target voters, and drop the moved-out and incoming entries that they make obsolete."""
     for group, members in targets.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
         _put_moved_out(
@@ -674,6 +689,7 @@ def may_shrink(reader: Reader, members: Collection[NodeId]) -> bool:
 
 
 def _record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
+    """Record that a moved-out node has deleted its data of a group, so that it may rejoin."""
     reported = last_placement(txn, command.group)
     if reported is None or reported[0] != command.index or command.node in reported[1]:
         return [
@@ -734,6 +750,7 @@ def _record_placement(txn: Transaction, command: commands.Placed) -> tuple[Resul
 
 
 def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Event]]:
+    """Move a leaving node to the departed nodes, once no execution group has it as a member."""
     if is_gone(txn, node_id):
         return ["ok"], ()
     key = node_id.to_bytes(4, "big")
@@ -752,6 +769,7 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
 def _amend(
     txn: Transaction, index: Index, data: bytes, instead_of: str
 ) -> tuple[Result, Sequence[Event]]:
+    """Replace a deployed version's code with the definition in ``data``, if its code hash is ``instead_of``."""
     definition = _definition(data)
     keep = supports(cluster_format(txn), "revisions")
     changed, refusal = catalog.amend(txn, definition, instead_of, keep=keep)
@@ -819,6 +837,7 @@ def _deploy_all(
 def _set_standing(
     txn: Transaction, now: Millis, command: commands.SetStanding
 ) -> tuple[Result, Sequence[Event]]:
+    """Set a version's state (draft, active, retiring or removed), and its share of the new runs."""
     if command.state not in catalog.STATES:
         raise UsageError(f"a version is {', '.join(catalog.STATES)}, not {command.state!r:.20}")
     state = cast("catalog.State", command.state)

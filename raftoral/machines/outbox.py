@@ -1,7 +1,12 @@
 """The outbox for messages to other groups, and the deduplication of messages from them.
 
 `apply` writes messages to the outbox. The leader resends each one, wrapped in `Delivered`, to the group that owns
-the receiver's slot until it is handled. Invariants:
+the receiver's id until it is handled.
+
+Messages are numbered. The receiving group keeps a *watermark* per sender: all messages below it have been handled.
+A run that a message started cannot be purged until the watermark passes that message and *releases* the run.
+
+Invariants:
 
 - A message stays in the outbox until it has been handled.
 - A late duplicate of a handled message changes nothing, even if the run that it concerned has been purged.
@@ -137,7 +142,7 @@ def _post_close(context: CommandContext, run_id: RunId, policy: str) -> None:
 
 
 def acknowledge(context: CommandContext, command: commands.OutboxDone) -> list[Any]:
-    """Remove handled messages. The result is the number removed."""
+    """Remove handled messages, and post any close that waited for a start. The result is the number removed."""
     removed = 0
     for number in command.numbers:
         message = drop(context.txn, number)
@@ -195,7 +200,10 @@ def count(reader: Reader) -> int:
 
 # ------------------------------------------------------------------ the receiver's side
 def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
-    """Advance the watermark of ``group``; return False if message ``number`` is below it, and so a duplicate."""
+    """Advance the watermark of ``group``; return False if message ``number`` is below it, and so a duplicate.
+
+    ``low`` is the oldest message that was still in the sender's outbox, and becomes the new watermark.
+    """
     if low > number:
         raise UsageError(f"message {number} is below {low}, the first that waits where it is from")
     if number < keyspace.number_of(context.txn.get(keyspace.watermark_key(group))):
@@ -225,11 +233,13 @@ def release_runs(context: CommandContext) -> None:
 
 
 def _release_runs_of(context: CommandContext, group: int) -> None:
+    """Clear the ``origin`` of a batch of runs whose start messages are below the watermark of ``group``."""
     watermark = keyspace.number_of(context.txn.get(keyspace.watermark_key(group)))
     end = keyspace.started_by_key(group, watermark, "")
     started = islice(context.txn.scan(keyspace.started_by_prefix(group)), RELEASED_AT_ONCE)
     for key in [key for key, _ in started if key < end]:
         context.txn.delete(key)
+        # The key is a prefix (2 bytes), the group (8), the message number (8) and the run id.
         run = runs.find(context.txn, RunId(key[18:].decode()))
         if run is not None and run.origin == (group, keyspace.number_of(key[10:18])):
             runs.put(context.txn, run._replace(origin=()), run)

@@ -1,6 +1,8 @@
 """Assign runs to owners, and track which members of the group are up.
 
-Every change of owner starts a new epoch, whose number is the index of the entry that made the change.
+A run's *owner* is the node that executes it. Every change of owner starts a new *epoch*, a fencing token whose
+number is the index of the entry that made the change. A run without an owner is *parked*. A *loss* is a change or
+restart of the owner that discards the attempts in flight. An *incarnation* identifies one process start of a node.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ def _recent_starts(reader: Reader, node: NodeId) -> list[list[Any]]:
 
 
 def own_slots(context: CommandContext, command: commands.OwnSlots) -> Result:
-    """Store the slots that the group owns."""
+    """Store the bitmap of the slots (hash buckets of run ids) that the group owns."""
     if len(command.bitmap) != SLOTS // 8:
         raise UsageError(f"a slot map has {SLOTS // 8} bytes, not {len(command.bitmap)}")
     context.txn.put(runs.SLOT_MAP, command.bitmap)
@@ -224,7 +226,8 @@ def _assign(
 ) -> None:
     """Assign a run to ``owner`` under a new epoch. `NO_NODE` parks it with ``reason``.
 
-    ``lost`` means that the previous owner's attempts in flight are lost.
+    ``refused`` lists the members that have declined the run. ``lost`` means that the previous owner's attempts in
+    flight are lost; with ``on_purpose``, that loss is recorded as planned rather than as a crash.
     """
     run = runs.find(context.txn, run_id)
     assert run is not None, "an index refers to a missing run"

@@ -1,6 +1,8 @@
 """Map run ids to slots and to owners by hashing, so that every node computes the same placement.
 
 Source: Thaler and Ravishankar, "Using name-based mappings to increase hit rates" (rendezvous hashing).
+
+A *slot* is a hash bucket of ids, and belongs to one Raft group. A run's *owner* is the node that executes it.
 """
 
 from __future__ import annotations

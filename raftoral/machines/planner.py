@@ -1,6 +1,7 @@
 """Plan replica moves that spread the groups evenly over nodes and zones.
 
-The functions are pure. Group 0's leader calls `next_move` and proposes the move that it returns. Invariants:
+The functions are pure. The leader of group 0, which manages the cluster, calls `next_move` and proposes the move
+that it returns. A group is *stable* if it has the members that were planned for it. Invariants:
 
 - Nothing moves while a node is leaving.
 - Only a few groups change at a time.
@@ -119,7 +120,10 @@ def _revert_move(
 
 
 class _MoveFinder:
-    """Finds moves, given the stable groups and the number of replicas on each eligible node."""
+    """Finds moves, given the stable groups and the number of replicas on each eligible node.
+
+    A move takes a group's replica from node ``out`` to node ``into``.
+    """
 
     def __init__(
         self, reader: Reader, groups: dict[GroupId, list[NodeId]], load: Counter[NodeId]

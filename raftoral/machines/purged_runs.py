@@ -24,7 +24,7 @@ class Tombstone(NamedTuple):
     """The tombstone of a purged run.
 
     ``work`` is the `work_digest` of its workflow and input, and ``request`` is the digest of the request that
-    started it. The id is released when the group's age reaches ``free_at``.
+    started it. The id is released when the group's age (its total uptime) reaches ``free_at``.
     """
 
     work: bytes

@@ -7,6 +7,8 @@ node, so it needs no lease and survives a change of owner.
 A run continues once it has its permit and no user has paused it. A grant does not lift a user's pause. Pausing a
 waiting run removes it from the queue, and resuming it enqueues it again. Entries of release 0.3 set neither
 `Run.user_paused` nor `Run.needs_permit`; for those the reason of the pause identifies a waiting run.
+
+`Run.queue` is ``(session, queue, key, priority)``. The *session* is a unique name for one request for a permit.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ def request_permit(context: CommandContext, run: Run, queue: str, key: str, prio
     outbox.check_capacity(context.txn)
     suffix = f" {run.length}" if run.needs_permit else ""  # One entry may request several times.
     name = f"R{blake2b(f'{run.id} {context.index}{suffix}'.encode(), digest_size=16).hexdigest()}"
+    # The session's first message, which requests a permit for a single call, number 1.
     command = AskPermits(
         NO_NODE, name, 1, [], [1], [queue], [key], [priority], [context.now], run_id=run.id
     )
@@ -79,7 +82,7 @@ def request_again(context: CommandContext, run_id: RunId) -> None:
 
 
 def release(context: CommandContext, run: Run, session: str = "") -> None:
-    """Release a queued run's position or permit, or that of its earlier ``session``."""
+    """Release a queued run's position or permit, or that of its earlier ``session``, by ending the session."""
     if run.queue:
         name, queue = session or run.queue[0], run.queue[1]
         outbox.post(context, Say(queue, AskPermits(NO_NODE, name, 2, ended=[name]).encode()))

@@ -13,6 +13,8 @@ later process of that node says so, or when the leader has seen no new turn for 
 stopped its calls, which it does `LEASE_S` after sending the last turn that got a response. The group's clock can
 jump, so it never ends a session.
 
+A *lane* holds the calls of a queue that share a key; the per-key limit applies to each lane.
+
 Source: leases as in Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism".
 """
 
@@ -54,7 +56,7 @@ class Queue(NamedTuple):
 
     ``limits`` are the limits in force. They are None until the queue is declared, and nothing is granted until
     then. ``declared`` are the limits that application code last declared. ``begun`` counts grants, and indexes
-    the ring buffer of their times.
+    the ring buffer of their times. ``held`` and ``waiting`` count the calls with and without a permit.
     """
 
     name: str
@@ -173,7 +175,10 @@ def _enqueue(
     priority: int,
     since: int,
 ) -> str:
-    """Enqueue a call; return the name of its queue."""
+    """Enqueue a call; return the name of its queue.
+
+    It is call ``number`` of ``session``. ``key`` selects its lane, and ``since`` is when it began to wait.
+    """
     check_key(queue)
     check_slot(context.txn, queue)
     call = _call_key(session, number)
@@ -352,7 +357,7 @@ def grantable_queues(reader: Reader, now: Millis) -> Iterator[Queue]:
 
 
 def waiting_runs(reader: Reader, name: str) -> Iterator[RunId]:
-    """Yield the runs that wait in a queue; those with the same key in the order of their turns."""
+    """Yield the runs that wait in a queue; those with the same key in the order in which they will start."""
     prefix = _prefix(b"w", name)
     for key, _ in reader.scan(prefix):
         call = key[len(prefix) + _LANE_BYTES + 9 :]

@@ -44,11 +44,11 @@ _KEPT_PREFIXES: Final = (
     *encryption_keys.KEPT_ON_RESTORE,
     _DEPARTED,
 )
-"""Tokens are not kept: some may have been revoked after the state was saved."""
+"""The keys that survive. API tokens do not: some may have been revoked after the state was saved."""
 
 
 def reset_topology(txn: Transaction, index: Index, cluster: str, name: str) -> NodeId:
-    """Turn group 0's state into that of a new ``cluster`` with one node; return that node's id.
+    """Turn the management group's state into that of a new ``cluster`` with one node, ``name``; return its id.
 
     ``index`` is the state's last applied index. All previous nodes are marked as having left.
     """

@@ -32,7 +32,11 @@ MESSAGE_LENGTH_MAX: Final = 2_000
 def command_for(
     reader: Reader, begin: Begin, error: RaftoralError, keep: Millis
 ) -> commands.RefuseStart | None:
-    """Return the command that records the refusal of a message in this group's outbox; None if a parent gets it."""
+    """Return the `RefuseStart` for the outbox message ``begin``, which was refused with ``error``.
+
+    ``keep`` is the retention of the record. Return None if a parent awaits the run and so receives the error, or if
+    the message only revives an existing child.
+    """
     parent = children.parent_of(begin.parent)
     assert parent is not None, "only a run or a schedule posts a start"
     is_awaited = parent.path and parent.awaited and _is_open(reader, parent)
@@ -52,6 +56,7 @@ def command_for(
 
 
 def _is_open(reader: Reader, parent: children.Parent) -> bool:
+    """Return whether the parent still has its record of this child."""
     return children.find(reader, RunId(parent.id), parent.path) is not None
 
 

@@ -1,8 +1,9 @@
 """Mark runs whose most recent steps may have been lost in a restore or a recovery.
 
 Ordinary steps are simply repeated. But the lost cluster may already have executed an ``at_most_once`` step, so a
-marked run parks before such a step until a user resumes it. Children inherit the mark, and so do the runs that
-schedules start for times in the lost period. The key ``R`` stores that period.
+marked run (`Run.restored`) is *parked*, that is stopped, before such a step until a user resumes it. Children
+inherit the mark, and so do the runs that schedules start for times in the lost period. The key ``R`` stores that
+period.
 """
 
 from __future__ import annotations
@@ -82,5 +83,5 @@ def is_parked(run: Run) -> bool:
 
 
 def is_confirmed_by_resume(run: Run) -> bool:
-    """Return whether a resume clears the mark. It does not if it lifts a pause, a wait in a queue or a bug."""
+    """Return whether a resume clears the mark: only if the run is running, or is parked because of the mark."""
     return run.restored and (is_parked(run) or run.status == runs.RUNNING)

@@ -49,7 +49,7 @@ def lacks_retention(reader: Reader) -> bool:
 
 
 def retain(context: CommandContext, command: commands.Retain) -> Result:
-    """Set the retention of a batch of migrated runs. In a8fbda7 it was a setting of the nodes."""
+    """Set the retention of a batch of migrated runs. Before the migration it was a setting of the nodes."""
     txn = context.txn
     keys = [key for key, _ in islice(txn.scan(keyspace.MIGRATED), command.limit)]
     for key in keys:
@@ -66,7 +66,10 @@ def retain(context: CommandContext, command: commands.Retain) -> Result:
 
 
 def with_retention(context: CommandContext, run: Run, history: Millis, id_: Millis) -> Run:
-    """Return a live run with other retention periods. Its id stays reserved for at least as long as before."""
+    """Return a live run with new retention periods for its ``history`` and its id (``id_``).
+
+    The id stays reserved for at least as long as before.
+    """
     if history < run.retention and runs.oldest_generation(context.txn, run) < run.generation:
         # A run outlives its earlier generations, whose expiry is already fixed.
         run = run._replace(kept_until=Millis(max(run.kept_until, age(context) + run.retention)))

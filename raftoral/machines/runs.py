@@ -97,8 +97,16 @@ def split_start(stored: str) -> tuple[str, str]:
 class Run(NamedTuple):
     """A group's record of one run, without its events.
 
-    It is a tuple for speed: every settlement reads, changes and writes it on every member.
+    It is a tuple for speed: every append to the history reads, changes and writes it on every member.
 
+    - ``meaning_hash``: the hash that pins the run to the code of its version.
+    - ``catalog_index``: a log index of the management group at which that version was known.
+    - ``owner``, ``epoch``: the node that executes the run, and its fencing token.
+    - ``length``, ``size``: the number of events in the history, and their bytes.
+    - ``generation``: the number of the current history. A retry or a continue-as-new starts the next one.
+    - ``refused``: the members that have declined to own the run.
+    - ``warned``: whether the warning about a long history has been emitted.
+    - ``search``: the names of its searchable checkpoints.
     - ``reason``: why the run is paused or parked.
     - ``paused``: the reason of the pause in force, whichever node owns the run; None if there is none.
     - ``parent``: a packed `raftoral.machines.children.Parent`.
@@ -106,7 +114,7 @@ class Run(NamedTuple):
     - ``origin``: the group and number of the message that started the run, while a duplicate may still arrive.
     - ``source``: the run and position that it was forked from.
     - ``request``: the id of the user's request that started it, and its digest; see `split_start`.
-    - ``ended_age``: the group's age when the run ended. ``retention`` and ``id_retention`` count from there
+    - ``ended_age``: the group's total uptime when the run ended. ``retention`` and ``id_retention`` count from there
       (`raftoral.machines.retention`).
     """
 
@@ -160,7 +168,7 @@ class Run(NamedTuple):
     queue: tuple[Any, ...] = ()
     """Its entry in a queue: session, queue, key and priority; see `raftoral.machines.queued_runs`."""
     newest: bool = False
-    """Whether its owner has yet to choose its version, because it continued as new on the newest one."""
+    """Whether it continued as new on the newest version, which its owner has yet to look up."""
     encrypted: bool = False
     """Whether its values are encrypted. This is decided once, by its input."""
     planned: tuple[Millis, ...] = ()
@@ -362,13 +370,13 @@ def events_outside_history(reader: Reader, run: Run) -> list[bytes]:
 def event_times(
     reader: Reader, run_id: RunId, start: int = 0, *, generation: int | None = None
 ) -> list[Millis]:
-    """Return when each event of a run was settled, from position ``start`` on."""
+    """Return when each event of a run was appended, from position ``start`` on."""
     stored = _stored_events(reader, run_id, start, generation)
     return [Millis(int.from_bytes(data[:STAMP_BYTES], "big")) for data in stored]
 
 
 def page(reader: Reader, run: Run, start: int, limit: int) -> tuple[list[bytes], list[int]]:
-    """Return up to ``limit`` events of a run from position ``start`` on, and when each was settled."""
+    """Return up to ``limit`` events of a run from position ``start`` on, and when each was appended."""
     stored = [*islice(_stored_events(reader, run.id, start, run.generation), limit)]
     stamps = [keyspace.number_of(data[:STAMP_BYTES]) for data in stored]
     return [data[STAMP_BYTES:] for data in stored], stamps
@@ -398,7 +406,7 @@ def oldest_generation(reader: Reader, run: Run) -> int:
 
 
 def settled_at(reader: Reader, run: Run, position: Position) -> Millis:
-    """Return when one event of a run was settled, or the run's start time if there is no such event."""
+    """Return when one event of a run was appended, or the run's start time if there is no such event."""
     data = reader.get(keyspace.event_key(run.id, run.generation, position))
     return run.started_at if data is None else Millis(int.from_bytes(data[:STAMP_BYTES], "big"))
 
@@ -491,7 +499,7 @@ def clock(reader: Reader) -> Millis:
 
 
 def members(reader: Reader) -> dict[NodeId, tuple[str, bool]]:
-    """Return ``(incarnation, is up)`` for every member that has ever sent `Publish`."""
+    """Return ``(id of its process start, is up)`` for every member that has ever announced itself (`Publish`)."""
     data = reader.get(MEMBERS)
     if data is None:
         return {}

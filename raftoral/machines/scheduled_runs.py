@@ -1,8 +1,8 @@
 """Track a schedule's additional live runs: triggered, backfilled, retried, or started before a change.
 
-Their records are stored in the schedule's group, so that its overlap rule counts them. The group requests that
-each run report its end. A run that has ended or does not exist is reported immediately, so no record outlives its
-run.
+A schedule's *overlap rule* says what happens if a run is still live when the next is due. These runs are recorded in
+the schedule's Raft group, so that the rule counts them. Through its outbox, the group asks each run to report its
+end. A run that has ended or does not exist is reported immediately, so no record outlives its run.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def oldest_id(reader: Reader, schedule: str) -> str:
 
 
 def close_all(context: CommandContext, schedule: str, policy: str) -> None:
-    """Cancel or terminate the tracked runs, each only once."""
+    """Cancel or terminate the tracked runs, as ``policy`` says, each only once."""
     prefix = keyspace.scheduled_key(schedule, "")
     for key, data in [*context.txn.scan(prefix)]:
         start_message, is_closed = unpack_record(data)

@@ -39,7 +39,7 @@ ID_LENGTH_MAX: Final = 170
 TEXT_LENGTH_MAX: Final = 200
 BACKFILL_MAX: Final = 1_000
 MISSED_MAX: Final = 1_000
-"""How many of the newest missed times are caught up on after an outage, and how many others one `Fired` counts."""
+"""The most missed times that run after an outage, and the most older ones that one `Fired` command skips."""
 
 LATE_MS: Final = 10_000
 """A time that fires more than this late counts as missed: the group had no leader when it was due."""
@@ -92,7 +92,8 @@ class Schedule:
 
     - ``revision``: the index of the entry that last changed it.
     - ``current``: the run that the next one has to wait for. Outbox message ``begun`` started it.
-    - ``waiting``: the time of the run that is waiting.
+    - ``next_at``, ``last_at``: the next time to fire, and the last one. ``paused``: the reason of a pause, or None.
+    - ``waiting``: the scheduled time of the buffered run, which waits for the live ones to end.
     - ``fired``, ``left_out``: the number of runs started, and of times skipped.
     - ``missed``: the missed times that run one after another, oldest first. The first may belong to ``current``.
     - ``refused``: the last start that was refused: its run id, the name of the error, and ``fired`` after it.
@@ -320,6 +321,7 @@ def on_run_ended(context: CommandContext, command: commands.ScheduledEnded) -> R
 
 
 def _start_next(context: CommandContext, schedule: Schedule) -> Schedule:
+    """Start the run for the oldest missed or waiting time, if there is one; return the updated schedule."""
     if schedule.missed and not 0 < schedule.waiting < schedule.missed[0]:
         return _start_run(context, schedule, schedule.missed[0], awaited=True)
     if schedule.waiting:
@@ -328,6 +330,7 @@ def _start_next(context: CommandContext, schedule: Schedule) -> Schedule:
 
 
 def _is_busy(context: CommandContext, schedule: Schedule) -> bool:
+    """Return whether the schedule has a live run that counts for its overlap rule."""
     return bool(schedule.current or scheduled_runs.oldest_id(context.txn, schedule.id))
 
 
@@ -347,6 +350,7 @@ def on_not_started(context: CommandContext, command: commands.NotBegun) -> Resul
 
 
 def _start_or_wait(context: CommandContext, schedule: Schedule, at: Millis) -> Schedule:
+    """Apply the overlap rule to the time ``at``: start, buffer or skip its run. Return the updated schedule."""
     overlap = schedule.plan.overlap
     if overlap in (SKIP, BUFFER_ONE) and context.now - at > LATE_MS:
         return _catch_up(context, schedule, at)
@@ -381,7 +385,11 @@ def _catch_up(context: CommandContext, schedule: Schedule, at: Millis) -> Schedu
 def _post_start(
     context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool, buffered: bool
 ) -> tuple[RunId, int]:
-    """Post the start of the run for time ``at``; return the run's id and the message's number."""
+    """Post the start of the run for time ``at``; return the run's id and the message's number.
+
+    With ``awaited``, the run reports its end to the schedule. ``buffered`` means that it may start long after
+    ``at``.
+    """
     spec = schedule.plan
     run_id = run_id_of(schedule.id, at)
     parent = Parent(schedule.id, 0, "", awaited, context.index)
@@ -393,6 +401,7 @@ def _post_start(
 def _start_run(
     context: CommandContext, schedule: Schedule, at: Millis, *, awaited: bool
 ) -> Schedule:
+    """Post the start of the run for time ``at``; return the updated schedule, with it as ``current`` if ``awaited``."""
     run_id, number = _post_start(context, schedule, at, awaited=awaited, buffered=awaited)
     schedule = replace(schedule, fired=schedule.fired + 1)
     return replace(schedule, current=run_id, begun=number) if awaited else schedule
@@ -413,6 +422,7 @@ def _count_skipped(schedule: Schedule, times: int = 1) -> Schedule:
 
 
 def _is_too_late(context: CommandContext, spec: Spec, at: Millis) -> bool:
+    """Return whether the time ``at`` is older than the schedule's catch-up window."""
     return bool(spec.catch_up) and context.now - at > spec.catch_up
 
 
@@ -461,6 +471,7 @@ def _checked_next_time(spec: Spec, at: Millis) -> Millis:
 
 
 def _store(context: CommandContext, new: Schedule, old: Schedule | None) -> None:
+    """Store ``new`` in place of ``old``, update the index of due times, and emit `ScheduleChanged`."""
     before, after = None if old is None else old.due, new.due
     if before != after:
         if before is not None:

@@ -1,5 +1,7 @@
 """The index of searchable checkpoints: each run's latest values, and the runs that have each value.
 
+A *checkpoint* (a "cell" in names here) is a replicated variable of a workflow, identified by its ``path``.
+
 Values are compared by the bytes of their plain data, so True does not match 1. A value that is too large is not
 indexed, and the group emits `Warned`.
 """
@@ -80,7 +82,7 @@ def _drop(txn: Transaction, run: Run, path: str) -> None:
 
 
 def facet(path: str, data: bytes) -> bytes:
-    """Return the facet of the runs whose checkpoint ``path`` has these canonical bytes."""
+    """Return the hash that indexes the runs whose checkpoint ``path`` has these canonical bytes."""
     return keyspace.facet("cell", path, normalize_packed(data))
 
 

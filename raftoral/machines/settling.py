@@ -1,7 +1,8 @@
 """Apply a settlement, the command by which a run's owner appends a batch of events to its history.
 
-A settlement is accepted only from the current epoch and at the current end of the history. Each event is
-validated against the state that the preceding events produced.
+The owner is the node that executes the run, and the *epoch* is its fencing token. A settlement is accepted only from
+the current epoch and at the current end of the history. Each event is validated against the state that the preceding
+events produced.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def settle(context: CommandContext, command: commands.Settle) -> Result:
         and not (run.beside or command.caught_up)
         and is_short(run.length + 1, run.size + len(command.events[0]))
     ):
-        # Fast path: the most common settlement changes nothing but the history.
+        # Fast path: one activity result, with no stored attempts to clear, changes nothing but the history.
         updated = runs.extend(context.txn, run, command.events, context.now)
         context.events.append(Settled(updated, run.length, command.events))
         return ["ok", updated.length]
@@ -104,6 +105,7 @@ def _on_signal_received(context: CommandContext, run: Run, event: history.Signal
 
 
 def _on_update_answered(context: CommandContext, run: Run, event: history.UpdateAnswered) -> Run:
+    """Store an update's response. If accepted, ``behind`` withholds it until its checkpoints are committed."""
     mail.respond_to_update(context, run, event)
     return run._replace(behind=event.update_id) if event.ok else run
 
@@ -130,6 +132,7 @@ def _on_run_ended(_context: CommandContext, run: Run, event: RunEnded) -> Run:
 
 
 def _reject_arrival(_context: CommandContext, _run: Run, event: history.Event) -> Run:
+    """Reject an event that only the group itself may append, never an owner."""
     raise UsageError(f"only a group writes {type(event).__name__} into a history")
 
 

@@ -2,6 +2,9 @@
 
 An id names one run, even for a while after that run's history is purged. Depending on its policy, a second start
 joins the run, replaces it if it has ended, or is refused.
+
+A purged run leaves a *tombstone*, which reserves its id. A run that replaces another gets the next *generation*
+number, so that the two have separate histories and idempotency keys.
 """
 
 from __future__ import annotations
@@ -90,7 +93,7 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
 
 
 def check_rules(number: int) -> int:
-    """Return ``number``, or raise `UsageError` if it names no known `Rules`."""
+    """Return ``number``, or raise `UsageError` if it names no known version of the replay rules."""
     if not is_known(number):
         raise UsageError(f"there are no rules with the number {number}")
     return number
@@ -143,7 +146,7 @@ def id_reserved_error(run_id: RunId, tombstone: Tombstone, *, same: bool) -> Ref
 
 
 def _next_generation(context: CommandContext, command: commands.StartRun) -> int:
-    """Return the generation for a run whose id has no record; refuse if a purged run still reserves the id."""
+    """Return the generation for an id without a run, and release its tombstone; refuse if the id is reserved."""
     retention.check_cleared(context.txn, command.run_id)
     tombstone = purged_runs.find(context.txn, command.run_id)
     if tombstone is None:
@@ -263,6 +266,6 @@ def join(
             run = children.report_end(context, run, last)
     if run != existing:
         runs.put(context.txn, run, existing)
-    # Schedules count the runs that they start, even if the first response to this same start was lost.
+    # Report "started" for a schedule's resent start too, so that the schedule counts the run as fired.
     is_own_start = parent is not None and not parent.path and existing.parent == command.parent
     return ["ok", "started" if is_own_start else "joined", existing.version]

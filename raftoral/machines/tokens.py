@@ -1,4 +1,7 @@
-"""API credentials in group 0. Keys: ``t/<id>`` tokens, ``v/<serial>`` revoked certificates."""
+"""API tokens and revoked certificates, stored in group 0 (the cluster's management group).
+
+Storage keys: ``t/<id>`` tokens, ``v/<serial>`` revoked certificates.
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,15 @@ returns the actions to perform: the settlement to propose, the attempts to start
 whether to hand the run over. The node, `raftoral.testing` and the simulator each perform these actions in their
 own way, and make no decisions themselves.
 
-A *wait* is a step that the replay is blocked on. An *answer* is the event that the owner proposes for a wait.
+Terms:
+
+- The *owner* is the node that executes the run. Its *epoch* is the fencing token that each new owner increases.
+- A *wait* is a step that the replay is blocked on. An *answer* is the event that the owner proposes for a wait.
+- A *settlement* is the command that appends events to the history. An event is *settled* once that commits.
+- A *part* is a result that an activity records with `remember` before it ends.
+- A *claim* is an event recorded before an attempt starts, so that a later owner knows that it may have run.
+- A *permit* is a queue's permission to start an attempt.
+- A *parked* run is stopped until its bug is fixed or a node can own it.
 
 Invariants:
 
@@ -175,7 +183,7 @@ class OwnerEnvironment(Protocol):
 
 
 # ------------------------------------------------------------------ inputs
-# The first two are not frozen: every step creates them, and that would take three times as long.
+# `Committed` and `AttemptEnded` are not frozen: every step creates them, and freezing triples that cost.
 @dataclass(slots=True)
 class Committed:
     """``events`` were appended to the history at position ``base``. ``run`` is the updated record."""
@@ -273,6 +281,8 @@ class SettlementRefused:
     """The settlement from an earlier `Ready` was rejected with ``code``.
 
     ``overtaken`` is set if the group had a newer epoch or a longer history than this node has applied.
+
+    ``round`` is that of the `Ready`, and ``why`` is the group's message.
     """
 
     settle: Settle
@@ -453,7 +463,7 @@ class RunOwner:
         self._losses: tuple[Millis, ...] | None = None
         """The times at which the run lost an owner. None until they are loaded."""
         self._losses_loaded_at = 0
-        """The length of the history when they were loaded. Later steps were requested after all of them."""
+        """The length of the history when ``_losses`` was loaded. Later steps were requested after all those losses."""
         self._answers: dict[str, bytes] = {}
         """Uncommitted answers by path. A path with the suffix `HEARTBEAT_SUFFIX` holds a heartbeat."""
         self._unsent: dict[str, None] = {}
@@ -461,7 +471,7 @@ class RunOwner:
         self._parts: dict[str, RaftoralError | None] = {}
         """Settled or rejected parts whose attempts are still waiting, keyed like ``_answers``."""
         self._resumed: dict[str, tuple[Memory, str]] = {}
-        """The memory of each attempt that started after some parts of its step, and the newest of those."""
+        """For each attempt that resumed from settled parts: those parts, and the name of the newest."""
 
     def begin(self, replay: Replay, events: Sequence[bytes]) -> None:
         """Start following the run by feeding its stored history to ``replay``."""
@@ -536,6 +546,7 @@ class RunOwner:
                 assert_never(item)
 
     def _on_step_refused(self, refusal: StepRefused) -> None:
+        """Record that this process cannot run a step, so that the run is handed over once it is idle."""
         path = refusal.path
         wait = self._attempts.pop(path, None)
         if wait is None:
@@ -601,6 +612,7 @@ class RunOwner:
         self._marked.update(dict.fromkeys(paths))
 
     def _on_committed(self, committed: Committed) -> None:
+        """Feed committed events to the replay, and match them against the events in flight."""
         run = committed.run
         previous = self.run
         if (run.epoch, run.length, run.beside) <= (
@@ -645,6 +657,7 @@ class RunOwner:
         # An earlier attempt may have run the same part, and its result may have been settled just now.
         self._parts.pop(key, None)
         memory, newest = self._resumed.get(wait.path, (None, ""))
+        # A part is stray if the attempt produced it without first reaching the newest part that it resumed from.
         is_stray = memory is not None and not memory.has_used(newest)
         try:
             failures = wait.attempt - wait.lost - 1
@@ -926,6 +939,7 @@ class RunOwner:
         return run.resumed_at
 
     def _hand_over(self, why: str) -> Ready:
+        """Stop acting for the run, and return the action that passes it to another node."""
         self.stuck = self.stuck or ("" if self.missing else why)
         self.leaving = True
         return Ready(hand_over=why)
@@ -957,6 +971,7 @@ class RunOwner:
         return unanswered
 
     def _decide(self, wait: Wait) -> decisions.Decision:
+        """Return the next action for a wait. For a signal or an update, this may run workflow code."""
         if isinstance(wait, ComputeWait):
             if self._losses != ():
                 self._count_lost(wait)
@@ -1009,6 +1024,7 @@ class RunOwner:
         return intervals
 
     def _lost_owners(self) -> tuple[Millis, ...]:
+        """Return the times at which the run lost an owner, loading them on first use."""
         if self._losses is None:
             self._losses = owners.owner_loss_times(self._env.reader, self.run)
             self._losses_loaded_at = self.run.length
@@ -1021,6 +1037,7 @@ class RunOwner:
         return runs.settled_at(self._env.reader, self.run, wait.since)
 
     def _apply_decision(self, wait: Wait, decision: decisions.Decision, actions: _Actions) -> None:
+        """Carry out a decision: record its answer, or add what the driver must do to ``actions``."""
         path = wait.path
         match decision:
             case decisions.Begin() | decisions.Enqueue() | decisions.Settle(AttemptClaimed()) if (
@@ -1112,6 +1129,7 @@ class RunOwner:
         return mail.oldest_log_index(self._env.reader, self.run.id, _mailbox_of(wait))
 
     def _add_answer_event(self, wait: Wait, event: Event) -> None:
+        """Encode and queue the answer to a wait, and track it if it is a claim or a fired timer."""
         if isinstance(event, AttemptClaimed):
             self._claimed[wait.path] = None
         elif type(event) is TimerFired and self.replay and self.replay.rules.accounts_for_mail:
@@ -1119,6 +1137,7 @@ class RunOwner:
         self._add_answer(wait.path, encode(event, floats=True))
 
     def _add_answer(self, path: str, event: bytes) -> None:
+        """Queue an event for the next settlement, superseding an unsent heartbeat of the same step."""
         if path + HEARTBEAT_SUFFIX in self._unsent:
             del self._unsent[path + HEARTBEAT_SUFFIX], self._answers[path + HEARTBEAT_SUFFIX]
         self._answers[path] = event
@@ -1159,9 +1178,10 @@ class RunOwner:
         return settle
 
     def _rival_mailboxes(self, replay: Replay, fired: Sequence[str]) -> list[str]:
-        """Return the mailboxes in which a message that reaches the log first wins against the ``fired`` timers.
+        """Return the mailboxes that must be empty for the ``fired`` timers to commit.
 
-        Those are the mailbox of a wait that times out, and the empty ones that the branches beside a timer wait on.
+        A message that reaches the log first wins against a timer. This concerns the mailbox of a wait that times
+        out, and the currently empty mailboxes that a timer's sibling branches wait on.
         """
         names, groups = set[str](), set[str]()
         for path in fired:
@@ -1222,6 +1242,7 @@ class RunOwner:
         return self._mail(runs.oldest_update(self._env.reader, self.run.id, name))
 
     def _mail(self, stored: tuple[str, Value] | None) -> tuple[str, Value] | None:
+        """Return a message's id and payload, decrypting the payload if the run is encrypted."""
         if stored is None or self.decrypted is None:
             return stored
         return stored[0], self.decrypted.payload(stored[1])
@@ -1411,6 +1432,7 @@ def _is_unawaited(replay: Replay | None, wait: Wait) -> bool:
 
 
 def _is_passive(wait: Wait) -> bool:
+    """Return whether a wait needs nothing from the owner until a timer fires or an external event arrives."""
     match wait:
         case TimerWait(due=due):
             return due is not None

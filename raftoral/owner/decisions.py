@@ -1,5 +1,10 @@
 """Decides the owner's next action for each kind of wait.
 
+The *owner* is the node that executes a run, and a *wait* is a step that the workflow is blocked on. To *settle* an
+event is to commit it to the run's history. An owner *claims* an attempt by settling an event before it starts, so
+that a later owner knows that it may have run. A step is *unsure* if an attempt may have taken effect without
+reporting. A *part* is a result that an activity records with `remember` before it ends.
+
 These functions are pure: `raftoral.owner.core` passes in the clock, randomness, mailboxes and running attempts.
 """
 
@@ -93,7 +98,8 @@ class Enqueue:
 class Stop:
     """Notify the running attempt that its branch was cancelled. Its outcome is still settled.
 
-    A step with a compensation is not interrupted (``cut``), because it may already have taken effect.
+    With ``cut``, the attempt is also interrupted. That is never set for a step with a compensation, because it may
+    already have taken effect.
     """
 
     cut: bool
@@ -219,6 +225,7 @@ def decide(wait: Wait, state: RunState) -> Decision:
 
 # ------------------------------------------------------------------ activities
 def _decide_compute(wait: ComputeWait, state: RunState) -> Decision:
+    """Return the next action for an activity call. The checks are in order of precedence."""
     reused = state.reused_answer(wait.path, wait.call)
     if reused is not None:
         return Settle(reused)
@@ -261,7 +268,8 @@ def unless_paused(
 ) -> list[Millis]:
     """Return the owner ``losses`` since the step was requested that may have interrupted an attempt.
 
-    An owner that held the run only during a single pause started no attempt.
+    ``pauses`` holds the start and end times of the run's pauses. An owner that held the run only during a single
+    pause started no attempt, so its loss is left out.
     """
     found, previous = [], requested_at
     for at in losses:
@@ -321,6 +329,7 @@ def attempt_event(
     if is_refused and (options.outcome_of is not None or failure[0] not in policy.only):
         # Another attempt would do the part's work again, and its result would be refused again.
         return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt)
+    # An attempt that used more parts than any before it made progress, so earlier failures no longer count.
     reached = wait.reached or 0
     forgiven = max(wait.forgiven, wait.failures_at_part) if used > reached else wait.forgiven
     failures = wait.attempt - wait.lost - forgiven
@@ -338,7 +347,7 @@ def attempt_event(
 
 
 def _without_part_marks(failure: Failure) -> tuple[Failure, int, bool]:
-    """Split a failure into its stored form, its `PARTS_USED` and its `PART_REFUSED`."""
+    """Return a failure without its details about parts, the number of parts used, and whether one was refused."""
     name, message, details, *rest = failure
     assert isinstance(details, dict)
     own = dict(details)
@@ -422,12 +431,14 @@ def _failed_event(
 
 
 def _ended_event(wait: ComputeWait, failure: Failure, unsure: bool) -> ActivityEnded:
+    """Return the event that ends a step with ``failure``. ``unsure`` marks its outcome as unknown."""
     stored = keep_outcome_unknown(failure, always=True) if unsure else failure
     return ActivityEnded(wait.path, wait.call, False, stored, wait.attempt, wait.cleanup)
 
 
 # ------------------------------------------------------------------ timers, signals, updates
 def _decide_timer(path: str, due: Millis | None) -> Decision:
+    """Start a timer for ``due``, or keep waiting if there is no due time."""
     return Later() if due is None else Settle(TimerStarted(path, due))
 
 
@@ -436,6 +447,7 @@ def _settle_when_due(due: Millis, state: RunState, event: Event) -> Decision:
 
 
 def _decide_signal(wait: SignalWait, state: RunState) -> Decision:
+    """Receive the oldest signal, or set it aside if it is invalid. Without one, start or fire the timeout."""
     mail = state.signal(wait.effect.name)
     if mail is not None:
         try:
@@ -449,6 +461,7 @@ def _decide_signal(wait: SignalWait, state: RunState) -> Decision:
 
 
 def _decide_update(wait: UpdateWait, state: RunState) -> Decision:
+    """Run the handler on the oldest update, and settle its response. A handler that changes state is refused."""
     mail = state.request(wait.effect.name)
     if mail is None:
         return Later()
@@ -515,6 +528,7 @@ _CALLBACK_TIMEOUTS: Final = {
 
 
 def _decide_callback(wait: CallbackWait, state: RunState) -> Decision:
+    """Time a callback out if it is overdue, and keep the group's abandoned mark in line with the code."""
     if state.is_marked_abandoned(wait.path):
         return Later() if wait.abandoned else MarkCallback(abandoned=False)
     heartbeat_due = Millis(state.last_beat(wait.path) + wait.beat) if wait.beat else None

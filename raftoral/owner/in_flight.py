@@ -1,6 +1,7 @@
 """Tracks the events that an owner has proposed for one run and that are not yet committed.
 
-It keeps their order, and the digest that the history will have once they are appended. A settlement always
+The owner is the node that executes the run; it proposes events in batches called *settlements*. `InFlight` keeps
+their order, and the *tip*: the digest that the history will have once they are appended. A settlement always
 extends the committed history plus the events in flight. So if any other event is committed, all events in flight
 are discarded together.
 
@@ -28,7 +29,7 @@ class InFlight:
         self.yielded = 0
         """The number of events that the code yielded. The rest are answers."""
         self.length = 0
-        """The number of events that will be appended to the history. The rest are stored beside it."""
+        """The number of events that will be appended to the history. The rest, such as heartbeats, are not."""
         self._events: list[tuple[bytes, str | None]] = []
         self._tip = b""
 

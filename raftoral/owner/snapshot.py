@@ -1,6 +1,6 @@
 """Detects and reverts the changes that an update handler makes to the variables of its workflow.
 
-Only the owner calls a handler, and a replay does not. A change made by a handler would therefore exist on one
+Only the run's owner (the node that executes it) calls a handler; a replay does not. Any change would exist on one
 node until its next restart. So the owner takes a `Snapshot` of everything that the handler can reach through its
 closure, its defaults and the object that it is bound to, and refuses the update if any of that has changed.
 
@@ -45,10 +45,10 @@ _OPAQUE_PACKAGES: Final = frozenset(
         "re", "threading", "typing", "urllib", "uuid", "weakref", "zoneinfo",
     }
 )  # fmt: skip
-"""Their objects are immutable but for caches, or belong to the process. `Cell` is the exception."""
+"""Packages whose objects are skipped: they are immutable or belong to the process. A checkpoint (`Cell`) is not."""
 
 _UNSET: Final = object()
-"""The content of an empty cell or slot."""
+"""The content of an empty closure cell or slot."""
 
 
 class Change(NamedTuple):
@@ -59,7 +59,11 @@ class Change(NamedTuple):
 
 
 class _Watch(NamedTuple):
-    """One mutable aspect of an object. ``read`` returns its state as a list, and ``write`` restores that."""
+    """One mutable aspect of an object. ``read`` returns its state as a list, and ``write`` restores that.
+
+    ``write`` is None if the state cannot be restored. ``before`` is the state before the handler ran, and
+    ``variable`` names the handler's variable that leads to the object.
+    """
 
     variable: str
     read: Callable[[], list[Any]]
@@ -121,6 +125,7 @@ class Snapshot:
         return bool(holders)
 
     def _follow(self, variable: str, items: Iterable[Any]) -> None:
+        """Queue the mutable ``items`` for a visit, as reached through ``variable``."""
         self._queue.extend(
             [(variable, each) for each in items if type(each) not in _IMMUTABLE_TYPES]
         )
@@ -132,11 +137,13 @@ class Snapshot:
         write: Callable[[list[Any]], object] | None,
         is_added_by_read: Callable[[Any, Any], bool] | None = None,
     ) -> list[Any]:
+        """Record the state that ``read`` returns, for `revert` to compare; return that state."""
         before = read()
         self._watches.append(_Watch(variable, read, write, before, is_added_by_read))
         return before
 
     def _visit(self, variable: str, item: Any) -> None:
+        """Watch one object according to its type, and queue the objects that it refers to."""
         if isinstance(item, FunctionType):
             self._visit_function(item)
         elif isinstance(item, MethodType):
@@ -154,6 +161,7 @@ class Snapshot:
             self._visit_fields(variable, item)
 
     def _visit_function(self, function: FunctionType) -> None:
+        """Queue a function's closure and defaults, and exclude its globals."""
         if _is_opaque(function.__globals__.get("__name__")):
             return
         self._seen.update({id(each): each for each in [*function.__globals__.values()]})
@@ -180,6 +188,7 @@ class Snapshot:
         self._follow(variable, self._watch(variable, read, write))
 
     def _visit_fields(self, variable: str, item: object) -> None:
+        """Watch an object's slots and its ``__dict__``."""
         kind: type = type(item)
         for name in _slot_names(kind):
             self._visit_attribute(variable, item, name)
@@ -210,6 +219,7 @@ class Snapshot:
         self._follow(variable, self._watch(variable, read, write, is_added_by_read))
 
     def _visit_content(self, variable: str, item: Any) -> None:
+        """Watch what a container, stream, iterator, random generator or buffer holds."""
         if isinstance(item, dict):
             factory = item.default_factory if isinstance(item, defaultdict) else None
             is_default = None if factory is None else lambda _, value: bool(value == factory())
@@ -306,6 +316,7 @@ def _is_only_read(watch: _Watch, now: list[Any]) -> bool:
 
 
 def _generator_state(generator: Any) -> list[Any]:
+    """Return a generator's instruction offset and local variables; empty if it has finished."""
     frame = generator.gi_frame
     return [] if frame is None else [frame.f_lasti, *frame.f_locals.values()]
 

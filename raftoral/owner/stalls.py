@@ -1,7 +1,10 @@
 """Recognizes runs that make no progress although they wait for nothing external.
 
-Such a run is *stalled*. The cause is a bug in Raftoral, not in the workflow, so the run is parked with the reason
-instead of appearing to be running.
+Such a run is *stalled*. The cause is a bug in Raftoral, not in the workflow, so the run is *parked* (stopped with a
+visible reason) instead of appearing to be running.
+
+The *owner* is the node that executes the run, and a *settlement* is its proposal to append events. A *wait* is a
+step that the workflow is blocked on.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class Refusals(NamedTuple):
     number: int = 1
 
     def is_stalled(self, applied_at: Millis) -> bool:
-        """Return whether the refusal is permanent. ``applied_at`` is the time of the last applied entry.
+        """Return whether the streak counts as a stall. ``applied_at`` is the time of the last applied entry.
 
         That time is used instead of the estimate, so that an owner whose clock is ahead only waits.
         """

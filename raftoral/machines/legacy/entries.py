@@ -67,6 +67,7 @@ def _apply(context: CommandContext, data: bytes, handlers: Handlers, depth: int)
 
 
 def _dispatch(context: CommandContext, command: Command, handlers: Handlers, depth: int) -> None:
+    """Call the current handler of a command, or a function here if the command's behaviour has changed."""
     match command:
         case commands.Many(many) if depth == 0:
             for each in many:
@@ -97,7 +98,7 @@ def _dispatch(context: CommandContext, command: Command, handlers: Handlers, dep
 
 
 def _settle(context: CommandContext, command: commands.Settle, handlers: Handlers) -> None:
-    """Apply a settlement whose ``chain`` is a digest of the events in their old encoding."""
+    """Append an owner's events. The command's ``chain`` is a digest of the history in its old encoding."""
     run = runs.find(context.txn, command.run_id)
     if run is None or not run.live or not run.owner or not command.events:
         return
@@ -175,7 +176,7 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
     for due, _, run_id in runs.expiring_histories(txn):
         ended_at = due - commands.RETENTION_MS
         if oldest and len(oldest) >= limit and ended_at > oldest[-1][0]:
-            break  # Only here: a8fbda7 broke ties by id, but this index breaks them by generation.
+            break  # Collect all ties first: a8fbda7 broke them by id, this index by generation.
         oldest.append((ended_at, run_id))
     for removed, (ended_at, run_id) in enumerate(sorted(oldest)[: max(limit, 0)]):
         if ended_at >= before and removed >= surplus:
@@ -191,7 +192,11 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
 def _normalize(
     context: CommandContext, overlay: Overlay, before: Reader, *, is_arrival: bool
 ) -> None:
-    """Remove from ``overlay`` what a8fbda7 did not store, and rewrite its runs in their converted form."""
+    """Remove from ``overlay`` what a8fbda7 did not store, and rewrite its runs in their converted form.
+
+    ``before`` is the state before the command. ``is_arrival`` is set for `_ARRIVALS`, the commands that append an
+    event on behalf of someone other than the run's owner.
+    """
     for key, value in [*overlay.writes.items()]:
         if value is not None and key.startswith(b"r/") and key[2:].partition(b"/")[2] == b"s":
             run_id = RunId(key[2:-2].decode().replace("\x01", "/"))
@@ -204,6 +209,10 @@ def _normalize(
 def _rewrite_run(
     context: CommandContext, run_id: RunId, old: runs.Run | None, *, is_arrival: bool
 ) -> None:
+    """Store a changed run as a8fbda7 would have left it; ``old`` is its record before the command.
+
+    That commit kept no earlier generations, and terminated a run if an arrival made its history too long.
+    """
     txn = context.txn
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"

@@ -29,7 +29,7 @@ _NOBODY_UP: Final = "no member of the group is up"
 
 
 def convert_management(old: Reader) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the converted state of group 0. No member can roll back, so the upgrade is marked as finished."""
+    """Yield the management group's converted state. No member can roll back, so the upgrade is marked as finished."""
     yield from old.scan(b"")
     yield management.FORMAT, bytes([MIGRATED_TO])
 
@@ -64,7 +64,10 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
 
 
 def age_at(now: int) -> bytes:
-    """Return the stored age of a migrated group. It equals the clock, so retention periods keep running."""
+    """Return a migrated group's stored age (the uptime that retention counts), followed by its timestamp.
+
+    Both are ``now``, so that retention periods keep running.
+    """
     return 2 * keyspace.u64(now)
 
 
@@ -96,6 +99,7 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
 
 
 def _convert_message(data: bytes) -> bytes:
+    """Re-encode a stored outbox message, and the command inside it, in the current format."""
     kind, *fields = unpack_record(data)
     if kind == "begin":
         return outbox.encode(outbox.Begin(*fields))

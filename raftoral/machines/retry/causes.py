@@ -4,7 +4,10 @@ A history does not record which errors the code caught, so this is inferred from
 *handled* if the run made progress after it, in the same branch or after the branch's group. Retrying it could
 duplicate the work of its fallback. Whatever follows the failure that ended the run is cleanup, not progress.
 
-Every replica applies these rules, so changing them requires a new format.
+Here a *group* is a set of concurrent branches, such as a race or a fan-out, and a *lane* says which branches
+enclose a step. ``at`` is always a position in the history. ``compensated`` holds the paths of undone steps.
+
+Every replica applies these rules, so changing them requires a new cluster format.
 """
 
 from __future__ import annotations
@@ -223,7 +226,12 @@ class _History:
         matching: Collection[int],
         is_related: Callable[[int], bool],
     ) -> Blame:
-        """Classify failures and timeouts. Only progress before ``until`` counts; ``last`` is what ended the run."""
+        """Classify failures and timeouts as causes of the end, as handled, or as neither.
+
+        Only progress before position ``until`` counts. ``last`` is the position of the event that ended the run, and
+        ``matching`` those of the failures equal to the run's own. ``is_related`` tests whether the event at a
+        position may be a further cause.
+        """
         causes, handled = set[int](), set[int]()
         progress, in_doubt = _LaterEvents(), _LaterEvents()
         for at in reversed(range(len(self._events))):
@@ -272,6 +280,7 @@ def _failure_name(event: Event) -> Value:
 
 
 def _is_in_doubt(event: StepEnd) -> bool:
+    """Return whether a step failed in a way that leaves open whether it took effect."""
     return not event.ok and outcome_unknown(event.value)
 
 

@@ -45,6 +45,8 @@ class ReusableStep(NamedTuple):
     ``keys`` is the generation in the step's idempotency key if the code makes the same ``call`` as before, and
     ``other`` is the generation if it makes a different call. ``answer`` is the encoded event to reuse as the
     step's outcome, or empty if the step must be attempted.
+
+    A record with an empty ``call`` matches no activity call, so ``other`` applies: the step gets a new key.
     """
 
     call: bytes
@@ -82,7 +84,7 @@ def call_of(reader: Reader, run: Run, path: str) -> bytes:
 
 
 def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
-    """Return the event that settled a step before the retry; empty if it cannot be reused for ``call``."""
+    """Return the event that ended a step before the retry; empty if it cannot be reused for ``call``."""
     if run.keys == run.generation:
         return b""
     record = _find(reader, run.id, path)
@@ -94,7 +96,7 @@ def answer_of(reader: Reader, run: Run, path: str, call: bytes) -> bytes:
 
 
 def parts_of(reader: Reader, run: Run, path: str) -> dict[str, bytes]:
-    """Return the encoded events of a step's parts that were settled before the retry, by name."""
+    """Return the encoded events of a step's parts that were recorded before the retry, by name."""
     if run.keys == run.generation:
         return {}
     prefix = _parts_prefix(run, path)
@@ -124,7 +126,11 @@ def store_parts(
     kept: Iterable[Event],
     undone: Collection[str],
 ) -> None:
-    """Store the parts of the steps that a retry repeats, except those that led to a failure."""
+    """Store the parts of the steps that a retry repeats, except those that led to a failure.
+
+    ``old`` is the history before the retry, and ``kept`` the events that remain. Steps in ``undone`` lose all their
+    parts.
+    """
     for path in undone:
         keyspace.clear(context.txn, _parts_prefix(run, path))
     completed = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
@@ -199,7 +205,7 @@ def record_cleanup(
 
 
 def take_restart(context: CommandContext, run: Run, path: str) -> bool:
-    """Return whether the child of a step must start again. This is true for only one request."""
+    """Return whether the child of a step must start again, and delete that mark so that it applies only once."""
     if call_of(context.txn, run, path) != _RESTART:
         return False
     context.txn.delete(keyspace.dropped_step_key(run.id, path))

@@ -1,6 +1,9 @@
 """Decide where a retry cuts a history, and find the open steps of a prefix. Pure functions of events.
 
 The events that are kept must form a history that the code could have produced, so that it replays.
+
+A step is *open* if it has started and not ended. A *compensation* undoes a step of a saga. A history's *capacity* is
+the factor by which retries have raised its size limits.
 """
 
 from __future__ import annotations
@@ -48,10 +51,14 @@ if TYPE_CHECKING:
 class Cut(NamedTuple):
     """The positions in a history that a retry keeps, and those that it drops.
 
-    ``undone`` are the steps that were compensated. With ``retries_compensations``, the retry only repeats failed
-    compensations and keeps every event. Only a thorough retry sets ``causes`` (of the run's end) and ``handled``
-    (the steps whose failures the code handled, which are not attempted again) and ``cleanup`` (the steps that ran
-    only because the run was ending, which are executed again).
+    - ``undone``: the steps that were compensated.
+    - ``retries_compensations``: the retry only repeats failed compensations, and keeps every event.
+
+    Only a thorough retry (see `find_cut`) sets the other fields:
+
+    - ``causes``: the positions of the events that caused the run's end.
+    - ``handled``: the steps whose failures the code handled. They are not attempted again.
+    - ``cleanup``: the steps that ran only because the run was ending. They are executed again.
     """
 
     kept: list[int]
@@ -114,7 +121,7 @@ def find_cut(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     The messages of the refusals may be stored in a parent's history, so they must not change;
     `raftoral.runtime.control.refusals` has the ones that callers see.
 
-    A ``thorough`` retry, which all are from format 3 on, cuts at the first of all failures that led to the end
+    A ``thorough`` retry (every retry since cluster format 3) cuts at the earliest failure that led to the end
     (`raftoral.machines.retry.causes`). Raises `UsageError` if a retry could not change how the run ends.
     """
     last = events[-1]
@@ -193,7 +200,7 @@ def _cut_before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
                 handled.add(event.path)
             else:
                 repeated.add(event.path)
-                cut_at = min(cut_at, opened.get(event.path, cut_at))  # Its token has been used.
+                cut_at = min(cut_at, opened.get(event.path, cut_at))  # A callback must reopen.
     cleanup &= causes.cleanup_steps(events[cut_at:])
     failed = {getattr(events[at], "path", "") for at in blame.causes}
     if failed <= causes.cleanup_steps(events) and not any(
