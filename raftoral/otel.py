@@ -174,22 +174,24 @@ class _Spans:
         A step starts at the previous event of its branch, or else when its group was opened.
         """
         steps: dict[str, tuple[str, int, list[tuple[int, Any]]]] = {}
-        last, groups = {"": self._events[0][0]}, dict[str, int]()
+        latest_at, opened_at = {"": self._events[0][0]}, dict[str, int]()
         for at, event in self._events:
             if path := getattr(event, "path", ""):
                 group = max(
-                    (g for g in groups if path.startswith((f"{g}/", f"{g}["))), key=len, default=""
+                    (g for g in opened_at if path.startswith((f"{g}/", f"{g}["))),
+                    key=len,
+                    default="",
                 )
                 branch = group and group + path[len(group) + 1 :].partition("/")[0]
                 if not isinstance(event, h.WithoutSpan):
-                    steps.setdefault(path, (group, last.get(branch) or groups[group], []))[
+                    steps.setdefault(path, (group, latest_at.get(branch) or opened_at[group], []))[
                         2
                     ].append((at, event))
-                last[branch] = at
+                latest_at[branch] = at
                 if isinstance(event, h.BranchesOpened):
-                    groups[path] = at
+                    opened_at[path] = at
                 elif isinstance(event, h.BranchesClosed):
-                    groups.pop(path, None)
+                    opened_at.pop(path, None)
         return steps
 
     def _attempts(

@@ -454,8 +454,8 @@ def oldest_update(reader: Reader, run_id: RunId, name: str) -> tuple[str, Value]
 def ids_descending(reader: Reader, id_prefix: str) -> Iterator[RunId]:
     """Yield the run ids that start with ``id_prefix``, in descending order, skipping children."""
     prefix, start = keyspace.run_prefix(id_prefix)[:-1], b""
-    while found := next(reader.scan(prefix, start, reverse=True), None):
-        run_id, is_child, _ = found[0].split(b"/")[1].partition(b"\x01")
+    while pair := next(reader.scan(prefix, start, reverse=True), None):
+        run_id, is_child, _ = pair[0].split(b"/")[1].partition(b"\x01")
         if not is_child:
             yield RunId(run_id.decode())
         start = b"r/" + run_id

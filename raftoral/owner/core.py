@@ -1012,9 +1012,9 @@ class RunOwner:
     def _pause_intervals(self, since: Position) -> list[tuple[float, float]]:
         """Return the start and end times of the pauses that overlap a step requested at position ``since``."""
         assert self.replay is not None
-        run, reader, marks = self.run, self._env.reader, self.replay.pauses
+        run, reader, positions = self.run, self._env.reader, self.replay.pauses
         intervals: list[tuple[float, float]] = []
-        for paused, resumed in zip_longest(marks[::2], marks[1::2]):
+        for paused, resumed in zip_longest(positions[::2], positions[1::2]):
             if resumed is None or resumed > since:
                 # A run that starts in a queue is paused by the entry that creates it.
                 is_first = paused < since or (paused == 1 and run.queue and not run.generation)
@@ -1249,14 +1249,14 @@ class RunOwner:
 
     def last_beat(self, path: str) -> Millis:
         """Return the time of the callback's last heartbeat."""
-        found = callbacks.find(self._env.reader, self.run.id, path)
-        assert found is not None, "a callback that is waited for was opened"
-        return found.beaten_at
+        callback = callbacks.find(self._env.reader, self.run.id, path)
+        assert callback is not None, "a callback that is waited for was opened"
+        return callback.beaten_at
 
     def is_marked_abandoned(self, path: str) -> bool:
         """Return whether the group has marked the callback as abandoned."""
-        found = callbacks.find(self._env.reader, self.run.id, path)
-        return found is not None and found.outcome == callbacks.ABANDONED
+        callback = callbacks.find(self._env.reader, self.run.id, path)
+        return callback is not None and callback.outcome == callbacks.ABANDONED
 
     def is_in_flight(self, path: str) -> bool:
         """Return whether an attempt of the step is running on this node."""
@@ -1351,14 +1351,14 @@ class RunOwner:
         """
         self._losses = None  # Reload them: this node is not notified when the owner restarts.
         waits = [] if self.replay is None else list(self.replay.waits.values())
-        found = []
+        steps = []
         for wait in waits:
             if isinstance(wait, ComputeWait):
                 self._count_lost(wait)
-                found.append(
+                steps.append(
                     (wait, max(self._earliest_start(wait), *wait.owners_lost[-1:], Millis(0)))
                 )
-        return found
+        return steps
 
     def needs_reload(self) -> bool:
         """Return whether the replay is `corrupted` and the update's refusal is no longer in flight.

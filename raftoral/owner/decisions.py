@@ -271,15 +271,15 @@ def unless_paused(
     ``pauses`` holds the start and end times of the run's pauses. An owner that held the run only during a single
     pause started no attempt, so its loss is left out.
     """
-    found, previous = [], requested_at
-    for at in losses:
-        if at >= requested_at:
+    counted, previous = [], requested_at
+    for lost_at in losses:
+        if lost_at >= requested_at:
             if not any(
-                paused_at < previous and at < resumed_at for paused_at, resumed_at in pauses
+                paused_at < previous and lost_at < resumed_at for paused_at, resumed_at in pauses
             ):
-                found.append(at)
-            previous = at
-    return found
+                counted.append(lost_at)
+            previous = lost_at
+    return counted
 
 
 def crash_loop_reason(

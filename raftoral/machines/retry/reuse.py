@@ -108,11 +108,11 @@ def events_of(reader: Reader, run: Run) -> list[bytes]:
     if run.keys == run.generation:
         return []
     prefix = keyspace.dropped_step_key(run.id, "")
-    found = (
+    events = (
         data if b"\0" in key[len(prefix) :] else ReusableStep(*unpack_record(data)).answer
         for key, data in reader.scan(prefix)
     )
-    return [data for data in found if data]
+    return [data for data in events if data]
 
 
 def _parts_prefix(run: Run, path: str) -> bytes:

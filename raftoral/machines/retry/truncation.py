@@ -184,25 +184,29 @@ def _cut_before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
         _, cut_at = _failed_step(events, last)
         blame = causes.blame_stop(events, undone, cut_at)
     cleanup = causes.final_cleanup(events, cut_at)
-    opened = {each.path: at for at, each in enumerate(events) if isinstance(each, CallbackOpened)}
+    opened = {
+        each.path: position
+        for position, each in enumerate(events)
+        if isinstance(each, CallbackOpened)
+    }
     repeated: set[str] = set()
     handled: set[str] = set()
     # Scan backwards over the dropped events. Dropping a compensation or a failed callback moves the cut further
     # back, which drops more events, so repeat until the cut stays in place.
-    at, previous_cut = end, -1
+    position, previous_cut = end, -1
     while previous_cut != cut_at:
         previous_cut = cut_at = _move_before_compensated(events, cut_at)
-        while at > cut_at:
-            at -= 1
-            if not causes.is_failure(event := events[at]):
+        while position > cut_at:
+            position -= 1
+            if not causes.is_failure(event := events[position]):
                 continue
-            if at in blame.handled:
+            if position in blame.handled:
                 handled.add(event.path)
             else:
                 repeated.add(event.path)
                 cut_at = min(cut_at, opened.get(event.path, cut_at))  # A callback must reopen.
     cleanup &= causes.cleanup_steps(events[cut_at:])
-    failed = {getattr(events[at], "path", "") for at in blame.causes}
+    failed = {getattr(events[position], "path", "") for position in blame.causes}
     if failed <= causes.cleanup_steps(events) and not any(
         compensation_results(events[cut_at:]).values()
     ):
@@ -249,14 +253,14 @@ def _is_end_of(event: Event, steps: Collection[str]) -> bool:
 def _move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
     """Move a cut back from ``cut_at`` until it drops no compensation of a step that it keeps."""
     done = {
-        event.path: at
-        for at, event in reversed([*enumerate(events)])
+        event.path: position
+        for position, event in reversed([*enumerate(events)])
         if isinstance(event, ActivityEnded)
     }
-    for at in range(len(events) - 1, -1, -1):
-        if at < cut_at:
+    for position in range(len(events) - 1, -1, -1):
+        if position < cut_at:
             break
-        for path, ok in compensation_results(events[at : at + 1]).items():
+        for path, ok in compensation_results(events[position : position + 1]).items():
             cut_at = min(cut_at, done.get(path, cut_at)) if ok else cut_at
     return cut_at
 
