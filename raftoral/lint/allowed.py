@@ -64,7 +64,7 @@ class AllowedLines:
         self._modules: dict[Path, Module | None] = {}
 
     def has(self, path: Path, line: int, code: str, dotted: str) -> bool:
-        """Return whether a comment allows ``code`` for ``dotted`` on this line of a file."""
+        """Return whether a comment allows the lint ``code`` for a name such as ``time.time`` on this line."""
         module = self._module(path)
         if module is None or not module.allows.by_line:
             return False

@@ -28,7 +28,10 @@ _EXACT: Final = frozenset({"Decimal", "int", "str", "bool"})
 
 
 class Body(Uses, ast.NodeVisitor):
-    """Visits one function. Its inner functions are checked where they are used."""
+    """Visits the statements of one function. Its inner functions are checked where they are used.
+
+    ``names`` resolves names and infers the kinds of values, and ``visitor`` receives the diagnostics.
+    """
 
     def __init__(self, names: Names, visitor: Visitor) -> None:
         super().__init__(names, visitor)
@@ -93,7 +96,7 @@ class Body(Uses, ast.NodeVisitor):
                 pass
 
     def check_order(self, value: ast.expr, node: ast.AST) -> None:
-        """Report ``value`` if it is a set, since the caller depends on its order."""
+        """Report ``value`` at ``node`` if it is a set. Called wherever iteration order affects the result."""
         if self._names.kind(value) != "set" or value in self._order_irrelevant:
             return
         text = self._text(value)
@@ -127,6 +130,7 @@ class Body(Uses, ast.NodeVisitor):
         self.generic_visit(node)
 
     def _check_float(self, value: ast.expr, node: ast.expr, formatted: bool) -> None:
+        """Report formatting a float. ``formatted`` is whether the format itself is for floats, such as ``.2f``."""
         kind = self._names.kind(value)
         if kind in _EXACT or not (formatted or kind == "float"):
             return

@@ -2,6 +2,9 @@
 
 `check_paths` checks the workflows in files, and `check_workflow` one that is already imported. Neither runs or
 imports any of the project's code.
+
+A *flow* is a generator function that yields effects: a workflow or one of its helpers. An *allow comment* (``#
+raftoral: allow RPY10 because ...``) suppresses a diagnostic.
 """
 
 from __future__ import annotations
@@ -142,6 +145,7 @@ class Checker:
                 )
 
     def _check_entry_point(self, function: Function, names: Names) -> None:
+        """Check a function if it is a workflow, or a helper that is annotated to return ``Flow[...]``."""
         kind = decorated_as(function, names)
         if kind == "workflow":
             self._names.append(function.node.name)
@@ -194,6 +198,7 @@ class Checker:
 
     # -------------------------------------------------------------- the walk
     def _drain(self) -> None:
+        """Run every check on each queued function, including those that the checks queue in turn."""
         while self._pending:
             function, flow, notes = self._pending.popleft()
             if function in self._read:
@@ -209,7 +214,10 @@ class Checker:
             self._report_malformed_comments(function)
 
     def enqueue(self, function: Function, flow: bool, notes: tuple[str, ...]) -> None:
-        """Queue ``function`` for checking, unless it was already checked."""
+        """Queue ``function`` for checking, unless it was already checked.
+
+        ``flow`` is whether it is known to yield effects. ``notes`` is the call chain to show with its diagnostics.
+        """
         if function not in self._read:
             self._pending.append((function, flow, notes))
 

@@ -33,6 +33,7 @@ def check_error_names(names: Targets, visitor: Visitor) -> None:
 
 
 def _is_error(node: ast.expr, names: Targets) -> bool:
+    """Return whether an expression names one of Raftoral's `_ERRORS`."""
     if getattr(node, "attr", None) not in (None, *_ERRORS):
         return False
     found = names.target(node)

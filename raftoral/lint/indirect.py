@@ -4,6 +4,9 @@ The source rarely shows the class of a method's receiver, so this is an approxim
 that reachable code names or annotates (with their bases and field types), and the attribute names that reachable
 code uses. A member is reachable if both its class and its name are; special methods always are. This repeats
 until a fixed point. The result depends only on the source, and produces no diagnostics.
+
+The code found is hashed to detect changes to a deployed workflow. A *piece* is one hashed unit: a function, class
+or module variable. A *table* is a module variable that other statements fill, such as a dict of handlers.
 """
 
 from __future__ import annotations
@@ -56,6 +59,9 @@ class Reach:
     ``pieces`` are functions, classes and variables. ``lines`` are additional (name, line) pairs to hash: a class
     attribute, the class that a method is inherited from, or a statement that fills a table. ``specials`` holds
     the names of each class's special methods.
+
+    ``read`` has a name resolver for each function that the lint checked, the workflow first. ``named`` are the
+    directly referenced pieces. The constructor does the whole search.
     """
 
     def __init__(self, read: Sequence[Names], named: Iterable[Piece]) -> None:
@@ -104,6 +110,7 @@ class Reach:
         return is_new
 
     def _add(self, piece: Piece) -> None:
+        """Queue a new piece. Of an activity or another workflow, only the result type is followed."""
         if is_activity_or_workflow(piece, self._top):
             self._result(piece)
         elif piece not in self.pieces:
@@ -114,6 +121,7 @@ class Reach:
         return Names.at_top(self._top.project, module)
 
     def _is_used(self, name: str) -> bool:
+        """Return whether reachable code may access an attribute with this name."""
         return (
             name in self._attributes
             or (self._any_string and name in self._strings)
@@ -122,6 +130,7 @@ class Reach:
 
     # -------------------------------------------------------------- code
     def _read(self, piece: Piece) -> None:
+        """Record the references in a piece's code."""
         self._modules[piece.module] = None
         match piece:
             case Function():
@@ -236,6 +245,7 @@ class Reach:
         return found
 
     def _reference(self, found: Target | None, *, instantiated: bool) -> None:
+        """Record a use of ``found``. A class becomes a piece only if it may be ``instantiated``."""
         match found:
             case Function() | Variable():
                 self._add(found)
@@ -310,6 +320,7 @@ class Reach:
             self._classes.append(owner)
 
     def _read_class(self, owner: Class) -> None:
+        """Follow a class's members, bases and field types."""
         self._modules[owner.module] = None
         self._members(owner)
         scope = self._scope(owner.module)
@@ -331,6 +342,7 @@ class Reach:
         return found
 
     def _nested(self, owner: Class, name: str) -> Class | None:
+        """Return the class ``name`` defined in the body of ``owner``, or None."""
         for part in owner.node.body:
             if isinstance(part, ast.ClassDef) and part.name == name:
                 known = (each for each in self.specials if each.node is part)
@@ -360,6 +372,7 @@ class Reach:
             overridden.update(name for name, _ in members)
 
     def _include_member(self, name: str, owner: Class, definer: Class, part: ast.stmt) -> None:
+        """Include a member of ``owner``. ``definer`` is the class whose statement ``part`` defines it."""
         if definer is owner:
             self._member(part, owner, name)
         else:  # Record the inheritance, so that adding an override later counts as a change.
@@ -390,6 +403,7 @@ class Reach:
         )
 
     def _member(self, part: ast.stmt, owner: Class, name: str = "") -> None:
+        """Include the nested class, method or class attribute that the statement ``part`` defines."""
         if not self._first_visit((part, name)):
             return
         if isinstance(part, ast.ClassDef):

@@ -2,6 +2,9 @@
 
 The two branches of an `if` may use the same key. Two consecutive steps may not, and a loop body follows itself. A
 helper's steps count at its call site.
+
+A step's key is the name that it is given, as in ``Compute("key", ...)``. Its *step path* is the names of the
+enclosing ``with scope(...)`` blocks followed by the key, and must be unique in a run.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ class Keys:
         self._visitor = visitor
         self._helpers = {} if helpers is None else helpers
         self._single_values = _single_assignments(names.function)
+        # The step paths in use at each `return`, and at each `break` and `continue` of the current loop.
         self._returned: Seen = {}
         self._broken: Seen = {}
         self._continued: Seen = {}
@@ -140,7 +144,11 @@ class Keys:
     def _report_repeated(
         self, loop: ast.For | ast.While, before: Seen, repeated: Seen, depth: int
     ) -> None:
-        """Report the steps that the next iteration would repeat under the same path."""
+        """Report the steps that the next iteration would repeat under the same path.
+
+        ``before`` are the steps before the loop, ``repeated`` those at the end of an iteration, and ``depth`` the
+        number of scopes around the loop.
+        """
         for path, step in repeated.items():
             changing = any(part.startswith(_COMPUTED) for part in path[depth:])
             if self._visitor is not None and before.get(path) is not step and not changing:
@@ -177,6 +185,7 @@ class Keys:
         return seen
 
     def _step(self, value: ast.expr, seen: Seen, scope: Path) -> None:
+        """Add the step paths of a yielded expression to ``seen``."""
         if isinstance(value, ast.Name) and value.id in self._single_values:
             value = self._single_values[value.id]
         effect = self._names.effect(value)
@@ -252,6 +261,7 @@ def _post_order(node: ast.AST) -> list[ast.AST]:
 
 
 def _merge(one: Seen | None, other: Seen | None) -> Seen | None:
+    """Return the steps in use where two branches join. None is a branch that does not reach the join."""
     if one is None or other is None:
         return other if one is None else one
     return {**one, **other}

@@ -137,6 +137,7 @@ class Names(Targets):
         return None
 
     def _result_kind(self, function: Function) -> Kind | None:
+        """Return the kind of the value that calling a project function returns."""
         if isinstance(function.node, ast.FunctionDef) and function.is_generator:
             return "flow" if self.is_flow(function) else "generator"
         return self.annotation_kind(function.node.returns, function.module)
@@ -185,6 +186,7 @@ class Names(Targets):
                 return None
 
     def _yield_kind(self, node: ast.expr | None) -> Kind | None:
+        """Return the kind of the value that yielding ``node`` produces."""
         effect = None if node is None else self.effect(node)
         match effect:
             case "Checkpoint":

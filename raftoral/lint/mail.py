@@ -21,7 +21,11 @@ _NOUNS: Final = {"ReceiveSignal": "signal", "Update": "update", "Callback": "cal
 
 @dataclass(frozen=True, slots=True)
 class Receiver:
-    """An effect that receives a signal, update or callback. ``name`` and ``kind`` are expressions in ``function``."""
+    """An effect in ``function`` that receives a message.
+
+    ``noun`` is "signal", "update" or "callback". ``name`` and ``kind`` are the expressions for the message's name
+    and type, or None if the call omits them.
+    """
 
     noun: str
     name: ast.expr | None
@@ -54,6 +58,7 @@ class Mail:
                 self.complete &= _is_analysed(node.value, names)
 
     def _add_effect(self, node: ast.Call, names: Names) -> None:
+        """Record a call if it creates a receiver. For a group of branches or a saga, update ``complete``."""
         effect = names.effect(node)
         named = {argument.arg: argument.value for argument in node.keywords}
         if effect in _NOUNS:
@@ -73,6 +78,7 @@ class Mail:
 
 
 def _nodes(function: Function) -> Iterator[ast.AST]:
+    """Yield the nodes of a function's body, including those in its lambdas."""
     for node in own_nodes(function.node):
         yield node
         if isinstance(node, ast.Lambda):

@@ -52,7 +52,10 @@ _CALLERS: Final = frozenset({"map", "starmap", "partial"})
 
 
 class Member(NamedTuple):
-    """A field or enum member. ``sort`` is one of the four constants above; ``text`` is its type or its value."""
+    """A field or enum member. ``text`` is the field's type or the member's value.
+
+    ``sort`` is `REQUIRED` (no default), `CONSTANT` or `COMPUTED` (the kind of default), or `MEMBER` (of an enum).
+    """
 
     name: str
     text: str
@@ -60,7 +63,10 @@ class Member(NamedTuple):
 
 
 class Model:
-    """A record class or an enum, including what it inherits from bases in the project."""
+    """A class that may be a model (see ``is_model``), including what it inherits from bases in the project.
+
+    ``owner`` is the class, and ``top`` resolves module-level names.
+    """
 
     def __init__(self, owner: Class, top: Names) -> None:
         self._top = top
@@ -86,7 +92,7 @@ class Model:
         return [*by_name.values()]
 
     def lines(self, bare: ast.ClassDef, code: Sequence[ast.AST]) -> Iterator[tuple[str, str]]:
-        """Yield (name, line to hash) for each piece of the model.
+        """Yield (name, line to hash) for the class, each field, and each field position that matters.
 
         ``bare`` is the class without its methods, and ``code`` is all code that may call it.
         """
@@ -133,6 +139,7 @@ class Model:
         *,
         total: bool,
     ) -> Member:
+        """Describe one field or enum member. ``at`` is its position, and ``total`` the `TypedDict` option."""
         if self._is_enum:
             if _is_enum_auto(statement.value):
                 return Member(

@@ -175,6 +175,7 @@ class _Indexer:
         value: ast.expr | None,
         annotation: ast.expr | None,
     ) -> None:
+        """Record an assignment to module variables. ``value`` is None if it is not a single known expression."""
         names = self._module.names
         for name in _targets(target):
             known = names.get(name)
@@ -193,6 +194,7 @@ class _Indexer:
     def _function(
         self, node: FunctionNode, prefix: str, outer: Function | None, owner: Class | None
     ) -> Function:
+        """Index a function and its local names. ``prefix`` is the start of its qualified name."""
         function = Function(self._module, node, prefix + node.name, outer, owner)
         self._module.functions.append(function)
         local_prefix = f"{function.qualname}.<locals>."
@@ -240,6 +242,7 @@ def arguments_of(node: FunctionNode | ast.Lambda) -> list[ast.arg]:
 
 
 def _targets(target: ast.expr) -> list[str]:
+    """Return the names that an assignment target binds."""
     return [
         part.id
         for part in ast.walk(target)
@@ -347,6 +350,7 @@ class Project:
         return None
 
     def _read(self, path: Path) -> Module | None:
+        """Return the parsed module of a file, or None if it is missing or invalid. The result is cached."""
         if path not in self._by_path:
             try:
                 self._by_path[path] = read_module(path, _module_name(path))

@@ -45,7 +45,10 @@ def _star_binds(library: str, name: str) -> bool:
 
 
 Kind: TypeAlias = "str | Class"
-"""``set``, ``float``, ``cell``, ``pending``, ``effect``, ``flow``, ``str``, ..., or a project's class."""
+"""The inferred type of a value: a project's class, or a name such as ``set``, ``float`` or ``effect``.
+
+``cell`` is a checkpoint, ``pending`` an open callback, and ``flow`` a generator of effects.
+"""
 
 
 class Targets:
@@ -85,6 +88,7 @@ class Targets:
         return target
 
     def _follow_import(self, named: Named, module: Module, depth: int = 0) -> Target | None:
+        """Resolve an imported name to its definition; return others unchanged. ``depth`` bounds import cycles."""
         if not isinstance(named, Imported):
             return named
         located = self.project.find(named.dotted, module)
@@ -94,6 +98,7 @@ class Targets:
         return External(named.dotted, module, named.node) if inside is None else inside
 
     def _resolve_in_module(self, module: Module, rest: str, depth: int) -> Target | None:
+        """Resolve the dotted name ``rest`` inside a module. An empty name means the module itself."""
         if not rest:
             return module
         name, _, more = rest.partition(".")
@@ -121,6 +126,7 @@ class Targets:
     def _resolve_member(
         self, of: Target | None, name: str, value: ast.expr | None
     ) -> Target | None:
+        """Resolve the attribute ``name`` of ``of``, or else a method of the class inferred for ``value``."""
         match of:
             case External(dotted, module, node):
                 return External(f"{dotted}.{name}", module, node)

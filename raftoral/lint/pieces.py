@@ -4,6 +4,9 @@ The pieces are the workflow, the functions that the lint reaches from it, the co
 classes that they instantiate or access. Activities, other workflows and installed packages are excluded.
 `pieces_of` returns the same list as in release 0.3 and must not change; `all_pieces_of` adds what
 `raftoral.lint.indirect` finds.
+
+A piece is a function, class or module variable. Its *line* is its code normalized to one line of text, which is
+what gets hashed. A *model* is an enum or a class with declared fields.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ def _direct_pieces(read: Sequence[Names]) -> dict[Piece, str]:
 
 
 def _digests(lines: dict[Piece, str]) -> _Digests:
+    """Return (qualified name, digest) for each piece, except inner functions that another piece contains."""
     return tuple(
         (f"{piece.module.name}.{_name(piece)}", _digest(line))
         for piece, line in lines.items()

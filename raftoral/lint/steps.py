@@ -26,7 +26,11 @@ _NO_EFFECT: Final = {
 
 
 class Steps:
-    """Checks the effects in one function."""
+    """Checks the effects in one function, and reports to ``visitor``.
+
+    ``names`` resolves names and infers the kinds of values; the kind "flow" is a generator of effects. The argument
+    ``flow`` is whether this function is one, in which case its yields and returns are checked too.
+    """
 
     def __init__(self, names: Names, visitor: Visitor, *, flow: bool) -> None:
         self._names = names
@@ -87,6 +91,7 @@ class Steps:
 
     # -------------------------------------------------------------- effects that are never yielded
     def _report_unyielded(self, value: ast.expr, label: str) -> None:
+        """Report ``value`` if it is an effect or a generator of effects. The caller knows that it is not yielded."""
         effect = self._names.effect(value)
         if effect is None and self._names.kind(value) != "flow":
             return
@@ -145,6 +150,7 @@ class Steps:
     def _check_yielded_kind(
         self, node: ast.Yield | ast.YieldFrom, value: ast.expr, text: str, kind: object
     ) -> None:
+        """Report a yielded value whose inferred ``kind`` is not an effect. ``text`` is its source."""
         if isinstance(value, ast.List | ast.Tuple) and _has_only_effects(self._names, value):
             inner = ", ".join(self._text(element) for element in value.elts)
             self._report_non_effect(

@@ -38,7 +38,7 @@ class Visitor(Protocol):
         ...
 
     def follow(self, function: Function, node: ast.AST, *, flow: bool = False) -> None:
-        """Queue a function that is called or referenced at ``node`` for checking."""
+        """Queue a function that is used at ``node`` for checking. ``flow`` is whether it is known to yield effects."""
         ...
 
 
@@ -46,7 +46,7 @@ ACTIVITY_HELP: Final = 'call it as a step: `yield from Compute("key", {0}, ...)`
 
 
 class Uses(ast.NodeVisitor):
-    """The base class of `raftoral.lint.body.Body`, which checks names and calls."""
+    """Checks the names and calls in one function. `raftoral.lint.body.Body` extends it to statements."""
 
     def __init__(self, names: Names, visitor: Visitor) -> None:
         self._names = names
@@ -88,6 +88,7 @@ class Uses(ast.NodeVisitor):
             self.visit(node.value)
 
     def _use(self, found: Target | None, node: ast.expr, *, is_called: bool = False) -> None:
+        """Check a reference to ``found``: report it if it is forbidden, or queue it if it is a project function."""
         match found:
             case External(dotted) if dotted not in rules.TYPES or is_called:
                 rule = rules.rule_of(dotted)
@@ -109,6 +110,7 @@ class Uses(ast.NodeVisitor):
         self._visitor.report(rule.code, message, node, help=(rule.help,), imported=found)
 
     def _variable(self, variable: Variable, node: ast.expr) -> None:
+        """Report a module variable that is neither a constant nor an activity or workflow."""
         role = assigned_as(variable, self._names)
         if role is not None:
             return
@@ -162,6 +164,7 @@ class Uses(ast.NodeVisitor):
             self.visit(part)
 
     def _function(self, function: Function, node: ast.Call) -> None:
+        """Check a call of a project function: report an activity or an async function, and queue any other."""
         if _is_activity(function, self._names):
             self._report_direct_call(node)
         elif isinstance(function.node, ast.AsyncFunctionDef):
@@ -237,6 +240,7 @@ class Uses(ast.NodeVisitor):
         self._parts(node, skipped=None)
 
     def _parts(self, node: ast.Call, skipped: int | None) -> None:
+        """Check a call's arguments. The one at index ``skipped`` is left out, unless it is a call itself."""
         for index, argument in enumerate(node.args):
             if index == skipped and not isinstance(argument, ast.Call):
                 continue

@@ -35,7 +35,10 @@ _INSTEAD: Final = (
 
 
 def why_not_constant(variable: Variable, names: Names, depth: int = 0) -> NonConstant | None:
-    """Return why ``variable`` may differ between two replays, or None if it is a constant."""
+    """Return why ``variable`` may differ between two replays, or None if it is a constant.
+
+    ``depth`` counts the variables followed so far, to bound the recursion.
+    """
     if variable.changed is not None:
         return NonConstant("is modified while the program runs", variable.changed, _INSTEAD)
     values = [value for value in variable.values if value is not None]

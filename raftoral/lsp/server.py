@@ -141,7 +141,7 @@ class Server(LanguageServer):
         self.open: dict[str, _OpenDocument] = {}
 
     def refresh(self, uri: str) -> None:
-        """Reparse a document and publish its diagnostics."""
+        """Reparse a document and send its diagnostics to the editor."""
         document = self.workspace.get_text_document(uri)
         if uri in self.open:
             self.open[uri].change(_path(uri), document.source)
@@ -168,6 +168,7 @@ def _to_lsp_diagnostic(diagnostic: Diagnostic, text: _OpenDocument, uri: str) ->
     ]
     lines += [f"help: {fix.title}" for fix in diagnostic.fixes if fix.title != diagnostic.label]
     severity = lsp.DiagnosticSeverity
+    # Editors fade out the code that these diagnostics report as unnecessary.
     unused = diagnostic.code in ("RWF0501", "RWF0502", "RWF0506", "RWF0232")
     return lsp.Diagnostic(
         text.range(diagnostic.span),
@@ -196,6 +197,8 @@ def make(version: str) -> Server:
 
 
 def _register_sync(server: Server) -> None:
+    """Register the handlers for opening, changing and closing a document."""
+
     @server.feature(lsp.TEXT_DOCUMENT_DID_OPEN)
     def opened(params: lsp.DidOpenTextDocumentParams) -> None:
         server.refresh(params.text_document.uri)
@@ -278,6 +281,8 @@ def _register_navigation(server: Server) -> None:
 
 
 def _register_decorations(server: Server) -> None:
+    """Register the handlers for inlay hints and semantic tokens."""
+
     @server.feature(lsp.TEXT_DOCUMENT_INLAY_HINT)
     def hints(params: lsp.InlayHintParams) -> list[lsp.InlayHint]:
         text = server.open[params.text_document.uri]
@@ -375,5 +380,6 @@ def _format_edits(text: _OpenDocument) -> list[lsp.TextEdit]:
 
 
 def _changes(before: Sequence[str], after: Sequence[str]) -> list[tuple[str, int, int, int, int]]:
+    """Return the `difflib` opcodes of the lines that differ."""
     matcher = difflib.SequenceMatcher(None, before, after, autojunk=False)
     return [change for change in matcher.get_opcodes() if change[0] != "equal"]

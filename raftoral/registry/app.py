@@ -122,7 +122,9 @@ class Registry:
 
         self._project = self._project or Project()
         checked = check_workflow(workflow, self._project)
-        python_definition(workflow, checked)
+        python_definition(
+            workflow, checked
+        )  # Caches the code's digests before the files can change.
         if not checked.has_errors:
             _passed_lint[workflow] = checked.mail
         if not checked.has_errors or not self._lint:
@@ -148,6 +150,7 @@ class Registry:
             raise UsageError(f"activity {one.name} is registered twice")
         one.check_process()
         self.activities[one.name] = one
+        # `place` is the activity's queue, which its decorator may also declare.
         if one.place is not None and one.place.declared is not None:
             self.add_queue(one.place.declared)
 

@@ -47,6 +47,7 @@ def load_app(spec: str, prefix: str = "--app: ") -> Registry:
 
 
 def _only_registry(module: ModuleType, spec: str, prefix: str) -> Registry:
+    """Return a module's single registry or, if it has none, a new one with its workflows and activities."""
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Activity, Workflow
 
@@ -138,6 +139,7 @@ def _error_location(error: Exception) -> str:
     return f"{frame.filename}:{frame.lineno}"
 
 
+# File name prefixes of code that is not the user's.
 INSTALLED: Final = (
     "<",  # The import system.
     str(Path(__file__).parents[1]),
@@ -146,6 +148,7 @@ INSTALLED: Final = (
 
 
 def _import_file(path: Path, prefix: str) -> ModuleType:
+    """Execute a file as a module, adding its folder to ``sys.path`` and the module to ``sys.modules``."""
     if not path.is_file():
         raise UsageError(f"{prefix}there is no file {path}")
     _add_to_path(path.resolve().parent)

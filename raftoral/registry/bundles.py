@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 SUFFIX: Final = ".bundle"
-MARK: Final = "raftoral bundle 1"
+MARK: Final = "raftoral bundle 1"  # The first field of the file; identifies its format.
 
 
 class Bundle(NamedTuple):

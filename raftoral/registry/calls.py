@@ -38,6 +38,7 @@ def why_arguments_mismatch(function: Callable[..., Any], count: int, names: Iter
 
 
 def _binding_error(function: Callable[..., Any], count: int, names: tuple[str, ...]) -> str:
+    """Do the check of `why_arguments_mismatch`, without a cache."""
     try:
         # Ignore the wrapped function's signature: a decorator may add arguments.
         signature = signature_of(_without_signature(function), follow_wrapped=False)

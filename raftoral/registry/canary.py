@@ -1,6 +1,8 @@
 """Compare the failure rate of a canary (a version that receives only a percentage of new runs) with its limit.
 
 This module is pure; `raftoral.runtime.definitions.canaries` counts the runs.
+
+A *parked* run has stopped until its code is corrected or a node can continue it; it counts as a failure.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The catalog of deployed definitions in group 0's key-value store, and the rules for changing it.
+"""The catalog of deployed workflow definitions, and the rules for changing it.
+
+It is stored in the key-value store of group 0, the Raft group that holds cluster-wide state. A definition's
+*meaning hash* identifies its code, ignoring formatting and comments. A version's *share* is its percentage of new
+runs; a *canary* is a version with a partial share, which is rolled back if it exceeds its failure limit.
 
 Version numbers only increase, and a deploy never changes a version's code. A version is in one of four states:
 
@@ -8,7 +12,8 @@ Version numbers only increase, and a deploy never changes a version's code. A ve
 - *removed*: the code is deleted, but the number is never reused for different code.
 
 `amend` adds a *revision* to a version. Earlier revisions of a `.rwf` version are kept: a run stays on its
-revision until its owner has checked it against the new code, and histories are displayed with them.
+revision until the node that owns the run has checked it against the new code, and old histories are displayed
+with the revision that wrote them.
 
 This code runs in the replicated ``apply``, so it uses no clock and no I/O. Refusals are returned rather than
 raised, because every node must reach the same state.
@@ -169,7 +174,11 @@ def rolled_back(reader: Reader) -> Iterator[Definition]:
 def roll_back(
     txn: Transaction, name: str, version: int, since: int, outcomes: Outcomes, at: int
 ) -> bool:
-    """Retire a canary and return True, unless its state changed after ``since`` or no older version is active."""
+    """Retire a canary and return True, unless its state changed after ``since`` or no older version is active.
+
+    ``since`` is when the judged state was set, ``outcomes`` counts the runs since then, and ``at`` is the current
+    time.
+    """
     current = state_of(txn, name, version)
     if (current.state, current.at) != (ACTIVE, since) or not current.limit:
         return False
@@ -181,6 +190,7 @@ def roll_back(
 
 
 def _has_older(reader: Reader, name: str, version: int) -> bool:
+    """Return whether a version older than ``version`` is active."""
     return any(each < version for each in shares(reader, name))
 
 
@@ -286,6 +296,7 @@ def add_all(
 ) -> tuple[list[Definition], str]:
     """Deploy all of ``new`` atomically. Return the added definitions, and the reason if the deploy was refused.
 
+    A replay check runs recorded histories against the new code; ``checks`` holds its summary for each definition.
     ``checked_against`` holds, for each definition, the meaning hash of the version that received new runs at the
     time of the replay check ("" if there was none). If a different version was deployed since then, the deploy is
     refused and the check must be repeated. The sequence is empty if no check was run.
@@ -328,6 +339,7 @@ def add_all(
 
 
 def _put_state(txn: Transaction, name: str, version: int, new: Standing) -> None:
+    """Store a version's state. The stored replay check summary is kept unless ``new`` has one."""
     key = _key(name, version, b"s")
     new = new._replace(check=new.check or state_of(txn, name, version).check)
     if new == Standing():

@@ -3,6 +3,9 @@
 Compares names, parameters and result types; a missing annotation matches any type. A `.rwf` workflow passes
 arguments by position and as plain values, so a record arrives as a dict. A result may also be a dataclass with
 the record's fields.
+
+A `Unit` is one compiled `.rwf` workflow. A ``kind`` is a `.rwf` type in list form, such as ``["list", ["int"]]``,
+and an ``annotation`` is a Python type.
 """
 
 from __future__ import annotations
@@ -107,7 +110,8 @@ def is_mismatch(reason: str) -> bool:
 def breach_diagnostics(found: Read, source: Source, registry: Registry) -> tuple[Diagnostic, ...]:
     """Return a diagnostic for each breach in a file's workflows, located at the activity's declaration.
 
-    An activity that is declared in an imported file is reported at the import.
+    ``found`` is the result of compiling ``source``. An activity that is declared in an imported file is reported
+    at the import.
     """
     unique = dict.fromkeys(breach for unit in found.units for breach in breaches(unit, registry))
     spans = _declaration_spans(source, found.sources)
@@ -124,6 +128,7 @@ def breach_diagnostics(found: Read, source: Source, registry: Registry) -> tuple
 
 
 def _declaration_spans(source: Source, imported: Mapping[str, Source]) -> dict[str, Span]:
+    """Map each activity to the span of its declaration, or of the import that brings it in."""
     found: dict[str, Span] = {}
     file = parse(source, Diagnostics())
     for item in file.items if file else ():
@@ -138,6 +143,7 @@ def _declaration_spans(source: Source, imported: Mapping[str, Source]) -> dict[s
 
 # ------------------------------------------------------------------ parameters
 def _parameter_breaches(name: str, params: list[Any], function: Any) -> Iterator[Breach]:
+    """Yield the mismatches between the declared ``params`` of the activity ``name`` and its function."""
     try:
         parameters = list(signature_of(function).parameters.values())
     except (TypeError, ValueError):
@@ -291,6 +297,7 @@ def _result_mismatch(
 
 
 def _record_mismatch(fields: dict[str, list[Any]], kind: Any) -> str:
+    """Describe the Python type ``kind`` if it cannot supply a record's required ``fields``, or return ""."""
     if not has_fields(kind):
         return "" if _origin_and_args(kind)[0] in (dict, Mapping) else f"`{type_text(kind)}`"
     names = set(hints_of(kind))

@@ -2,6 +2,10 @@
 
 A `.rwf` definition contains its canonical source and its checked IR, so all nodes run the same program. A Python
 definition contains digests of its code, so a node with different code can report what differs.
+
+The *meaning hash* identifies a version's code, ignoring formatting and comments; the *text hash* is of its source
+text. A *format* is the cluster-wide number that limits what nodes may write, so that older releases can read it. A
+*model* is an enum or a class with declared fields.
 """
 
 from __future__ import annotations

@@ -58,6 +58,7 @@ class _Guard:
         self._copy: FunctionType | None = None
 
     def copy(self) -> FunctionType:
+        """Return the guarded copy, rebuilding it first if the module's globals or the builtins have changed."""
         names = self._function.__globals__
         if self._copy is None or not (
             _is_identical(names, self._names) and _is_identical(vars(builtins), self._builtins)

@@ -34,7 +34,11 @@ class Sending(NamedTuple):
 
 
 class Attempting(NamedTuple):
-    """One attempt of a step. ``generation`` is the generation in which the run's history started."""
+    """One attempt of a step.
+
+    ``generation`` is the generation in which the run's history started. A run begins a new generation when it
+    continues as new or is retried.
+    """
 
     run: str
     workflow: str
@@ -68,9 +72,10 @@ class Interceptor:
         return nullcontext()
 
     def ended(self, history: HistoryView) -> None:
-        """Receive the committed history of a run that ended or continued as new. Runs in a thread on the owner.
+        """Receive the committed history of a run that ended or continued as new.
 
-        If the owner is lost within a minute, another member repeats the call. Exceptions are logged.
+        Runs in a thread on the node that owns the run. If that node is lost within a minute, another member of its
+        Raft group repeats the call. Exceptions are logged.
         """
 
 

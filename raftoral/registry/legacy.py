@@ -1,6 +1,6 @@
-"""Compare Python definitions deployed by commit a8fbda7, which identified a workflow by its tokens.
+"""Compare Python definitions in the oldest stored form, which has the source but no digests of the code.
 
-This module is only imported for such definitions.
+Such a workflow is identified by its tokens. Commit a8fbda7 wrote this form; the module is only imported for it.
 """
 
 from __future__ import annotations

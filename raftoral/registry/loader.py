@@ -1,4 +1,8 @@
-"""Start and validate runs of a definition: the common interface to `.rwf` and Python workflows."""
+"""Start and validate runs of a definition: the common interface to `.rwf` and Python workflows.
+
+A definition is one deployed version of a workflow. A ``rules`` argument is the replay semantics that the run
+started with, which include how its values are encoded.
+"""
 
 from __future__ import annotations
 
@@ -94,6 +98,7 @@ class Loader:
         return start_registered
 
     def _python_workflow(self, definition: Definition) -> Workflow[Any, Any]:
+        """Return the registered workflow. Raises `UnknownDefinition` if it is missing or its code differs."""
         workflow = self.local_workflow(definition.name, definition.version)
         if workflow is None:
             raise UnknownDefinition(
@@ -115,7 +120,7 @@ class Loader:
         return workflow
 
     def missing(self, definition: Definition) -> str:
-        """Return why this node cannot own runs of ``definition``, or "" if it can."""
+        """Return why this node cannot execute runs of ``definition``, or "" if it can."""
         if definition.kind == "python":
             try:
                 self._python_workflow(definition)
@@ -162,7 +167,7 @@ class Loader:
     def evaluate_query(
         self, definition: Definition, query: str, cells: Mapping[str, Value], rules: Rules = CURRENT
     ) -> Value:
-        """Evaluate a query on a run's committed checkpoints, which are keyed by path.
+        """Evaluate a query on a run's committed checkpoints (``cells``), which are keyed by path.
 
         Raises `UnknownQuery`, listing the available queries, or `QueryFailed` if the query raises.
         """

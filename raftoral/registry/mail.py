@@ -38,7 +38,7 @@ class AcceptedMessages(NamedTuple):
 
 
 class Mailboxes:
-    """The messages that one workflow accepts. ``found`` is the lint's result, or None if there is none."""
+    """The messages that one workflow accepts. ``lint_result`` lists its receiving effects, if it was linted."""
 
     def __init__(self, workflow: Workflow[Any, Any], lint_result: Mail | None) -> None:
         self._workflow = workflow
@@ -79,6 +79,7 @@ class Mailboxes:
 
     # -------------------------------------------------------------- resolving expressions to types
     def _resolve_accepted(self, noun: str) -> AcceptedMessages:
+        """Combine the names and types found by the lint with those that the workflow declares, which win."""
         kinds: dict[str, list[Any]] = {}
         complete = self._lint_result is not None and self._lint_result.complete
         for receiver in [] if self._lint_result is None else self._lint_result.receivers:
@@ -113,6 +114,7 @@ class Mailboxes:
             return _UNKNOWN
 
     def _evaluate(self, node: ast.expr | None, function: Function) -> Any:
+        """Evaluate a constant, name or type expression. Raises for anything that would need a call."""
         match node:
             case ast.Constant(value):
                 return value
@@ -130,6 +132,7 @@ class Mailboxes:
                 raise LookupError("it is worked out")
 
     def _lookup(self, name: str, function: Function) -> Any:
+        """Return the global, builtin or closure variable ``name``. Raises `LookupError` for a local variable."""
         workflow_function = inspect.unwrap(self._workflow.function)
         scope: Function | None = function
         while scope is not None and name not in scope.names:

@@ -60,6 +60,10 @@ def _by_name(members: tuple[tuple[str, str, str], ...]) -> dict[str, tuple[str, 
 def _changes(
     owner: str, old: dict[str, tuple[str, str]], new: dict[str, tuple[str, str]]
 ) -> Iterator[ModelChange]:
+    """Yield the changes to the class ``owner``.
+
+    ``old`` and ``new`` map each name to (type or enum value, sort), where the sort is a key of `_ADDED`.
+    """
     for name, (old_text, sort) in old.items():
         field = f"{owner}.{name}"
         if name not in new:
@@ -101,6 +105,7 @@ def _parse_type(text: str) -> list[_Type]:
 
 
 def _members(node: ast.expr) -> list[_Type]:
+    """Return the members of the union that an annotation denotes; any other type is a union of one."""
     match node:
         case ast.BinOp(left, ast.BitOr(), right):
             return _members(left) + _members(right)
@@ -113,6 +118,7 @@ def _members(node: ast.expr) -> list[_Type]:
 
 
 def _generic(name: str, arguments: list[ast.expr]) -> list[_Type]:
+    """Return the union members of ``name[arguments]``."""
     if name == "Literal":
         return [_Type(name, ([_Type(ast.unparse(member))],)) for member in arguments]
     if name in _WRAPPERS:
@@ -140,6 +146,7 @@ def _is_subtype(narrow: list[_Type], wide: list[_Type]) -> bool:
 
 
 def _covers(wide: _Type, narrow: _Type) -> bool:
+    """Return whether every stored value of ``narrow`` can be read as ``wide``."""
     if wide.name in ("Any", "object"):
         # Without a declared class, an object would be read back as plain data.
         inside = narrow.name == "Literal" or all(_is_subtype(part, [wide]) for part in narrow.parts)

@@ -1,4 +1,4 @@
-"""Select the notation in which the values of a workflow's runs are displayed."""
+"""Select the syntax, `.rwf` or Python, in which the values of a workflow's runs are displayed."""
 
 from __future__ import annotations
 

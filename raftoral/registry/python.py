@@ -1,4 +1,8 @@
-"""Adapt Python workflows to the interpreter: start the generator, and convert its input by declared types."""
+"""Adapt Python workflows to the interpreter: start the generator, and convert its input by declared types.
+
+A ``rules`` argument is the replay semantics that the run started with: ``rules.hints`` reads type annotations, and
+``rules.values`` converts values to and from their stored form.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,11 @@ _LIBRARY = str(Path(__file__).parent.parent)
 
 @dataclass(frozen=True, slots=True)
 class PythonBody:
-    """A started Python workflow, with the introspection that the interpreter needs."""
+    """A started Python workflow, with the introspection that the interpreter needs.
+
+    ``floats`` is whether its result may contain floats. A method's ``generator`` argument selects a concurrent
+    branch; None means the main one.
+    """
 
     generator: Generator[Effect[Any], Any, Any]
     workflow: Workflow[Any, Any]
@@ -133,6 +141,7 @@ def check_started(workflow: Workflow[Any, Any], started: RunStarted) -> None:
 
 
 def _bind(workflow: Workflow[Any, Any], given: object) -> BoundArguments:
+    """Bind an input (a map, a list or a single value) to the workflow's parameters, or raise `InvalidInput`."""
     try:
         if isinstance(given, dict):
             bound = workflow.signature.bind(**given)

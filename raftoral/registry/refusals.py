@@ -1,4 +1,8 @@
-"""Proxies for clocks, randomness and I/O in a workflow's globals: they can be referenced, but not used."""
+"""Proxies for clocks, randomness and I/O in a workflow's globals: they can be referenced, but not used.
+
+Using one raises `NotRepeatable`, unless a ``# raftoral: allow ...`` comment covers the line. A proxy holds the
+``real`` object, its ``dotted`` name such as ``time.time``, and the lint rule that forbids it.
+"""
 
 from __future__ import annotations
 

@@ -144,12 +144,14 @@ class _Program:
         )
 
     def _fields(self, rows: Any) -> Schema:
+        """Return the object schema for rows of (name, type, default)."""
         return _record(
             (name, self._schema(kind), not default and kind[0] != "optional")
             for name, kind, default in rows
         )
 
     def _cases(self, cases: Any) -> Schema:
+        """Return the schema of an enum: a case is its name, or ``[name, fields]`` if it has fields."""
         plain: Schema = {"enum": [name for name, fields in cases if not fields]}
         full: list[Schema] = [
             {"type": "array", "prefixItems": [{"const": name}, self._fields(fields)]}

@@ -30,6 +30,7 @@ def unresolved(definition: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[
     }
 
     def fields(kind: type) -> dict[str, Any]:
+        """Return a class's field types, and add those that cannot be resolved to ``places``."""
         if hasattr(kind, "model_fields") or not (has_fields(kind) or hasattr(kind, "_fields")):
             return {}  # Pydantic resolves its own annotations.
         inner, unresolved_fields = resolve(kind)
@@ -38,6 +39,7 @@ def unresolved(definition: Workflow[Any, Any] | Activity[Any, Any]) -> Iterator[
                 places[f"field `{kind.__name__}.{name}`"] = reason
         return inner
 
+    # Walk the types only for the side effect of `fields`.
     for name in needed:
         for _ in parts_of(hints.get(name, Any), fields):
             pass

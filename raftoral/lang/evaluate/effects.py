@@ -1,7 +1,11 @@
 """Compile statements that yield a single effect.
 
 Each statement becomes a closure that builds the effect, and optionally an ``accept`` closure that receives its
-result. Closures take the frame: a list with the fuel meter at index 0, followed by one slot per variable.
+result. Closures take the frame: a list with the meter at index 0, followed by one slot per variable. The meter
+holds the fuel, a budget of pure operations that each effect refills.
+
+In the IR nodes, ``slot`` is the variable for the result (None to discard it), ``key`` is the step's name in the
+history, and ``kind`` is a declared type.
 """
 
 from __future__ import annotations
@@ -64,7 +68,10 @@ class OpenCallback(NamedTuple):
 
 
 def statement(compiler: Compiler, node: Node) -> tuple[int, Any, Any]:
-    """Compile a single-effect statement to (kind, closure, accept)."""
+    """Compile a single-effect statement to (kind, closure, accept).
+
+    The kind is `STEP` if the closure returns the effect, or `FLOW` if it is a generator function that yields it.
+    """
     expr = compiler.expr
     match node:
         case ["checkpoint", slot, name, value]:
@@ -196,7 +203,10 @@ def compute(
     clauses: Node,
     undo: Node | None,
 ) -> Pure:
-    """Return the closure that builds a `Compute`."""
+    """Return the closure that builds a `Compute`, the call of an activity.
+
+    ``clauses`` are its options. ``undo`` is its compensation as (activity, arguments, clauses), or None.
+    """
     make_options = options(compiler, clauses)
     invoked = _invocation(compiler, activity, args)
     if undo is None:
@@ -233,6 +243,7 @@ def _reads_slot(node: Any, slot: int) -> bool:
 
 
 def _invocation(compiler: Compiler, activity: str, args: Node) -> Callable[[Frame], Invocation]:
+    """Return the closure that evaluates an activity's arguments and checks their size."""
     parts = [compiler.expr(arg) for arg in args]
 
     def make(frame: Frame) -> Invocation:
@@ -276,6 +287,7 @@ def options(compiler: Compiler, clauses: Node) -> Callable[[Frame], Options]:
 
 
 def _queue_placement(compiler: Compiler, queue: str, by: Node | None) -> Callable[[Frame], Place]:
+    """Return the closure that names a call's queue and, with ``by``, its key in that queue."""
     key = compiler.maybe(by)
     return lambda frame: (
         Place(queue) if key is None else Place(queue, _queue_key(frame, key(frame)))
@@ -283,6 +295,7 @@ def _queue_placement(compiler: Compiler, queue: str, by: Node | None) -> Callabl
 
 
 def _queue_key(frame: Frame, text: str) -> str:
+    """Return the queue key for ``text``. Runs under older replay rules accept only plain keys."""
     if text and frame[0].shared.rules.keys_are_data:
         return queue_key(text)
     return _check_plain_key(text, "the key of a queue")
@@ -304,6 +317,7 @@ def _check_plain_key(text: str, what: str) -> str:
 
 
 def _policy(compiler: Compiler, policy: Node | None) -> Callable[[Frame], RetryPolicy]:
+    """Return the closure that builds a retry policy. Without ``policy``, there is a single attempt."""
     if policy is None:
         return lambda frame: ONCE
     attempts, first, longest, factor, jitter, only, *more = policy
@@ -434,7 +448,7 @@ def update(compiler: Compiler, name: str, slot: int, result: Pure | None) -> Pur
 def receive(
     compiler: Compiler, slot: int | None, name: str, within: Pure, block: Node | None
 ) -> tuple[int, Any, Any]:
-    """Compile an `await` with a timeout, with or without an `else`."""
+    """Compile an `await` of a signal with the timeout ``within``. ``block`` is its `else` block, if any."""
     accept = None if slot is None else store(slot)
     kind: Any = Payload(compiler.unit, "signal", name)
 
@@ -525,7 +539,7 @@ def _receive_or_else(
     in_time: Pure,
     otherwise: Flow,
 ) -> Flow:
-    """Return the flow of an `await` with an `else`."""
+    """Return the generator function of an `await` with an `else`. ``in_time`` only records coverage."""
 
     def run(frame: Frame) -> Steps:
         meter = frame[0]

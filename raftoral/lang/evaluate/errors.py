@@ -76,6 +76,8 @@ def handler_of(
     """Return the index of the `catch` that handles an error and the name that matched, or None.
 
     The error's own name has priority, then the names of its Python base classes, then a bare `catch`.
+
+    ``handlers`` holds the error names of each `catch`; a bare one has none and does not match a cancellation.
     """
     for name in _names(error):
         for at, names in enumerate(handlers):
@@ -86,6 +88,7 @@ def handler_of(
 
 
 def _names(error: WorkflowFailed) -> Iterator[str]:
+    """Yield the names under which a `catch` can match an error, most specific first."""
     yield error.name
     bases = (class_name.rpartition(".")[2] for class_name in error.classes)
     yield from (name for name in bases if name != "Cancelled")

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class Function:
-    """A pure function. Its ``body`` is set after compilation."""
+    """A pure function of the program, with ``slots`` variables. Its ``body`` is set after compilation."""
 
     __slots__ = ("body", "slots")
 
@@ -85,7 +85,7 @@ def expression(node: Node, context: ExpressionContext) -> Pure:
             return lambda frame: value
         case ["local", slot]:
             return lambda frame: frame[slot]
-        case ["cell", slot]:
+        case ["cell", slot]:  # A checkpoint variable.
             return lambda frame: frame[slot].value
         case ["self", name]:
             return lambda frame: frame[0].shared.own[name]
@@ -225,7 +225,10 @@ def items_of(source: Any) -> Iterable[tuple[Any, Any]]:
 def comprehension(
     index: int | None, slot: int, source: Pure, condition: Pure | None, item: Pure
 ) -> Pure:
-    """Return the closure of a comprehension."""
+    """Return the closure of ``[item for x in source if condition]``.
+
+    ``slot`` receives each element, and the slot ``index``, if given, its position or map key.
+    """
 
     def run(frame: Frame) -> list[Any]:
         items = source(frame)

@@ -38,7 +38,10 @@ ITERATION_KEY_MAX: Final = 150
 
 
 class Lines(NamedTuple):
-    """The source line of each statement in a workflow or function, by statement number. Empty if unknown."""
+    """The source line of each statement in a workflow or function, by statement number. Empty if unknown.
+
+    ``inside`` is appended to a location, and names the function: `` in total``.
+    """
 
     path: str = ""
     lines: Sequence[int] = ()
@@ -51,7 +54,7 @@ class Lines(NamedTuple):
 
 
 def as_flow(kind: int, run: Any) -> Flow:
-    """Return the closure of a block as a generator function."""
+    """Return a compiled block as a flow. ``kind`` is `FLOW` if ``run`` already is one, otherwise `PURE`."""
     if kind == FLOW:
         flow: Flow = run
         return flow
@@ -65,7 +68,11 @@ def as_flow(kind: int, run: Any) -> Flow:
 
 
 def pure_block(steps: tuple[tuple[int, Pure], ...], lines: Lines, *, count: bool) -> Pure:
-    """Return the closure of a block without effects. ``count`` tracks the position; functions do not."""
+    """Return the closure of a block without effects, given (statement number, closure) pairs.
+
+    With ``count``, it stores the current statement's number in the meter, for debuggers and error locations. That
+    is done in a workflow's body, but not in functions.
+    """
     if not count:
 
         def in_function(frame: Frame) -> int | None:
@@ -105,7 +112,11 @@ def pure_block(steps: tuple[tuple[int, Pure], ...], lines: Lines, *, count: bool
 
 
 def flow_block(steps: tuple[tuple[int, int, Any, Any], ...], lines: Lines) -> Flow:
-    """Return the generator function of a block with effects."""
+    """Return the generator function of a block with effects.
+
+    Each of ``steps`` is (kind, statement number, closure, accept). The closure of a `STEP` returns an effect, and
+    ``accept`` receives the effect's result.
+    """
 
     def run(frame: Frame) -> Steps:
         meter = frame[0]
@@ -150,7 +161,11 @@ def if_flow(arms: tuple[tuple[Pure, Flow], ...], otherwise: Flow | None) -> Flow
 def for_flow(
     stem: str, index: int | None, slot: int, source: Pure, by: Pure | None, body: Flow
 ) -> Flow:
-    """Return the generator function of a `for` with effects. Each iteration has its own scope."""
+    """Return the generator function of a `for` with effects. Each iteration has its own scope.
+
+    The scope is named ``stem[key]``, where the key is the value of ``by`` or else the iteration's number. The slot
+    ``slot`` receives the item, and the slot ``index``, if given, its position or map key.
+    """
 
     def run(frame: Frame) -> Steps:
         meter = frame[0]
@@ -214,7 +229,10 @@ def while_flow(stem: str, condition: Pure, limit: Pure, body: Flow) -> Flow:
 def try_flow(
     body: Flow, handlers: tuple[tuple[frozenset[str], int | None, Flow], ...], errors: Errors
 ) -> Flow:
-    """Return the generator function of a `try` with its `catch` blocks."""
+    """Return the generator function of a `try` with its `catch` blocks.
+
+    Each of ``handlers`` is (error names, slot for the caught error, block).
+    """
     names = [caught_names for caught_names, _, _ in handlers]
 
     def run(frame: Frame) -> Steps:

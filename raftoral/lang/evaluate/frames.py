@@ -1,7 +1,8 @@
 """The run-time state of a program: the frame of variables, and the fuel meter in its first slot.
 
-Every pure operation costs fuel, and every effect refills it. When the fuel runs out, the run fails with
-``FuelExhausted``, at the same point on every node.
+A frame is a list: the `Meter`, then one slot per variable. Fuel is a budget that stops endless loops: every pure
+operation costs some, and every effect refills it. When it runs out, the run fails with ``FuelExhausted``, at the
+same point on every node.
 """
 
 from __future__ import annotations
@@ -40,7 +41,11 @@ class Exhausted(Exception):
 
 
 class Shared:
-    """State shared by all branches of a run: the fields of ``self``, and each branch's frame."""
+    """State shared by all branches of a run.
+
+    ``own`` holds the fields of the program's ``self``, and ``rules`` the replay semantics that the run started
+    with. ``places`` maps each branch's generator to its frame, for debuggers.
+    """
 
     __slots__ = ("__weakref__", "checks_errors", "own", "places", "rules")
 
@@ -53,7 +58,11 @@ class Shared:
 
 
 class Meter:
-    """Per-branch state: remaining fuel, the current statement, and the last value of `return` or `give`."""
+    """Per-branch state: the fuel, the current statement, and the last result.
+
+    ``left`` is the remaining fuel, which an effect resets to ``limit``. ``at`` is the current statement's number
+    (-1 before the first). ``result`` is the last value of `return`, or of `give`, which ends a branch with a value.
+    """
 
     __slots__ = ("at", "left", "limit", "result", "shared")
 

@@ -1,7 +1,10 @@
-"""Compile statements that run branches: `parallel`, `race`, `for ... parallel` and sagas.
+"""Compile statements that run branches: `parallel`, `race`, `for ... parallel` (``fan`` in the IR) and sagas.
+
+A frame is a list: the meter, then one slot per variable. The meter holds the fuel, a budget of pure operations that
+each effect refills. A flow is a compiled block: a generator function that takes a frame and yields effects.
 
 Each branch runs on a copy of the frame with its own fuel, so it sees earlier variables but never those of other
-branches. The block of a race's `on` or `after` arm runs in the enclosing frame.
+branches. It ends with a value by `give`. The block of a race's `on` or `after` arm runs in the enclosing frame.
 """
 
 from __future__ import annotations
@@ -34,7 +37,10 @@ if TYPE_CHECKING:
 
 
 def statement(compiler: Compiler, node: Node) -> tuple[int, Any, Any]:
-    """Compile a statement with branches to (kind, closure, accept)."""
+    """Compile a statement with branches to (kind, closure, accept).
+
+    A `STEP` closure returns one effect, whose result goes to ``accept``. A `FLOW` closure is a flow.
+    """
     instrument = compiler.instrument
     match node:
         case ["saga", block]:
@@ -81,7 +87,11 @@ def _branch(body: Flow, frame: Frame) -> Generator[Effect[Any], Any, Any]:
 
 # ------------------------------------------------------------------ bounds
 class Bounds:
-    """A group's options: concurrency limit, required successes, tolerated failures, and `outcomes`."""
+    """The options of a group of concurrent branches.
+
+    ``limit`` is how many run at once, and ``least`` how many must succeed. ``failures`` is how many may fail, or
+    ``share`` what percentage. ``tolerant`` is whether any option lets the group outlive a failed branch.
+    """
 
     def __init__(self, compiler: Compiler, limits: Node) -> None:
         limit, least, tolerate, *outcomes = limits
@@ -173,6 +183,8 @@ def parallel(key: str | None, bounds: Bounds, flows: list[tuple[str, Flow]]) -> 
 
 
 def _accept_named(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
+    """Return the ``accept`` closure of a `parallel`, which stores the branches' values by name."""
+
     def accept(frame: Frame, result: Any) -> None:
         values = result
         if bounds.tolerant:
@@ -195,7 +207,11 @@ def for_each(
     bounds: Bounds,
     body: Flow,
 ) -> Pure:
-    """Return the closure that builds a `ForEach`."""
+    """Return the closure that builds a `ForEach`.
+
+    In each branch, ``slot`` receives the item and ``index`` its position or map key. ``by`` computes the branch's
+    name, which defaults to its number.
+    """
 
     def step(frame: Frame) -> Effect[Any]:
         items = [*items_of(source(frame))]
@@ -236,6 +252,8 @@ def _check_large_fan_out(iterations: int, bounds: Bounds, rules: Rules) -> None:
 
 
 def _accept_list(slot: int | None, bounds: Bounds) -> Callable[[Frame, Any], None]:
+    """Return the ``accept`` closure of a `for ... parallel`, which stores the branches' values as a list."""
+
     def accept(frame: Frame, result: Any) -> None:
         values = bounds.values(frame, result) if bounds.tolerant else result
         if slot is not None:
@@ -321,6 +339,7 @@ def saga(body: Flow) -> Flow:
 
 
 def _undo(frame: Frame) -> Steps:
+    """Run the `undo` statement, which compensates the enclosing saga's completed steps now."""
     meter: Meter = frame[0]
     meter.left = meter.limit
     yield from undo_now()

@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Notes:
-    """Coverage data: the statement numbers ``reached``, and the (statement, branch) pairs ``taken``."""
+    """Coverage data: the statement numbers ``reached``, and the (statement, branch) pairs ``taken``.
+
+    Its methods are hooks that the compiler calls; a subclass can override them to observe more.
+    """
 
     counts_ways: ClassVar[bool] = True
     """Whether to record if a `while` loop is entered, which evaluates its condition one more time."""
@@ -23,7 +26,10 @@ class Notes:
     taken: set[tuple[int, int]] = field(default_factory=set)
 
     def statement(self, number: int, run: Any, accept: Any) -> tuple[Any, Any]:
-        """Return a statement's closures, instrumented to record that it was reached."""
+        """Return a statement's closures, instrumented to record that it was reached.
+
+        ``run`` executes the statement, and ``accept``, if not None, receives the result of its effect.
+        """
 
         def recording(frame: Frame) -> Any:
             self.reached.add(number)
@@ -32,7 +38,7 @@ class Notes:
         return recording, accept
 
     def function(self, index: int) -> Notes | None:
-        """Return the notes for one of the unit's functions, or None to leave it uninstrumented."""
+        """Return the `Notes` for the program's function number ``index``, or None to leave it uninstrumented."""
         return None
 
     def called(self, body: Pure) -> Pure:
@@ -99,7 +105,7 @@ class Instrumentation:
         return recording
 
     def record_success(self, branch: int, flow: Flow) -> Flow:
-        """Wrap a flow to record that it finished without a failure."""
+        """Wrap a block's generator function to record ``branch`` if it finishes without a failure."""
         if self._notes is None:
             return flow
         seen, taken = self._notes.taken, (self._number, branch)

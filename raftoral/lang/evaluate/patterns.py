@@ -1,4 +1,8 @@
-"""Compile patterns to closures that test a value and bind names in a frame."""
+"""Compile patterns to closures that test a value and bind names in a frame.
+
+A frame is a list with one slot per variable. An enum value is its case's name, or ``[name, fields]`` if the case
+has fields.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ def _bind(slot: int) -> Test:
 
 
 def _error_fields(error: str, fields: Node) -> Test:
+    """Return the test for an error's fields. It fails with ``BadValue`` if one of them is missing."""
     inside = _fields(fields)
 
     def test(frame: Frame, details: Any) -> bool:

@@ -1,4 +1,9 @@
-"""Compile a checked program to nested closures, once, for any number of runs."""
+"""Compile a checked program to nested closures, once, for any number of runs.
+
+The closures take a frame, a list with one slot per variable. A compiled statement is of one of three kinds: `PURE`
+(a function without effects), `STEP` (a function that returns one effect) or `FLOW` (a generator function that
+yields effects, also called a flow). A `Unit` is the IR of one workflow with its functions and types.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,10 @@ class Compiler:
         return self.flow(self.unit.body)
 
     def functions_of(self, functions: Node, places: Sequence[Node] = ()) -> None:
-        """Compile functions for use by code that is compiled later. Callees must precede their callers."""
+        """Compile functions for use by code that is compiled later. Callees must precede their callers.
+
+        ``places`` holds each function's (name, source path, statement lines), for error locations.
+        """
         workflow_notes = self.notes
         for index, (_, slots, body) in enumerate(functions):
             function = Function(slots)
@@ -99,7 +107,11 @@ class Compiler:
         return flows.as_flow(*self.block(block, count=True))
 
     def block(self, block: Node, *, count: bool) -> tuple[int, Any]:
-        """Compile a block to (`PURE` or `FLOW`, closure)."""
+        """Compile a block to (`PURE` or `FLOW`, closure).
+
+        ``count`` is whether the closure tracks the current statement's number at run time: true in the workflow's
+        body, false in functions. The methods below pass it on.
+        """
         steps = []
         for statement in block:
             number = self.number
@@ -183,7 +195,7 @@ class Compiler:
         return FLOW, flows.if_flow(flow_arms, None if last is None else flows.as_flow(*last)), None
 
     def match(self, subject: Pure, slot: int, cases: Node, *, count: bool) -> tuple[int, Any, Any]:
-        """Compile a `match`."""
+        """Compile a `match`. The value of ``subject`` is stored in ``slot``, where the cases test it."""
         instrument = self.instrument
         tests = []
         runs = []
@@ -231,6 +243,7 @@ def _always_fails(block: Node) -> bool:
 
 
 def _ends_in_failure(block: Node) -> bool:
+    """Return whether every path to the end of a block ends with `fail`."""
     match block[-1:]:
         case [["fail", _]]:
             return True

@@ -2,6 +2,8 @@
 
 A frame is a list: the fuel meter at index 0, then one slot per variable. A closure returns None to go on with the
 next statement, or a jump code (`BREAK`, `CONTINUE`, `RETURN`, `GIVE`) that the enclosing statements act on.
+
+The meter holds the fuel, a budget of operations between two effects, and the value of the last `return` or `give`.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ def if_(arms: tuple[tuple[Pure, Pure], ...], otherwise: Pure) -> Pure:
 
 
 def give(value: Pure) -> Pure:
-    """Return the closure of `give`."""
+    """Return the closure of `give`, which ends a concurrent branch with a value."""
 
     def run(frame: Frame) -> int:
         frame[0].result = value(frame)
@@ -96,7 +98,7 @@ def give(value: Pure) -> Pure:
 
 
 def for_(index: int | None, slot: int, source: Pure, body: Pure) -> Pure:
-    """Return the closure of a `for` without effects."""
+    """Return the closure of a `for` without effects. ``slot`` receives the item, ``index`` its position or key."""
 
     def run(frame: Frame) -> int | None:
         meter = frame[0]
@@ -142,7 +144,7 @@ def loop_limit_error(maximum: int) -> WorkflowFailed:
 
 
 def case(pattern: Node, slot: int, guard: Pure | None) -> Pure:
-    """Return the test for one case. The pattern's variables are bound before the guard is evaluated."""
+    """Return the test of one `match` case against the value in ``slot``. The guard sees the pattern's variables."""
     test = compile_pattern(pattern)
     if guard is None:
         return lambda frame: test(frame, frame[slot])

@@ -1,11 +1,11 @@
 """Run a `.rwf` program as a generator of the same effects that a Python workflow yields.
 
 A program is compiled once to nested closures; no source code is generated or executed. Expressions and pure
-statements become plain functions, and statements that yield become generators. Every pure operation costs fuel,
-and every effect refills it. When the fuel runs out, the run fails with ``FuelExhausted``, at the same point on
-every node.
+statements become plain functions, and statements that yield become generators. Fuel is a budget that stops
+endless loops: every pure operation costs some, and every effect refills it. When it runs out, the run fails with
+``FuelExhausted``, at the same point on every node.
 
-A frame is a list: the meter, followed by one slot per variable. Values are never modified in place.
+A frame is a list: the fuel meter, followed by one slot per variable. Values are never modified in place.
 """
 
 from __future__ import annotations
@@ -46,6 +46,10 @@ class Evaluation:
 
     ``generator`` yields effects, receives their results by ``send`` and their failures by ``throw``, and returns
     the workflow's result. An uncaught failure propagates as `WorkflowFailed`.
+
+    ``values`` is the run's input, ``own`` the fields of the program's `self`, and ``rules`` the replay semantics
+    that the run started with. A method's ``generator`` argument selects a concurrent branch; None means the main
+    one.
     """
 
     floats = False  # The language has no floats.
@@ -158,6 +162,7 @@ def queries_of(data: bytes) -> dict[str, Callable[[Mapping[str, Value]], Value]]
 
 
 def _run_query(program: Program, query: str, cells: Mapping[str, Value]) -> Value:
+    """Evaluate a query on ``cells``: the run's checkpoint values by name, and its input under `INPUT`."""
     names, slots, expr = program.queries[query]
     if any(name.startswith(INPUT) for name in names):
         given = decode_input(program.unit, cells[INPUT])

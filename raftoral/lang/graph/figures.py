@@ -3,6 +3,10 @@
 Each figure has a vertical axis, along which control enters at the top and exits at the bottom. The main path runs
 straight down the axis; other branches go to the right and rejoin it. Lengths are in pixels. The font is
 monospaced, so text does not need to be measured.
+
+A flow is a sequence of nodes, and a lane is one branch of a `parallel` or `race`. A *place* is a condition such as
+``line:column`` ("the run reached this statement"), by which a web page highlights the path of a run. While
+painting, ``canvas.needs`` is the place of the lines being drawn, and ``canvas.then`` the place of the next figure.
 """
 
 from __future__ import annotations
@@ -84,6 +88,7 @@ def sequence(flow: Flow) -> Figure:
 
 
 def _stack(figures: list[Figure], *, ends: bool) -> Figure:
+    """Stack figures on a common axis. ``ends`` is whether the result has no exit at the bottom."""
     if not figures:
         return Figure(0, 0, 0, ends=False, paint=lambda canvas, x, y: None)
     axis = max(figure.axis for figure in figures)
@@ -173,6 +178,7 @@ def _step(step: Step) -> Figure:
 
 
 def _end(end: End) -> Figure:
+    """Return the rounded box of a statement that exits, such as `return`."""
     text = wrap(f"{end.kind} {end.text}".strip())
     width = max(len(line) for line in text) * CHAR_WIDTH + 36
     height = 11 + LINE_HEIGHT * len(text)
@@ -202,6 +208,7 @@ def _head(label: str, style: str) -> Figure:
 
 # ------------------------------------------------------------------ choices
 def _diamond(choice: Choice) -> Figure:
+    """Return the head of a choice: a diamond for a condition, or a box for an `await` with a timeout."""
     text = truncate(choice.text, 44)
     keyword = "await " if choice.waits else ""
     inner = len(text) * CHAR_WIDTH + len(keyword) * SMALL_CHAR_WIDTH
@@ -372,6 +379,7 @@ def _lanes(lanes: Lanes) -> Figure:
 
 
 def _lane(branch: Branch, around: str) -> Figure:
+    """Return one lane: its label above its steps. ``around`` is the place of the enclosing statement."""
     kind = "step arm" if branch.label.startswith(("on ", "after ")) else "test"
     figures = [
         _tag(_head(branch.label, "lane"), around, kind),

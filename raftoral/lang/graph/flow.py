@@ -3,6 +3,8 @@
 The model is built from the syntax tree, so a program with type errors can still be drawn. Every statement type is
 matched explicitly, so a new one cannot be overlooked. Labels are taken from the source, with line breaks replaced
 by spaces.
+
+A `Flow` is a sequence of nodes. A lane is one branch of a `parallel` or `race`; `give` ends a lane with a value.
 """
 
 from __future__ import annotations
@@ -219,6 +221,7 @@ class _Reader:
         return self._between(node.span.start, node.span.end)
 
     def _between(self, start: int, end: int) -> str:
+        """Return the source between two offsets on one line, without comments."""
         start, end = self._balance_parentheses(start, end)
         text = self._text[start:end].strip()
         if "\n" not in text:
@@ -382,6 +385,7 @@ class _Reader:
         return Frame("fan", words, self.block(stmt.block))
 
     def _with_options(self, words: str, stmt: ast.Fan | ast.Parallel) -> str:
+        """Append a description of the statement's concurrency and failure options to ``words``."""
         words += "" if stmt.limit is None else f", {self.text(stmt.limit)} at a time"
         words += "" if stmt.least is None else f", at least {self.text(stmt.least)}"
         words += "" if stmt.tolerate is None else f", {self.text(stmt.tolerate)} may fail"

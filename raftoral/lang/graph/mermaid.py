@@ -1,4 +1,8 @@
-"""Render a workflow as a Mermaid flowchart."""
+"""Render a workflow as a Mermaid flowchart.
+
+The input is the model of `raftoral.lang.graph.flow`, in which a flow is a sequence of nodes. Each part is written
+given the *exits* before it (edges that still need a target), and returns its own exits.
+"""
 
 from __future__ import annotations
 
@@ -78,8 +82,8 @@ class _Writer:
         self.lines: list[str] = []
         self._count = 0
         self._depth = 1
-        self._give_exits: list[_Exit] = []
-        self._try = ""
+        self._give_exits: list[_Exit] = []  # The `give` statements of the current branch.
+        self._try = ""  # The subgraph id of the last `try`, for its `finally`.
 
     def _line(self, text: str) -> None:
         self.lines.append("  " * self._depth + text)
@@ -156,6 +160,7 @@ class _Writer:
         self._line("end")
 
     def _frame(self, kind: str, text: str, flow: Flow, exits: list[_Exit]) -> list[_Exit]:
+        """Write a loop, fan-out, saga or `finally` as a subgraph, and return its exits."""
         self._open_subgraph(text)
         head = self.node('((" "))')
         if kind == "fan":
@@ -177,6 +182,7 @@ class _Writer:
         return inner
 
     def _lanes(self, title: str, lanes: tuple[Branch, ...], exits: list[_Exit]) -> list[_Exit]:
+        """Write the concurrent branches of a `parallel` or `race` between a fork and a join node."""
         self._open_subgraph(title)
         fork = self.node('((" "))')
         inner: list[_Exit] = []
@@ -193,6 +199,7 @@ class _Writer:
         return [(join_node, "")]
 
     def _guard(self, flow: Flow, catches: tuple[Branch, ...], exits: list[_Exit]) -> list[_Exit]:
+        """Write a `try` block with a dashed edge to each handler, and return the exits of all of them."""
         frame = self._open_subgraph("try")
         head = self.node('((" "))')
         found = self.flow(flow, [(head, "")])

@@ -30,7 +30,10 @@ _EFFECTS.update({old: _EFFECTS[new] for old, new in RENAMED.items() if new in _E
 
 
 def python_flow(source: str, first_line: int) -> tuple[Flow, str]:
-    """Return the flow and the parameter list of the function in ``source``, or raise `SyntaxError`."""
+    """Return the diagram nodes and the parameter list of the function in ``source``, or raise `SyntaxError`.
+
+    ``first_line`` is the line of its file at which ``source`` starts.
+    """
     match ast.increment_lineno(ast.parse(source), first_line - 1).body:
         case [ast.FunctionDef() as function]:
             return _block(function.body), f"({ast.unparse(function.args)})"
@@ -39,6 +42,7 @@ def python_flow(source: str, first_line: int) -> tuple[Flow, str]:
 
 
 def _block(statements: list[ast.stmt]) -> Flow:
+    """Return the nodes of a block, each with its source position (``place``) as ``line:0``."""
     return tuple(
         replace(node, place=node.place or f"{statement.lineno}:0")
         for statement in statements
@@ -85,11 +89,13 @@ def _nodes(statement: ast.stmt) -> Flow:
 
 
 def _steps(tree: ast.AST) -> Flow:
+    """Return one step for each ``yield`` or ``yield from`` in ``tree``."""
     yields = (each for each in ast.walk(tree) if isinstance(each, ast.Yield | ast.YieldFrom))
     return tuple(_step(each.value) for each in yields if each.value is not None)
 
 
 def _step(effect: ast.expr) -> Node:
+    """Return the step for a yielded expression. Anything but a known effect is drawn as a call."""
     match effect:
         case ast.Call(ast.Attribute(ast.Call() as inner)):  # An option, such as `.retry(3)`.
             return _step(inner)

@@ -1,6 +1,9 @@
 """Render a workflow as a self-contained SVG file, without external fonts, scripts or styles.
 
 Colours follow the viewer's light or dark setting. Every shape has its full text as a tooltip.
+
+A *place* is a condition such as ``line:column`` ("the run reached this statement"). In a diagram for a web page,
+elements carry their place as ``data-at``, so that the page can highlight the path of a run.
 """
 
 from __future__ import annotations
@@ -153,6 +156,7 @@ class Canvas:
             self._shapes.append("</g>")
 
     def _shape(self, words: str, hint: str = "") -> None:
+        """Add an element. ``words`` is its tag name with its attributes, and ``hint`` its tooltip."""
         title = f"<title>{_escape(hint)}</title>" if hint else ""
         name = words.split(" ", 1)[0]
         self._shapes.append(f"<{words}>{title}</{name}>" if title else f"<{words}/>")
@@ -202,7 +206,7 @@ class Canvas:
         )
 
     def bar(self, x: float, y: float, w: float, style: str) -> None:
-        """Draw the bar where lanes fork or join."""
+        """Draw the bar where concurrent branches fork or join."""
         self._shape(
             f'rect x="{x:.1f}" y="{y:.1f}" width="{w:.1f}" height="6" rx="3" class="bar {style}"'
         )
@@ -212,7 +216,7 @@ class Canvas:
         self._shape(f'circle cx="{x:.1f}" cy="{y:.1f}" r="2.6" class="dot"')
 
     def line(self, points: Sequence[tuple[float, float]], style: str = "", tip: str = "") -> None:
-        """Draw a line through points, with rounded corners."""
+        """Draw a line through points, with rounded corners. ``tip`` is the attribute for an arrowhead, if any."""
         at = f' data-at="{self.needs}"' * self._for_page
         self._lines.append(f'<path d="{_path(points)}" class="line {style}"{tip}{at}/>')
 
@@ -233,6 +237,7 @@ def _path(points: Sequence[tuple[float, float]]) -> str:
 
 
 def _towards(corner: tuple[float, float], other: tuple[float, float]) -> tuple[float, float]:
+    """Return the point where a rounded corner begins: up to 7 pixels from ``corner`` towards ``other``."""
     delta = (other[0] - corner[0], other[1] - corner[1])
     length = max(abs(delta[0]), abs(delta[1]), 0.1)
     part = min(7, length / 2) / length
@@ -269,6 +274,7 @@ def paint_diagram(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
 
 
 def _start(name: str, inputs: str) -> Figure:
+    """Return the box at the top, with the workflow's name and inputs."""
     width = max((len(name) + 9) * CHAR_WIDTH * 1.17, len(inputs) * SMALL_CHAR_WIDTH) + 40
 
     def paint(canvas: Canvas, x: float, y: float) -> None:

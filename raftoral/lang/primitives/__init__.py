@@ -37,4 +37,7 @@ BULK: Final = frozenset(
         "put", "distinct", "slice",
     }
 )  # fmt: skip
-"""Primitives whose cost grows with their input. They consume fuel by the size of their arguments and result."""
+"""Primitives whose cost grows with their input.
+
+The evaluator charges the size of their arguments and result to the run's budget of operations (its fuel).
+"""

@@ -49,7 +49,7 @@ def check_list(value: list[Any]) -> list[Any]:
 
 
 def exact(operation: Callable[..., Decimal], *args: Any) -> Decimal:
-    """Run an operation of the `EXACT` context, converting decimal exceptions to named failures."""
+    """Run an operation of `EXACT`, the 34-digit decimal context, converting its exceptions to named failures."""
     try:
         return operation(*args)
     except decimal.DivisionByZero:

@@ -31,6 +31,7 @@ def same(a: Any, b: Any) -> bool:
 
 
 def _has_same_parts(a: Any, b: Any) -> bool:
+    """Compare two lists or maps element by element, without recursion and in at most `PARTS_MAX` steps."""
     todo = [(a, b)]
     steps = 0
     while todo:

@@ -21,6 +21,8 @@ def _sum_int(items: list[int]) -> int:
 
 
 def _sum_by(add: Callable[[Any, Any], Any]) -> Callable[[list[Any], Any], Any]:
+    """Return a primitive that sums with ``add``. Its ``zero`` is the sum of an empty list, or None to fail."""
+
     def run(items: list[Any], zero: Any) -> Any:
         if not items:
             if zero is None:

@@ -90,6 +90,7 @@ def _json_of(value: Any) -> str:
 
 
 def _to_jsonable(value: Any, count: list[int], depth: int) -> Any:
+    """Convert a value to JSON types. ``count[0]`` is the number of elements so far, shared by all levels."""
     count[0] += 1
     if count[0] > PARTS_MAX or depth > DEPTH_MAX:
         raise WorkflowFailed("TooLarge", "the value is too large or too deep for a text")
