@@ -52,9 +52,9 @@ def allows_of(source: Source) -> Allows:
     """Collect the allow comments of a syntactically valid Python file."""
     from raftoral.lang.source import Span
 
-    found = Allows()
+    allows = Allows()
     if "raftoral:" not in source.text:
-        return found
+        return allows
     code_lines: list[int] = []
     pending: list[Allow] = []
     for token in tokenize.generate_tokens(io.StringIO(source.text).readline):
@@ -67,19 +67,19 @@ def allows_of(source: Source) -> Allows:
             span = Span(start, start + len(token.string.rstrip()))
             allow = _ALLOW.fullmatch(comment["rest"].strip())
             if allow is None:
-                found.malformed.append((span, "is malformed"))
+                allows.malformed.append((span, "is malformed"))
             elif not (allow["reason"] or "").strip():
-                found.malformed.append((span, "gives no reason"))
+                allows.malformed.append((span, "gives no reason"))
             else:
                 parsed = Allow(frozenset(re.findall(r"RPY\d{2}", allow["codes"])), span, line)
                 alone = not source.line(line)[:column].strip()
                 if alone:
                     pending.append(parsed)
                 else:
-                    found.by_line[line] = parsed
+                    allows.by_line[line] = parsed
         elif token.type not in (tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT):
             code_lines.append(line)
             for parsed in pending:
-                found.by_line[line] = parsed
+                allows.by_line[line] = parsed
             pending.clear()
-    return found
+    return allows

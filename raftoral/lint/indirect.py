@@ -160,11 +160,11 @@ class Reach:
 
     def _code(self, node: ast.AST, names: Names, *, instantiated: bool = True) -> None:
         """Record the references in some code. ``instantiated`` is whether it may construct the classes it names."""
-        children = [(each, instantiated) for each in ast.iter_child_nodes(node)]
+        children = [(child, instantiated) for child in ast.iter_child_nodes(node)]
         match node:
             case ast.arg(annotation=annotation) | ast.AnnAssign(annotation=annotation):
                 self._annotation(annotation, names)
-                children = [each for each in children if each[0] is not annotation]
+                children = [child for child in children if child[0] is not annotation]
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 inner = names.function.names.get(node.name)
                 if isinstance(inner, Function) and inner.node is node:
@@ -183,19 +183,19 @@ class Reach:
                 self._strings.add(text)
             case ast.MatchClass(kwd_attrs=attributes):
                 self._attributes.update(attributes)
-                children = [(each, False) for each, _ in children]
+                children = [(child, False) for child, _ in children]
             case ast.Subscript(ast.Call(ast.Name("globals")), key):
                 self._search(names.function.module, key)
             case ast.Subscript(value, key):
                 children = [(value, instantiated), (key, False)]
             case ast.BinOp() | ast.Compare():
-                children = [(each, False) for each, _ in children]
+                children = [(child, False) for child, _ in children]
             case ast.ExceptHandler(kind):
-                children = [(each, each is not kind) for each, _ in children]
+                children = [(child, child is not kind) for child, _ in children]
             case _:
                 pass
-        for each, is_instantiated in children:
-            self._code(each, names, instantiated=is_instantiated)
+        for child, is_instantiated in children:
+            self._code(child, names, instantiated=is_instantiated)
 
     def _call(self, node: ast.Call, names: Names) -> Iterator[tuple[ast.AST, bool]]:
         """Yield each part of a call that the workflow runs, and whether a class in it may be instantiated."""
@@ -209,12 +209,16 @@ class Reach:
             if isinstance(owner, Module):
                 del arguments[0]
         is_compensation = isinstance(node.func, ast.Attribute) and node.func.attr == "compensate"
-        at = 0 if is_compensation else 1
+        callee_index = 0 if is_compensation else 1
         is_step = is_compensation or (
             names.effect(node) in _RUN_ELSEWHERE and not _is_chained(node)
         )
-        if is_step and arguments[at:] and not isinstance(arguments[at], ast.Call):
-            self._result(names.target(arguments.pop(at)))
+        if (
+            is_step
+            and arguments[callee_index:]
+            and not isinstance(arguments[callee_index], ast.Call)
+        ):
+            self._result(names.target(arguments.pop(callee_index)))
         yield node.func, True
         for each in (*arguments, *node.keywords):
             yield each, callee in _FACTORIES
@@ -237,12 +241,12 @@ class Reach:
 
     def _resolve(self, node: ast.expr, names: Names) -> Target | None:
         """Like `Names.target`, but also resolves nested classes."""
-        found = names.target(node)
-        if found is None and isinstance(node, ast.Attribute):
+        target = names.target(node)
+        if target is None and isinstance(node, ast.Attribute):
             owner = self._resolve(node.value, names)
             if isinstance(owner, Class):
                 return self._nested(owner, node.attr)
-        return found
+        return target
 
     def _reference(self, found: Target | None, *, instantiated: bool) -> None:
         """Record a use of ``found``. A class becomes a piece only if it may be ``instantiated``."""
@@ -278,10 +282,10 @@ class Reach:
                 case ast.Name(name) if owner and (inner := self._nested(owner, name)):
                     self._class(inner)
                 case ast.Name() | ast.Attribute():
-                    found = self._resolve(node, names)
-                    if isinstance(found, Class):
-                        self._class(found)
-                    for module, value in self._aliased(node, found, names):
+                    target = self._resolve(node, names)
+                    if isinstance(target, Class):
+                        self._class(target)
+                    for module, value in self._aliased(node, target, names):
                         if self._first_visit(value):
                             self._annotation(value, self._scope(module))
                 case _:
@@ -332,14 +336,14 @@ class Reach:
 
     def _lineage(self, owner: Class) -> list[Class]:
         """Return a class and its bases in the project, depth first."""
-        found, pending = [], [owner]
+        lineage, pending = [], [owner]
         while pending:
-            if (each := pending.pop(0)) not in found:
-                found.append(each)
-                bases = [b.value if isinstance(b, ast.Subscript) else b for b in each.node.bases]
-                targets = [self._top.top(each.module, base) for base in bases]
+            if (cls := pending.pop(0)) not in lineage:
+                lineage.append(cls)
+                bases = [b.value if isinstance(b, ast.Subscript) else b for b in cls.node.bases]
+                targets = [self._top.top(cls.module, base) for base in bases]
                 pending[:0] = [base for base in targets if isinstance(base, Class)]
-        return found
+        return lineage
 
     def _nested(self, owner: Class, name: str) -> Class | None:
         """Return the class ``name`` defined in the body of ``owner``, or None."""
@@ -471,9 +475,9 @@ class Reach:
         """Return whether a module-level decorator, call or assignment target modifies a reachable piece."""
         while isinstance(node, ast.Call):
             node = node.func
-        if isinstance(found := self._top.top(module, node), Function):
-            named = {each.id for each in ast.walk(found.node) if isinstance(each, ast.Name)}
-            tables = [self._top.in_module(found.module, name) for name in named]
+        if isinstance(function := self._top.top(module, node), Function):
+            named = {each.id for each in ast.walk(function.node) if isinstance(each, ast.Name)}
+            tables = [self._top.in_module(function.module, name) for name in named]
             return any(
                 isinstance(each, Variable) and each.changed and each in self.pieces
                 for each in tables

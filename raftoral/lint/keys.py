@@ -239,17 +239,17 @@ def _key_of(value: ast.expr, effect: str) -> str | None:
 
 def _single_assignments(function: Function) -> dict[str, ast.expr]:
     """Return the value of each variable that is assigned exactly once."""
-    found: dict[str, ast.expr] = {}
+    values: dict[str, ast.expr] = {}
     twice: set[str] = set()
     for node in own_nodes(function.node):
         match node:
             case ast.Assign([ast.Name(name)], value):
-                if name in found:
+                if name in values:
                     twice.add(name)
-                found[name] = value
+                values[name] = value
             case _:
                 pass
-    return {name: value for name, value in found.items() if name not in twice}
+    return {name: value for name, value in values.items() if name not in twice}
 
 
 def _post_order(node: ast.AST) -> list[ast.AST]:

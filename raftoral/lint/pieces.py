@@ -162,7 +162,7 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
 
     The class is a piece if the workflow passes the instance itself, as in ``Compute("total", Order.total, order)``.
     """
-    for at, argument in enumerate(call.args, 1):
+    for position, argument in enumerate(call.args, 1):
         if isinstance(argument, ast.Attribute) and isinstance(
             target := resolve(argument), Function
         ):
@@ -172,7 +172,7 @@ def _activity_methods(call: ast.Call, resolve: _Resolve, names: Names) -> Iterat
             ]
             passes_instance = isinstance(resolve(argument.value), Class) and len(
                 call.args
-            ) - at >= len(parameters)
+            ) - position >= len(parameters)
             if (
                 parameters[:1] in (["self"], ["cls"])
                 and not passes_instance

@@ -79,11 +79,11 @@ class Uses(ast.NodeVisitor):
 
     def visit_Attribute(self, node: ast.Attribute) -> None:
         """Check a dotted name as a whole. For an attribute of any other value, check that value."""
-        found = self._names.target(node)
-        if found is None or isinstance(node.ctx, ast.Store | ast.Del):
+        target = self._names.target(node)
+        if target is None or isinstance(node.ctx, ast.Store | ast.Del):
             self.visit(node.value)
             return
-        self._use(found, node)
+        self._use(target, node)
         if not isinstance(self._names.target(node.value), External | Module | Class):
             self.visit(node.value)
 
@@ -134,13 +134,13 @@ class Uses(ast.NodeVisitor):
         if effect is not None:
             self._effect(node, effect)
             return
-        found = self._names.target(node.func)
-        match found:
+        callee = self._names.target(node.func)
+        match callee:
             case Function():
-                self._function(found, node)
+                self._function(callee, node)
             case Class():
-                self._instance(found, node)
-            case Variable() if (role := assigned_as(found, self._names)) is not None:
+                self._instance(callee, node)
+            case Variable() if (role := assigned_as(callee, self._names)) is not None:
                 if role[0] == "activity":
                     self._report_direct_call(node)
             case External(dotted) if dotted in rules.NEEDS_ZONE and _argument_count(node) < 2:
@@ -151,7 +151,7 @@ class Uses(ast.NodeVisitor):
                     help=(f"pass a time zone: `{self._text(node.func)}(..., UTC)`",),
                 )
             case External(dotted) if dotted in rules.TYPES:
-                self._use(found, node.func, is_called=True)
+                self._use(callee, node.func, is_called=True)
             case Builtin("isinstance" | "issubclass"):
                 # Naming a type does not use it.
                 for argument in node.args[:1]:
@@ -159,7 +159,7 @@ class Uses(ast.NodeVisitor):
                 return
             case _:
                 self.visit(node.func)
-        self.check_arguments(node, found)
+        self.check_arguments(node, callee)
         for part in (*node.args, *(keyword.value for keyword in node.keywords)):
             self.visit(part)
 
@@ -209,8 +209,8 @@ class Uses(ast.NodeVisitor):
                     self._default_factory(owner, field.value, node)
 
     def _default_factory(self, owner: Class, factory: ast.expr, node: ast.Call) -> None:
-        found = self._names.top(owner.module, factory)
-        rule = rules.rule_of(found.dotted) if isinstance(found, External) else None
+        target = self._names.top(owner.module, factory)
+        rule = rules.rule_of(target.dotted) if isinstance(target, External) else None
         if rule is not None:
             text = source_text(owner.module, factory)
             self._visitor.report(
@@ -220,8 +220,8 @@ class Uses(ast.NodeVisitor):
                 node,
                 help=(f"pass that field explicitly; {rule.help}",),
             )
-        elif isinstance(found, Function):
-            self._visitor.follow(found, node)
+        elif isinstance(target, Function):
+            self._visitor.follow(target, node)
 
     def _effect(self, node: ast.Call, effect: str) -> None:
         """Check an effect's arguments, except the activity or child workflow that it calls."""

@@ -64,9 +64,9 @@ def _non_constant_source(
     for node in ast.walk(value):
         if not isinstance(node, ast.Name | ast.Attribute) or depth > 10:
             continue
-        found = names.top(module, node)
+        target = names.top(module, node)
         text = ast.unparse(node)
-        match found:
+        match target:
             case External(dotted) if dotted in _STATEFUL_ITERATORS:
                 return NonConstant(
                     f"comes from `{text}`, which advances with each use", node, _INSTEAD
@@ -81,8 +81,8 @@ def _non_constant_source(
                 rule = rule_of_builtin(name)
                 if rule is not None:
                     return NonConstant(f"comes from `{text}`, which {rule.does}", node, rule.help)
-            case Variable() if found is not variable:
-                inner = why_not_constant(found, names, depth + 1)
+            case Variable() if target is not variable:
+                inner = why_not_constant(target, names, depth + 1)
                 if inner is not None:
                     return NonConstant(f"comes from `{text}`, which {inner.why}", node, inner.help)
             case _:
@@ -136,11 +136,11 @@ def assigned_as(variable: Variable, names: Names) -> tuple[str, ast.expr] | None
     """Return ``activity`` or ``workflow`` and the function, for ``f = activity("name")(function)``."""
     match variable.values:
         case [ast.Call(ast.Call(decorator), [function])] | [ast.Call(decorator, [*_, function])]:
-            found = names.top(variable.module, decorator)
+            target = names.top(variable.module, decorator)
         case _:
             return None
-    if isinstance(function, ast.Constant) or not isinstance(found, External):
+    if isinstance(function, ast.Constant) or not isinstance(target, External):
         return None
-    last = found.dotted.rpartition(".")[2].lower()
-    is_decorator = found.dotted.startswith("raftoral.") and last in ("activity", "workflow")
+    last = target.dotted.rpartition(".")[2].lower()
+    is_decorator = target.dotted.startswith("raftoral.") and last in ("activity", "workflow")
     return (last, function) if is_decorator else None

@@ -104,24 +104,24 @@ class _OpenDocument:
     def tokens(self) -> list[int]:
         """Return the semantic tokens: five integers each, with positions relative to the previous token."""
         text = self.current.source.text
-        found: list[int] = []
-        column = last = at = 0
+        encoded: list[int] = []
+        column = previous_column = previous_end = 0
         for token in classify_tokens(text, self.current.index) if self.current.readable else ():
-            between = text[at : token.start]
+            between = text[previous_end : token.start]
             lines = between.count("\n")
             column = (0 if lines else column) + self.units(between[between.rfind("\n") + 1 :])
             bits = sum(1 << MODIFIERS.index(mark) for mark in token.marks)
             word = self.units(text[token.start : token.end])
-            found += [
+            encoded += [
                 lines,
-                column if lines else column - last,
+                column if lines else column - previous_column,
                 word,
                 KINDS.index(token.kind),
                 bits,
             ]
-            last, at = column, token.end
+            previous_column, previous_end = column, token.end
             column += word
-        return found
+        return encoded
 
     def edits(self, fix: Fix) -> list[lsp.TextEdit]:
         """Convert a fix to protocol edits."""
@@ -149,9 +149,12 @@ class Server(LanguageServer):
             units = document.position_codec.client_num_units
             self.open[uri] = _OpenDocument(_path(uri), document.source, units)
         text = self.open[uri]
-        found = [_to_lsp_diagnostic(one, text, uri) for one in text.current.read.diagnostics.all()]
+        diagnostics = [
+            _to_lsp_diagnostic(diagnostic, text, uri)
+            for diagnostic in text.current.read.diagnostics.all()
+        ]
         self.text_document_publish_diagnostics(
-            lsp.PublishDiagnosticsParams(uri, found, document.version)
+            lsp.PublishDiagnosticsParams(uri, diagnostics, document.version)
         )
 
     def at(self, params: Any) -> tuple[_OpenDocument, int]:
@@ -243,17 +246,19 @@ def _register_navigation(server: Server) -> None:
     def signature(params: lsp.SignatureHelpParams) -> lsp.SignatureHelp | None:
         text, offset = server.at(params)
         readable = text.current.readable
-        found = signatures(text.current.source.text, offset, text.last_parsed) if readable else []
+        candidates = (
+            signatures(text.current.source.text, offset, text.last_parsed) if readable else []
+        )
         shown = [
             lsp.SignatureInformation(
-                one.label,
-                documentation=one.about or None,
-                parameters=[lsp.ParameterInformation(each) for each in one.parameters],
-                active_parameter=one.active,
+                candidate.label,
+                documentation=candidate.about or None,
+                parameters=[lsp.ParameterInformation(each) for each in candidate.parameters],
+                active_parameter=candidate.active,
             )
-            for one in found
+            for candidate in candidates
         ]
-        return lsp.SignatureHelp(shown, 0, found[0].active) if found else None
+        return lsp.SignatureHelp(shown, 0, candidates[0].active) if candidates else None
 
     @server.feature(lsp.TEXT_DOCUMENT_DEFINITION)
     def definition(params: lsp.DefinitionParams) -> lsp.Location | None:

@@ -31,10 +31,10 @@ class Bundle(NamedTuple):
 def read_bundle(data: bytes) -> Bundle:
     """Parse a bundle file. Raises `UsageError` if it is not a valid bundle."""
     try:
-        mark, definitions, signature = unpack_record(data)
+        header, definitions, signature = unpack_record(data)
         decoded = [Definition.decode(cast("bytes", encoded)) for encoded in definitions]
     except (CorruptionError, ValueError, TypeError):
         raise UsageError("not a bundle; create one with `raftoral versions export`") from None
-    if mark != MARK or not isinstance(signature, bytes):
+    if header != MARK or not isinstance(signature, bytes):
         raise UsageError("this bundle is damaged, or from a newer release")
     return Bundle(decoded, signature)

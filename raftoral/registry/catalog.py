@@ -117,26 +117,26 @@ def for_new_runs(reader: Reader, name: str, run_id: str = "") -> Definition | No
     If that version receives only a share of the runs, a hash of the run id decides, so a repeated start selects
     the same version.
     """
-    found = None
+    chosen = None
     for version, data in _versions(reader, name):
         current = state_of(reader, name, version)
         if current.state == ACTIVE:
-            found = data
+            chosen = data
             if crc32(run_id.encode()) % 100 < current.percent:
                 break
-    return None if found is None else _decode_cached(found)
+    return None if chosen is None else _decode_cached(chosen)
 
 
 def shares(reader: Reader, name: str) -> dict[int, int]:
     """Return the percentage of new runs that `for_new_runs` assigns to each active version, newest first."""
-    found, assigned = {}, 0
+    percents, assigned = {}, 0
     for version, _ in _versions(reader, name):
         if (current := state_of(reader, name, version)).state == ACTIVE:
-            found[version] = max(current.percent - assigned, 0)
-            assigned += found[version]
-    if found:
-        found[min(found)] += 100 - assigned
-    return found
+            percents[version] = max(current.percent - assigned, 0)
+            assigned += percents[version]
+    if percents:
+        percents[min(percents)] += 100 - assigned
+    return percents
 
 
 def canary_of(reader: Reader, name: str) -> int | None:
@@ -238,27 +238,27 @@ def add(txn: Transaction, new: Definition, initial: Standing) -> tuple[bool, str
 
 def drafts(reader: Reader) -> list[Definition]:
     """Return the drafts, ordered by name and version."""
-    found: list[Definition] = []
+    definitions: list[Definition] = []
     for key, data in reader.scan(b"s/"):
         if Standing(*unpack_record(data)).state == DRAFT:
             name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
-            found += filter(None, [find(reader, name, version)])
-    return found
+            definitions += filter(None, [find(reader, name, version)])
+    return definitions
 
 
 def in_use(reader: Reader) -> list[Definition]:
     """Return the versions that receive new runs, and the drafts."""
-    found: list[Definition] = []
+    definitions: list[Definition] = []
     fully_served = ""
     for key, data in reader.scan(b"d/", reverse=True):
         name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
         current = state_of(reader, name, version)
         if current.state == DRAFT or (current.state == ACTIVE and name != fully_served):
-            found.append(Definition.decode(data))
+            definitions.append(Definition.decode(data))
             fully_served = (
                 name if current.state == ACTIVE and current.percent == 100 else fully_served
             )
-    return found
+    return definitions
 
 
 def enact(txn: Transaction, name: str, version: int, at: int) -> None:
@@ -304,37 +304,47 @@ def add_all(
     Python versions start as drafts, because the nodes may not have their code yet. The share and limit in
     ``initial`` apply only to workflows that have an older active version to receive the other runs.
     """
-    missing = [each for each in new if find(txn, each.name, each.version) is None]
+    missing = [
+        definition for definition in new if find(txn, definition.name, definition.version) is None
+    ]
     if refusal := _share_error(initial):
         return [], refusal
-    shared = [each for each in missing if initial.percent < 100 and shares(txn, each.name)]
+    shared = [
+        definition
+        for definition in missing
+        if initial.percent < 100 and shares(txn, definition.name)
+    ]
     if missing and initial.percent < 100 and not shared:
         return [], (
             f"{missing[0]} cannot take a share of the new runs, since no older version is active to take "
             "the others; deploy it without a share"
         )
-    for index, each in enumerate(new):
-        refusal = _refusal(txn, each)
+    for index, definition in enumerate(new):
+        refusal = _refusal(txn, definition)
         if refusal:
             return [], refusal
-        current = for_new_runs(txn, each.name)
+        current = for_new_runs(txn, definition.name)
         checked = checked_against[index] if checked_against else None
-        if each in missing and checked not in (None, current.meaning_hash if current else ""):
+        if definition in missing and checked not in (None, current.meaning_hash if current else ""):
             return [], (
-                f"{current or each.name} was deployed during this check; repeat the command to check "
-                f"{each} against it"
+                f"{current or definition.name} was deployed during this check; repeat the command to check "
+                f"{definition} against it"
             )
-    for each in new:
+    for definition in new:
         # Update the stored models: the next deploy compares its own with them.
-        if (deployed := find(txn, each.name, each.version)) and (
-            updated := with_models(deployed, each)
+        if (deployed := find(txn, definition.name, definition.version)) and (
+            updated := with_models(deployed, definition)
         ) != deployed:
-            txn.put(_key(each.name, each.version), updated.encode())
+            txn.put(_key(definition.name, definition.version), updated.encode())
     check_of = dict(zip(new, checks, strict=False))
-    for each in missing:
-        state = DRAFT if each.kind == "python" else initial.state
-        first = initial if each in shared else initial._replace(percent=100, limit=())
-        add(txn, each, first._replace(state=state, check=check_of.get(each, "")[:CHECK_LENGTH_MAX]))
+    for definition in missing:
+        state = DRAFT if definition.kind == "python" else initial.state
+        first = initial if definition in shared else initial._replace(percent=100, limit=())
+        add(
+            txn,
+            definition,
+            first._replace(state=state, check=check_of.get(definition, "")[:CHECK_LENGTH_MAX]),
+        )
     return missing, ""
 
 
@@ -370,18 +380,18 @@ def set_state(txn: Transaction, name: str, version: int, new: Standing) -> str:
         if new.percent < 100:
             new = new._replace(limit=new.limit or old.limit)
         others = [
-            each
-            for each, _ in _versions(txn, name)
-            if each != version and state_of(txn, name, each).state == ACTIVE
+            other
+            for other, _ in _versions(txn, name)
+            if other != version and state_of(txn, name, other).state == ACTIVE
         ]
         if new.percent < 100 and (not others or max(others) > version):
             return (
                 f"{definition} can take a share of the new runs only if it is the newest active version and "
                 "an older one takes the others"
             )
-        for each in others:
-            if each > version:
-                _put_state(txn, name, each, new._replace(state=RETIRING))
+        for other in others:
+            if other > version:
+                _put_state(txn, name, other, new._replace(state=RETIRING))
     elif new.limit:
         return "only an active version has a failure limit"
     elif new.state == REMOVED:

@@ -71,22 +71,22 @@ class Breach:
 
 def breaches(unit: Unit, registry: Registry) -> list[Breach]:
     """Return all mismatches between a workflow's declared activities and the application's functions."""
-    found: list[Breach] = []
+    mismatches: list[Breach] = []
     fields = {name: {field[0]: field for field in rows} for name, rows in unit.records}
     for name, params, result, _, _ in unit.activities:
         activity = registry.activities.get(name)
         if activity is None:
             message = f"the application has no activity `{name}`"
             help_ = f'register it: `@activity("{name}")`, in the Registry given to --with'
-            found.append(Breach("RWF0701", name, message, help_))
+            mismatches.append(Breach("RWF0701", name, message, help_))
             continue
-        found += _parameter_breaches(name, params, activity.function)
+        mismatches += _parameter_breaches(name, params, activity.function)
         wrong = _result_mismatch(result, result_type(activity.function), fields)
         if wrong:
             message = f"`{name}` is declared to return `{boundary.show(result)}`, but its function returns {wrong}"
             help_ = "change the function's return annotation, or the activity's declaration"
-            found.append(Breach("RWF0703", name, message, help_))
-    return found
+            mismatches.append(Breach("RWF0703", name, message, help_))
+    return mismatches
 
 
 def mismatch(unit: Unit, registry: Registry) -> str:
@@ -129,16 +129,18 @@ def breach_diagnostics(found: Read, source: Source, registry: Registry) -> tuple
 
 def _declaration_spans(source: Source, imported: Mapping[str, Source]) -> dict[str, Span]:
     """Map each activity to the span of its declaration, or of the import that brings it in."""
-    found: dict[str, Span] = {}
+    spans: dict[str, Span] = {}
     file = parse(source, Diagnostics())
     for item in file.items if file else ():
         if isinstance(item, ast.ActivityDef):
-            found[item.name.text] = item.name.span
+            spans[item.name.text] = item.name.span
         elif isinstance(item, ast.Import) and item.path in imported:
-            others = {path: breach for path, breach in imported.items() if path != item.path}
+            others = {
+                path: other_source for path, other_source in imported.items() if path != item.path
+            }
             for name in _declaration_spans(imported[item.path], others):
-                found.setdefault(name, item.path_span)
-    return found
+                spans.setdefault(name, item.path_span)
+    return spans
 
 
 # ------------------------------------------------------------------ parameters

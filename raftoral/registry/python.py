@@ -71,13 +71,13 @@ class PythonBody:
     def _frame(self, generator: Any) -> tuple[Any, Any]:
         """Return the innermost generator that runs user code, and its frame."""
         inner: Any = self.generator if generator is None else generator
-        found = inner
+        innermost = inner
         while inner is not None and hasattr(inner, "gi_frame"):
             frame = inner.gi_frame
             if frame is not None and not frame.f_code.co_filename.startswith(_LIBRARY):
-                found = inner
+                innermost = inner
             inner = inner.gi_yieldfrom
-        return found, found.gi_frame
+        return innermost, innermost.gi_frame
 
     def variables(self, generator: Any = None) -> dict[str, object]:
         """Return the local variables where the workflow is suspended."""
@@ -86,8 +86,8 @@ class PythonBody:
 
     def where(self, generator: Any = None) -> tuple[str, int]:
         """Return the file and line where the workflow is suspended."""
-        found, frame = self._frame(generator)
-        code = found.gi_code
+        innermost, frame = self._frame(generator)
+        code = innermost.gi_code
         return code.co_filename, 0 if frame is None else frame.f_lineno
 
 

@@ -105,8 +105,8 @@ def _record(fields: Iterable[tuple[str, Schema, bool]]) -> Schema:
 
 
 def _any_of(schemas: Iterable[Schema]) -> Schema:
-    each = list(schemas)
-    return each[0] if len(each) == 1 else {"anyOf": each}
+    options = list(schemas)
+    return options[0] if len(options) == 1 else {"anyOf": options}
 
 
 _SIMPLE: Final[dict[str, Schema]] = {

@@ -80,10 +80,10 @@ def handler_of(
     ``handlers`` holds the error names of each `catch`; a bare one has none and does not match a cancellation.
     """
     for name in _names(error):
-        for at, names in enumerate(handlers):
+        for index, names in enumerate(handlers):
             if name in names:
-                return at, name
-    bare = next((at for at, names in enumerate(handlers) if not names), None)
+                return index, name
+    bare = next((index for index, names in enumerate(handlers) if not names), None)
     return None if bare is None or error.name == "Cancelled" else (bare, "")
 
 

@@ -178,13 +178,13 @@ def primitive(name: str, args: list[Pure]) -> Pure:
 
 def index_from_end(items: Pure, index: Pure) -> Pure:
     """Return the closure of ``xs[-n]``. Without a literal minus sign, a negative index is out of range."""
-    at = PRIMITIVES["at.list"][1]
+    item_at = PRIMITIVES["at.list"][1]
 
     def run(frame: Frame) -> Any:
         values, position = items(frame), index(frame)
         if -len(values) <= position < 0 and frame[0].shared.rules.counts_from_end:
             return values[position]
-        return at(values, position)
+        return item_at(values, position)
 
     return run
 

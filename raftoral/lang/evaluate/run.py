@@ -87,8 +87,12 @@ class Evaluation:
 
     def span(self, generator: Any = None) -> tuple[int, int]:
         """Return the line and column of the current statement, or (0, 0) before the first one."""
-        at = self._frame_of(generator)[0].at
-        return (0, 0) if at < 0 else (self._unit.spans[2 * at], self._unit.spans[2 * at + 1])
+        number = self._frame_of(generator)[0].at
+        return (
+            (0, 0)
+            if number < 0
+            else (self._unit.spans[2 * number], self._unit.spans[2 * number + 1])
+        )
 
     def where(self, generator: Any = None) -> tuple[str, int]:
         """Return the source path and the line of the current statement."""
@@ -109,10 +113,10 @@ class Evaluation:
     def variables(self, generator: Any = None) -> dict[str, object]:
         """Return the variables in scope at the current statement. A checkpoint shows its recorded value."""
         frame = self._frame_of(generator)
-        at = max(frame[0].at, 0)
+        number = max(frame[0].at, 0)
         by_name = {}
         for name, slot, is_cell, first, last in self._unit.variables:
-            if first <= at <= last:
+            if first <= number <= last:
                 value = frame[slot]
                 by_name[name] = display_value(getattr(value, "value", None) if is_cell else value)
         return by_name

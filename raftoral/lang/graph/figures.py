@@ -187,9 +187,9 @@ def _end(end: End) -> Figure:
         hint = f"{end.kind} {end.text}"
         canvas.pill(x, y, width, height, f"end {end.kind}", hint=hint, radius=14)
         for number, line in enumerate(text):
-            at = x + width / 2 if len(text) == 1 else x + 18
+            text_x = x + width / 2 if len(text) == 1 else x + 18
             style = "code middle" if len(text) == 1 else "code"
-            canvas.text(at, y + 18.5 + LINE_HEIGHT * number, line, style)
+            canvas.text(text_x, y + 18.5 + LINE_HEIGHT * number, line, style)
 
     return Figure(width, height, width / 2, ends=True, paint=paint)
 
@@ -250,14 +250,14 @@ def _choice(choice: Choice) -> Figure:
     )
     labels = [truncate(branch.label, 30) for branch in aside]
     # Place each branch to the right of the previous ones, and of the label on its edge.
-    at, tip_at = axis + inside + SIDE_GAP, axis + head.width - head.axis
+    next_left, edge_start = axis + inside + SIDE_GAP, axis + head.width - head.axis
     centres: list[float] = []
     for side, label in zip(sides, labels, strict=True):
         label_width = len(label) * SMALL_CHAR_WIDTH + 22
-        centres.append(max(at + side.axis, tip_at + label_width))
-        tip_at = centres[-1]
-        at = max(tip_at + side.width - side.axis + SIDE_GAP, tip_at + 12)
-    width = max(at - SIDE_GAP, tip_at + 4)
+        centres.append(max(next_left + side.axis, edge_start + label_width))
+        edge_start = centres[-1]
+        next_left = max(edge_start + side.width - side.axis + SIDE_GAP, edge_start + 12)
+    width = max(next_left - SIDE_GAP, edge_start + 4)
     tallest = max([main.height, *(side.height for side in sides)])
     ends = all(always_exits(branch.flow) for branch in branches)
     height = head.height + drop + tallest + (0 if ends else 16)
@@ -361,18 +361,18 @@ def _lanes(lanes: Lanes) -> Figure:
         canvas.text(x + 2, y + 17, text, f"title {lanes.kind}")
         canvas.bar(x, y + head, width, lanes.kind)
         canvas.arrow([(x + width / 2, y), (x + width / 2, y + head)])
-        at, top = x + (width - wide) / 2, y + head + 6 + pad
+        left, top = x + (width - wide) / 2, y + head + 6 + pad
         for column, has_give in zip(columns, gives_, strict=True):
-            canvas.frame(at, top, column.width, tall, f"lane {lanes.kind}")
-            middle, canvas.needs = at + column.axis, lanes.place
+            canvas.frame(left, top, column.width, tall, f"lane {lanes.kind}")
+            middle, canvas.needs = left + column.axis, lanes.place
             canvas.arrow([(middle, top - pad), (middle, top + 10)])
-            column.paint(canvas, at, top)
+            column.paint(canvas, left, top)
             if has_give or not column.ends:
                 canvas.leaves(column.place)
                 # A `give` exits the lane from any position.
                 start = top + (tall if column.ends else column.height - 10)
                 canvas.arrow([(middle, start), (middle, top + tall + pad)])
-            at += column.width + 14
+            left += column.width + 14
         canvas.bar(x, y + height - 6, width, lanes.kind)
 
     return Figure(width, height, width / 2, ends=False, paint=paint, framed=True)
@@ -407,10 +407,10 @@ def _guard(guard: Guard) -> Figure:
         ]
         catches.append(_stack(figures, ends=always_exits(branch.flow)))
     lefts = []
-    at = body.width + SIDE_GAP + 10
+    next_left = body.width + SIDE_GAP + 10
     for handler in catches:
-        lefts.append(at)
-        at += handler.width + SIDE_GAP
+        lefts.append(next_left)
+        next_left += handler.width + SIDE_GAP
     drop = 44.0
     ends = body.ends and all(handler.ends for handler in catches)
     tallest = max([body.height, *(drop + handler.height for handler in catches)])
@@ -432,4 +432,4 @@ def _guard(guard: Guard) -> Figure:
                 canvas.line([(centre, y + drop + handler.height), (centre, under), (middle, under)])
                 canvas.dot(middle, under)
 
-    return Figure(at - SIDE_GAP, height, body.axis, ends, paint, framed=True)
+    return Figure(next_left - SIDE_GAP, height, body.axis, ends, paint, framed=True)

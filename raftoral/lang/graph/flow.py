@@ -306,10 +306,10 @@ class _Reader:
             case ast.If(_, arms, otherwise_):
                 rest: Flow = () if otherwise_ is None else self.block(otherwise_)
                 if len(arms) > 2:
-                    found = [
+                    alternatives = [
                         Branch(self.text(arm.condition), self.block(arm.block)) for arm in arms
                     ]
-                    return [Choice("first true condition", (*found, Branch("else", rest)))]
+                    return [Choice("first true condition", (*alternatives, Branch("else", rest)))]
                 for arm in reversed(arms):
                     then = self.block(arm.block)
                     if arm is not arms[-1]:
@@ -320,8 +320,8 @@ class _Reader:
                     rest = (Choice(self.text(arm.condition), yes_no),)
                 return rest
             case ast.Match(_, subject, cases):
-                found = [Branch(self._case(case), self.block(case.block)) for case in cases]
-                return [Choice(self.text(subject), tuple(found))]
+                alternatives = [Branch(self._case(case), self.block(case.block)) for case in cases]
+                return [Choice(self.text(subject), tuple(alternatives))]
             case ast.While(_, condition, limit, block):
                 most = "" if limit is None else f" max {self.text(limit)}"
                 words = f"while {self.text(condition)}{most}"

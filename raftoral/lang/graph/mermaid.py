@@ -103,8 +103,8 @@ class _Writer:
 
     def flow(self, flow: Flow, exits: list[_Exit]) -> list[_Exit]:
         """Write a flow that follows ``exits``, and return its own exits."""
-        for one in flow:
-            exits = self._write_node(one, exits)
+        for node in flow:
+            exits = self._write_node(node, exits)
         return exits
 
     def _branch(self, flow: Flow, head: str) -> list[_Exit]:
@@ -202,12 +202,12 @@ class _Writer:
         """Write a `try` block with a dashed edge to each handler, and return the exits of all of them."""
         frame = self._open_subgraph("try")
         head = self.node('((" "))')
-        found = self.flow(flow, [(head, "")])
+        all_exits = self.flow(flow, [(head, "")])
         self._close_subgraph()
         self.join(exits, head)
         for branch in catches:
             name = self.node(f'["{_quote(branch.label)}"]', "bad")
             self.join([(frame, "")], name, "-.->")
-            found += self.flow(branch.flow, [(name, "")])
+            all_exits += self.flow(branch.flow, [(name, "")])
         self._try = frame
-        return found
+        return all_exits

@@ -100,7 +100,12 @@ def _step(effect: ast.expr) -> Node:
         case ast.Call(ast.Attribute(ast.Call() as inner)):  # An option, such as `.retry(3)`.
             return _step(inner)
         case ast.Call(ast.Name(name) | ast.Attribute(_, name), arguments) if name in _EFFECTS:
-            kind, at = _EFFECTS[name]
-            return Step(kind, ast.unparse(arguments[at]).strip("'") if at < len(arguments) else "")
+            kind, label_index = _EFFECTS[name]
+            return Step(
+                kind,
+                ast.unparse(arguments[label_index]).strip("'")
+                if label_index < len(arguments)
+                else "",
+            )
         case _:
             return Step("call", ast.unparse(effect))

@@ -253,17 +253,17 @@ def paint_diagram(canvas: Canvas, flow: Flow, name: str, inputs: str) -> str:
     """Return the SVG diagram of a flow, headed by its workflow's name and inputs."""
     body = sequence(flow)
     top = _start(name, truncate(inputs, 76))
-    last = not always_exits(flow)
+    reaches_end = not always_exits(flow)
     axis = max(top.axis, body.axis)
     width = axis + max(top.width - top.axis, body.width - body.axis)
-    at = MARGIN + top.height + 26
+    body_top = MARGIN + top.height + 26
     top.paint(canvas, MARGIN + axis - top.axis, MARGIN)
     middle = MARGIN + axis
     if body.height:
-        canvas.arrow([(middle, MARGIN + top.height), (middle, at)])
-    body.paint(canvas, middle - body.axis, at)
-    height = at + body.height
-    if last:
+        canvas.arrow([(middle, MARGIN + top.height), (middle, body_top)])
+    body.paint(canvas, middle - body.axis, body_top)
+    height = body_top + body.height
+    if reaches_end:
         canvas.needs = "end"
         canvas.arrow([(middle, height), (middle, height + 26)])
         with canvas.node("end", "stop return"):
