@@ -73,6 +73,7 @@ def _fallback_type(annotation: object) -> Any:
 
 
 def _evaluate(annotation: object, owner: Any) -> Any:
+    """Evaluate one annotation in the scope of ``owner``, importing ``TYPE_CHECKING`` names on demand."""
     module = sys.modules.get(getattr(owner, "__module__", ""))
     names = getattr(owner, "__globals__", None) or (vars(module) if module else {})
     local = {each.__name__: each for each in getattr(owner, "__type_params__", ())}
@@ -114,6 +115,7 @@ def _type_checking_imports(module: ModuleType) -> dict[str, tuple[str, str]]:
 
 
 def _imports(statement: ast.stmt) -> Iterator[tuple[str, str, str]]:
+    """Yield (bound name, module, attribute) for each name of an import; the attribute is empty for a module."""
     if isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
         for alias in statement.names:
             yield alias.asname or alias.name, statement.module, alias.name

@@ -64,6 +64,7 @@ class Conversion(NamedTuple):
 
 
 CONVERSIONS: Final[dict[type, Conversion]] = {}
+"""The conversions that the application has added with `register_type`, by class."""
 
 
 def registered_base(kind: Any) -> Any:

@@ -2,6 +2,10 @@
 
 Every value that enters or leaves a run passes through `Values`. `raftoral.convert.plain` implements the same
 methods for `.rwf` workflows and for runs started by earlier releases.
+
+A *round trip* encodes a value, decodes it and compares the two. *Raw data* is a value that is not yet of its
+declared type, such as a `dict` in place of a model. The reader's flags come from `tagged_decode`: `ENTERING` (the
+value is about to be stored), `STRICT` (do not convert raw data) and `LENIENT` (ignore unknown fields).
 """
 
 from __future__ import annotations
@@ -51,6 +55,7 @@ _ONLY_STR: Final = frozenset({str})
 _JSON_ATOMS: Final = PRIMITIVE_TYPES | {float}
 _JSON_DEPTH_MAX: Final = 16
 _UNCHECKED: Final = "$unchecked"
+"""The tag of a run's input that has not been validated yet."""
 _RAW_TYPES: Final = (dict, list, tuple, set, frozenset, str, int, float, Decimal, bytearray, Tagged)
 """Types whose values a reader either converts to the declared type or rejects."""
 
@@ -93,7 +98,7 @@ class Values:
         return self.encode(value) if kind is None else self.encode_as(value, kind)
 
     def encode_run_result(self, value: object, kind: Any) -> Value:
-        """Like `encode_as`, for a run's result. One without objects is accepted even if it is not a ``kind``."""
+        """Like `encode_as`, for a run's result. Plain data is accepted even if it does not match ``kind``."""
         try:
             return self.encode_as(value, kind)
         except UsageError:
@@ -263,7 +268,12 @@ def _round_trip(value: Any, kind: Any) -> tuple[Any, Any]:
 
 
 def _mark_generated(raw: Any, converted: Any, stored: Any) -> None:
-    """Mark the fields that validation filled in, so that equal raw data still counts as the same input."""
+    """Mark the fields that validation filled in, so that equal raw data still counts as the same input.
+
+    ``raw`` is the stored form before validation, ``converted`` the validated object, and ``stored`` its stored
+    form. This sets the `IMPLIED` flag, in place, on fields of ``stored`` with a computed default, such as a fresh
+    UUID.
+    """
     if isinstance(stored, list) and isinstance(raw, list) and isinstance(converted, (list, tuple)):
         for parts in zip(raw, converted, stored, strict=False):
             _mark_generated(*parts)
@@ -322,6 +332,7 @@ def _compare(value: Any, restored: Any) -> None:
 
 
 def _compare_at(step: str, value: Any, restored: Any) -> None:
+    """Like `_compare`, but prepend the path segment ``step`` to the location of a mismatch."""
     try:
         _compare(value, restored)
     except ValueMismatch as mismatch:

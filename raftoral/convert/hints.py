@@ -47,12 +47,17 @@ class Hints:
         cached = functools.lru_cache(maxsize=16_384)
         self._read = cached(read)
         self.of: Callable[[Any], Mapping[str, Any]] = cached(lambda owner: self._read(owner).hints)
+        """Returns the resolved annotations of a function or class, by name."""
         self.result_type = cached(self._result_type)
         self.takes_float = cached(self._takes_float)
         self.mentions_float = cached(self._mentions_float)
 
     def to_store(self, function: Callable[..., Any], name: str, kind: Any) -> Any:
-        """Return ``kind``, the type of parameter ``name`` (or ``"return"``), or `UNRESOLVED` if it is unresolved."""
+        """Return the type to check a value against when storing it: ``kind``, or `UNRESOLVED`.
+
+        ``kind`` is the type of the parameter ``name`` (or ``"return"``) of ``function``. `UNRESOLVED` is returned
+        if ``kind`` is `Any` only because the annotation could not be resolved.
+        """
         return UNRESOLVED if kind is Any and name in self._read(function).missing else kind
 
     def _result_type(self, function: Callable[..., Any]) -> Any:
@@ -100,6 +105,7 @@ def parts_of(kind: Any, hints: Callable[[Any], Mapping[str, Any]]) -> Iterator[A
 
 
 def _all_or_nothing(owner: Any) -> Resolved:
+    """Resolve all annotations of a function or class, or none if any of them fails."""
     try:
         return Resolved(typing.get_type_hints(owner), {})
     except (NameError, TypeError, AttributeError, SyntaxError):

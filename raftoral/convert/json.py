@@ -1,4 +1,8 @@
-"""Convert values to and from JSON, and build JSON schemas for types."""
+"""Convert values to and from JSON, and build JSON schemas for types.
+
+``kind`` is a declared Python type. A value from a history may be `Tagged`: plain data that also names its original
+class. JSON output drops those tags.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ def _strip_tag(value: Any) -> object:
 
 
 def _to_jsonable(value: object) -> object:
+    """Recursively replace the values that JSON lacks, such as money and durations, with their JSON forms."""
     if isinstance(value, Tagged):
         value = _strip_tag(value)
     if type(value) is JsonNumber:
@@ -190,6 +195,7 @@ def coerce_strings(value: Value, kind: Any, at: str = "") -> Any:
 
 
 def _parse_exact(value: Value, kind: Any, at: str) -> Any:
+    """Parse a string as `Money`, `timedelta` or `Decimal`, or an int as `Decimal`; return other values as is."""
     if isinstance(value, str):
         try:
             if kind is timedelta:

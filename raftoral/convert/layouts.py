@@ -30,11 +30,16 @@ COMPUTED: Final = object()
 """Sentinel for a default that may differ each time, such as ``uuid4``."""
 
 _EMPTY: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+"""The default factories that are known to return a constant."""
 _set: Final = object.__setattr__
 
 
 class Field(NamedTuple):
-    """A record's field: its stored ``key``, its attribute name, and the ``aliases`` accepted in raw data."""
+    """A record's field: its stored ``key``, its attribute name, and the ``aliases`` accepted in raw data.
+
+    ``default`` is a constant, `REQUIRED` or `COMPUTED`. A ``hidden`` field is one that Pydantic excludes from
+    dumps.
+    """
 
     key: str
     attribute: str
@@ -52,6 +57,9 @@ class Layout:
     """The layout of a dataclass, and the base class for the other libraries' layouts.
 
     The fields of a ``positional`` class are stored as a list. ``constants`` are stored before the fields.
+
+    ``kind`` is the class itself. ``constants`` holds fixed entries, such as a msgspec tag field. ``tracks_unset``
+    says whether the library records which fields were passed to the constructor.
     """
 
     positional = False
@@ -131,6 +139,8 @@ class Layout:
 
 
 class _Attrs(Layout):
+    """The layout of an attrs class."""
+
     def _fields(self) -> list[Field]:
         return [
             Field(each.name, each.name, self._default_of(each))
@@ -160,6 +170,8 @@ class _Attrs(Layout):
 
 
 class _NamedTuple(Layout):
+    """The layout of a named tuple."""
+
     positional = True
 
     def _fields(self) -> list[Field]:
@@ -171,6 +183,8 @@ class _NamedTuple(Layout):
 
 
 class _Struct(Layout):
+    """The layout of a msgspec struct."""
+
     def _fields(self) -> list[Field]:
         kind, config = self.kind, self.kind.__struct_config__
         self.positional = config.array_like
@@ -204,6 +218,8 @@ class _Struct(Layout):
 
 
 class _Model(Layout):
+    """The layout of a Pydantic model."""
+
     tracks_unset = True
 
     def _fields(self) -> list[Field]:
@@ -294,6 +310,7 @@ def is_default(value: Any, default: Any) -> bool:
 
 
 def _default(default: Any, factory: Any, missing: object) -> Any:
+    """Return a field's constant default, `COMPUTED` or `REQUIRED`. ``missing`` is the library's "no default"."""
     if factory is not missing:
         return _factory_default(factory)
     return REQUIRED if default is missing else default

@@ -65,6 +65,7 @@ def _choices(kinds: Sequence[Any]) -> Iterator[str]:
 
 
 def _alternatives(choices: list[str]) -> str:
+    """Join choices as ``a, b or c``, abbreviating a long list."""
     if len(choices) > _CHOICES_MAX:
         return f"{', '.join(choices[:_CHOICES_MAX])} or one of {len(choices) - _CHOICES_MAX} more"
     return " or ".join(filter(None, [", ".join(choices[:-1]), *choices[-1:]]))

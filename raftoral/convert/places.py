@@ -8,7 +8,7 @@ from raftoral.errors import InvalidInput
 
 
 class ValueMismatch(Exception):
-    """An invalid part of a value. Each enclosing level prepends its segment to ``place``.
+    """An invalid part of a value. Each enclosing level prepends its segment to the path ``place``.
 
     This exception never escapes `raftoral.convert`. ``field`` is the innermost class field on the path, such as
     ``Order.count``.
@@ -21,7 +21,7 @@ class ValueMismatch(Exception):
         self.field = ""
 
     def inside(self, step: str, field: str = "") -> Self:
-        """Prepend a path segment and return ``self``."""
+        """Prepend the path segment ``step``, set ``field`` unless it is already set, and return ``self``."""
         self.place = step + self.place
         self.field = self.field or field
         return self

@@ -3,6 +3,10 @@
 Their histories hold plain data: sorted keys, timestamps in UTC and whole milliseconds, and objects as their
 serializers dump them. Validators run on every read. Replay must reproduce all of this, so do not change the
 behaviour of this module, even to fix a flaw.
+
+`.rwf` is Raftoral's own workflow language. `PlainValues` overrides `raftoral.convert.exact.Values`, whose stored
+values carry *tags* that name their original classes. ``kind`` is a declared type, and ``at`` is a value's name in
+error messages.
 """
 
 from __future__ import annotations
@@ -232,7 +236,7 @@ def _without_fields(stored: Any, fields: set[tuple[frozenset[str], str]]) -> Any
 
 
 def _mark_defaults(stored: Any, defaults_by_class: _DefaultsByClass) -> Any:
-    """Return plain data with `IMPLIED` marks on the fields that hold their defaults."""
+    """Return plain data with default-valued fields flagged `IMPLIED`, so that comparisons ignore their absence."""
     if isinstance(stored, dict):
         defaults = defaults_by_class.get(frozenset(stored), {})
         marks = bytes(

@@ -3,6 +3,9 @@
 msgspec does most of the work. Classes that it does not support go to `_read_unsupported`: Pydantic models, paths
 and similar classes, and those from `register_type`. Types that it rejects, such as unions of classes, go to
 `_read_parts`.
+
+A *plain* value consists of maps, lists and scalars. ``kind`` is the declared type. ``steps`` is a path into a value
+as a list of keys and indexes, and ``place`` is such a path as text.
 """
 
 from __future__ import annotations
@@ -160,7 +163,11 @@ def _replace_at(value: Any, steps: Sequence[str], new: object) -> Any:
 
 
 def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
-    """Read a value part by part, because msgspec rejects its type for a union of classes or an unresolved name."""
+    """Convert a container, union or dataclass item by item, because msgspec rejected its type.
+
+    That happens for a union of classes or an unresolved name. ``type_error`` is msgspec's error, which is re-raised
+    if the type cannot be split into parts.
+    """
     kind = underlying_type(kind)
     outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
     classes = [typing.get_origin(item_types) or item_types for item_types in (kind, *parts)]
@@ -202,6 +209,7 @@ def _read_parts(kind: Any, value: Any, type_error: Exception) -> Any:
 
 
 def _read_at(kind: Any, value: object, place: str) -> Any:
+    """Like `read_as`, but prepend ``place`` to the path of a mismatch."""
     try:
         return read_as(kind, value)
     except PlainMismatch as mismatch:

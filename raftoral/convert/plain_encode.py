@@ -72,6 +72,7 @@ def _writer(kind: Any) -> Callable[[Any], object]:
 
 
 def _plain_fields(names: Sequence[str]) -> Callable[[Any], object]:
+    """Return a function that converts an object to a map of the attributes ``names``."""
     return lambda value: {name: to_plain(getattr(value, name)) for name in names}
 
 
@@ -138,6 +139,8 @@ def check_declared(value: object, kind: Any) -> None:
     """Raise `InvalidInput` if part of ``value`` would be read back as a different type because none is declared.
 
     For example, a set would become a list, and a date a string. Objects with fields are allowed, and become maps.
+
+    ``kind`` is the declared type. Only `Any`, `object` and containers without element types are checked.
     """
     if kind is Any or kind is inspect.Parameter.empty or kind is object:
         lost = _find_undeclared(value)

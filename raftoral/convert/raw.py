@@ -2,6 +2,9 @@
 
 Raw data is parsed JSON, or a `dict` that a caller passes in place of a model. Objects nested in it are not
 validated again.
+
+``kind`` is a declared type. Raw data arrives in stored form, in which a *tag* on a value names its original class
+(`raftoral.tagged`).
 """
 
 from __future__ import annotations
@@ -23,8 +26,10 @@ from raftoral.errors import InvalidInput
 from raftoral.tagged import BUILTIN, NUMBER, Tagged, outer_tag
 
 Read: TypeAlias = Callable[[Any, Any], Any]
+"""A function that converts a stored value (first argument) to a type (second argument)."""
 
 _AT: Final = "$"
+"""A placeholder for the outermost value's name in error messages, which `validate` strips again."""
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
@@ -101,6 +106,7 @@ def _prepare(value: Any, kinds: list[Any], read: Read) -> Any:
 
 
 def _prepare_part(value: Any, key: str | int, kinds: list[Any], read: Read) -> Any:
+    """Apply `_prepare` to the item at ``key`` of a container whose candidate types are ``kinds``."""
     if not isinstance(value, (Tagged, list, dict)):
         return value
     try:

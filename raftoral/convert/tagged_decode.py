@@ -5,6 +5,12 @@ below. The first character of a tag says what kind of value it marks (`raftoral.
 
 Objects are rebuilt from their fields, without running application code.
 A value that is not yet of the declared type is raw data, which `raftoral.convert.raw` validates.
+
+The tag prefixes are `BUILTIN` (a standard-library type), `RECORD` (an object stored as its fields), `MEMBER` (an
+enum member), `CONVERTED` (a form that the class defines), `DUMPED` (a constructor's input) and `FOREIGN` (a
+container class or time zone that cannot be restored). Each field of a record has a byte of flags, its *marks*.
+
+``kind`` is a declared type such as ``list[int]``, ``outer`` its origin (``list``), and ``parts`` its arguments.
 """
 
 from __future__ import annotations
@@ -89,6 +95,7 @@ _ABSTRACT: Final[dict[Any, Any]] = {
     abc.Sequence: list, abc.MutableSequence: list, abc.Collection: list, abc.Iterable: list,
     abc.Set: set, abc.MutableSet: set, abc.Mapping: dict, abc.MutableMapping: dict,
 }  # fmt: skip
+"""The concrete class to build for each abstract container type."""
 _MISSING: Final = Ellipsis
 """Sentinel for an absent field. It is never a stored value, and no field can declare its type."""
 
@@ -108,6 +115,7 @@ def _lazy_reader(kind: Any) -> Reader:
 
 
 def _reader(kind: Any) -> Reader:
+    """Build the reader for a type. `reader_of` caches the result."""
     origin, parts = typing.get_origin(kind), typing.get_args(kind)
     outer = origin or kind
     if kind in (Any, object, inspect.Parameter.empty) or isinstance(kind, (str, typing.ForwardRef)):
@@ -255,6 +263,7 @@ _BUILTINS: Final[dict[str, abc.Callable[[Any], Any]]] = {
     "$Path": lambda value: Path(str(value)),
     "$UUID": _read_uuid,
 }
+"""The function that restores a value, for each tag of a built-in scalar."""
 
 
 # ------------------------------------------------------------------ values not of the declared type
@@ -281,6 +290,8 @@ def _mismatch(value: Any, kind: Any) -> ValueMismatch:
 
 # ------------------------------------------------------------------ atoms
 def _atom_reader(kind: Any) -> Reader:
+    """Return the reader for a scalar type in `_ATOMS`."""
+
     def read(value: Any, mode: int) -> Any:
         if type(value) is kind:
             return value
@@ -314,6 +325,8 @@ def _atom_reader(kind: Any) -> Reader:
 
 
 def _string_reader(kind: Any) -> Reader:
+    """Return the reader for a class that is stored as a string, such as `UUID`."""
+
     def read(value: Any, mode: int) -> Any:
         tag = outer_tag(value)
         if not isinstance(value, str) or tag[:1] not in (BUILTIN, CONVERTED):
@@ -389,6 +402,7 @@ def _literal_reader(kind: Any, allowed: tuple[Any, ...]) -> Reader:
 
 
 def _custom_reader(kind: Any) -> Reader:
+    """Return the reader for a class with a conversion from `register_type`."""
     custom, tag = conversion_of(kind), CONVERTED + registered_base(kind).__name__
     assert custom is not None
     inner = _lazy_reader(custom.stored)
@@ -535,6 +549,7 @@ def _read_values(reader: Reader, value: abc.Mapping[str, Any], mode: int) -> dic
 
 
 def _build_container(kind: Any, items: list[Any], stored: Any) -> Any:
+    """Build a ``kind`` from decoded items. The ``stored`` value supplies a deque's ``maxlen``."""
     try:
         if kind is deque:
             return deque(items, stored.extra if outer_tag(stored) == "$deque" else None)
@@ -669,7 +684,7 @@ def _typed_dict_reader(kind: Any, outer: Any) -> Reader:
 
 # ------------------------------------------------------------------ objects
 class _RecordReader:
-    """The reader for one record class."""
+    """The reader for one class with named fields, which ``layout`` describes."""
 
     def __init__(self, kind: Any, layout: Layout) -> None:
         self._kind = kind
@@ -688,6 +703,7 @@ class _RecordReader:
         return plan
 
     def read(self, value: Any, mode: int) -> Any:
+        """Rebuild an object from its stored fields, using constant defaults for the missing ones."""
         layout = self._layout
         if type(value) is not TaggedMap or value.tag != layout.tag:
             if outer_tag(value)[:1] == DUMPED:
@@ -764,6 +780,7 @@ class _RecordReader:
             raise ValueMismatch("the value has this attribute, and the class has no place for it")
 
     def _read_root(self, value: Any, mode: int) -> Any:
+        """Read a Pydantic root model, which is stored as its single value."""
         layout = self._layout
         if _is_other_class(value, CONVERTED + layout.name, mode) and not (
             _is_untaggable(value) and (mode & STRICT or not mode & ENTERING)

@@ -2,6 +2,11 @@
 
 The stored form depends only on the value, never on a declared type. A client without the workflow's code
 therefore writes the same bytes as a node, and widening an annotation does not change them.
+
+A *tag* names a value's original type. Its prefix is `BUILTIN` (a standard-library type), `RECORD` (an object stored
+as its fields), `MEMBER` (an enum member), `CONVERTED` (a form that the class defines), `DUMPED` (a constructor's
+input) or `FOREIGN` (a container class or time zone that cannot be restored). An *atom* is a scalar, and a `Layout`
+describes the fields of a class.
 """
 
 from __future__ import annotations
@@ -202,6 +207,7 @@ class Writer:
         return write_record
 
     def _write_root(self, layout: Layout, value: Any) -> Any:
+        """Write a Pydantic root model as its single value."""
         if self._verify is not None and layout.attributes(value):
             raise ValueMismatch(
                 "a root model is stored without private attributes; use a model with fields"
@@ -270,6 +276,7 @@ def _reject_objects(stored: Any) -> Any:
 
 
 def _is_only_text(key: Any) -> bool:
+    """Return whether a stored key is a tagged string without extra data."""
     return type(key) is TaggedText and key.extra is None
 
 
@@ -284,6 +291,7 @@ def _mapping_tag(value: Any) -> str:
 
 # ------------------------------------------------------------------ atoms
 def _write_string(value: str) -> Any:
+    """Return a string unchanged, or escaped and tagged if it holds lone surrogates."""
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -313,6 +321,7 @@ def _zone_and_fold(value: datetime | time) -> list[Any] | None:
 
 
 def _write_datetime(value: datetime) -> Any:
+    """Write a datetime: untagged if it is UTC in whole milliseconds, otherwise tagged with its offset and zone."""
     zone = value.tzinfo
     if zone is UTC and not value.microsecond % 1000 and type(value) is datetime:
         return value
@@ -350,6 +359,7 @@ _ATOM_WRITERS: Final[dict[type, Callable[[Any], Any]]] = {
 
 
 def _atom_writer(kind: Any) -> Callable[[Any], Any]:
+    """Return the writer for any other scalar class. For an unsupported class, the writer raises."""
     for base in (Decimal, datetime, timedelta):
         if issubclass(kind, base):
             return _ATOM_WRITERS[base]

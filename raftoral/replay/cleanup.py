@@ -57,6 +57,7 @@ def is_in_try_except(generator: object) -> bool:
 
 
 def _delegation_frames(generator: Any) -> Iterator[FrameType]:
+    """Yield the frames of a `yield from` chain, outermost first."""
     while isgenerator(generator) and generator.gi_frame is not None:
         yield generator.gi_frame
         generator = generator.gi_yieldfrom
@@ -68,7 +69,11 @@ def _analyze(code: CodeType) -> Handlers:
 
 
 class Handlers:
-    """The lines at which a function yields: ``cleanup`` in clean-up code, ``guarded`` in a `try` with an `except`."""
+    """An analysis of one function's exception handlers, which classifies the lines at which it yields.
+
+    ``cleanup`` holds the lines in clean-up code, and ``guarded`` the lines in a `try` with an `except`. Methods
+    identify an instruction or a block by its index ``n`` in the bytecode.
+    """
 
     def __init__(self, code: CodeType) -> None:
         self._instructions = list(dis.get_instructions(code))
@@ -81,6 +86,7 @@ class Handlers:
         }
         """Where an exception in each instruction leads. Instructions are identified by their index."""
         self._exits: set[int] = set()
+        """The exit blocks of all handlers. ``_except_exits`` has only those of `except` blocks."""
         self._except_exits: set[int] = set()
         for n, instruction in enumerate(self._instructions):
             if instruction.opname == "PUSH_EXC_INFO":
@@ -121,7 +127,7 @@ class Handlers:
         )
 
     def _cleanup_exit(self, n: int) -> int | None:
-        """Return the exit of the outermost handler that makes an instruction clean-up; None if none does."""
+        """Return the exit of the outermost clean-up handler around an instruction; None if there is none."""
         outermost = None
         for depth, block in enumerate(self._enclosing_exits(n)):
             if block not in self._except_exits or self._only_raises(n, block, depth):

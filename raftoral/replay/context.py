@@ -1,4 +1,9 @@
-"""The context that an activity can read during an attempt. The owner provides it; a replay does not."""
+"""The context that an activity can read during an attempt.
+
+The run's *owner*, the node that executes its activities, provides the context; a replay does not. A *part* is a
+named intermediate result that an activity records with `remember`, so that later attempts can skip that work. A
+stored *failure* is a list that starts with ``[name, message, details]``.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ LAST_HEARTBEAT: Final = "last_heartbeat"
 
 PARTS_USED: Final = "raftoral.used"
 PART_REFUSED: Final = "raftoral.refused"
-"""Keys in the details of an attempt's failure that its owner removes: `Memory.count_used` and `Memory.is_refusal`."""
+"""Temporary keys in a failure's details, for the owner: how many parts were used, and whether one was refused."""
 
 PROGRESS: Final = "raftoral.progress"
 """The key in the details of an `AttemptFailed` that holds the step's ``[reached, forgiven]``; see `ComputeWait`."""
@@ -81,12 +86,15 @@ class Pulse:
 class ActivityContext:
     """The context of one attempt of an activity.
 
-    - ``generation`` is the generation in the idempotency key. A retry of the run keeps it.
+    - ``generation`` counts the run's restarts, for the idempotency key. A call repeated by a run's retry keeps it.
     - ``attempt`` counts from 1, and includes attempts that were interrupted by the loss of their owner.
     - ``epoch`` increases when another node takes the run over, so it can serve as a fencing token.
     - ``last_heartbeat`` holds the last details that an earlier attempt reported, or None. If the owner was lost,
       they can be up to 2 seconds old.
     - ``part`` names the part of the work in progress (see `remember`), and is empty outside any part.
+
+    ``path`` names the step within its run, and ``key`` is its explicit idempotency key, if any. ``memory`` holds
+    the step's recorded parts, and ``rules`` is the run's versioned replay behaviour.
     """
 
     run_id: RunId
@@ -188,7 +196,11 @@ def for_next_attempt(
 
 
 def progress_of(failure: list[Value]) -> tuple[int, int] | None:
-    """Return the `PROGRESS` that a failed attempt recorded, or None."""
+    """Return the `PROGRESS` that a failed attempt recorded, or None.
+
+    The pair holds the most parts that any attempt got through, and the number of failures that the retry policy
+    ignores because the step made progress after them.
+    """
     match failure[2].get(PROGRESS) if isinstance(failure[2], dict) else None:
         case [int(reached), int(forgiven)]:
             return reached, forgiven

@@ -1,4 +1,9 @@
-"""Format history events as single lines, for display and for transcripts."""
+"""Format history events as single lines, for display and for transcripts.
+
+A `Notation` formats the values inside an event. It takes each value's *role*, such as ``"input"`` or ``"signal"``,
+and a name, from which it can look up the declared type. ``columns`` limits the width of a value; 0 selects the
+notation's default.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +60,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 FIELDS_SHOWN: Final = 200
+"""The maximum number of characters shown of an error's fields."""
 
 
 def describe(event: Event, notation: Notation = STORED) -> str:
@@ -191,7 +197,7 @@ def error_line(error: WorkflowFailed, notation: Notation = STORED) -> str:
 
 
 def fields_text(details: Mapping[str, Value], notation: Notation = STORED, error: str = "") -> str:
-    """Format the fields of an error, except those that the engine added; empty if there are none."""
+    """Format the fields of the error named ``error``, except those that the engine added; empty if none."""
     own = {
         key: each
         for key, each in details.items()

@@ -2,6 +2,9 @@
 
 `explain` builds two lists of steps, from the history and from the code, and the pure function `compare` finds
 their first difference. Steps are compared branch by branch, since only the log decides how branches interleave.
+
+Throughout, ``old`` and ``was`` are recorded steps, and ``new`` and ``now`` are the steps that the code yields
+today. `render` shows the two side by side in a table.
 """
 
 from __future__ import annotations
@@ -44,7 +47,9 @@ TEXT_COLUMNS: Final = 36
 
 _KINDS: Final = {"set": "checkpoint", "branches": "group of branches", "child": "call"}
 _VERBS: Final = {"set": "set", "receive": "wait for", "update": "wait for"}
+"""Display names: `_KINDS` has the noun for a kind of step, and `_VERBS` its verb."""
 _TIMERS: Final = frozenset({"sleep", "receive", "compute"})
+"""The kinds of step that can have a timer, and so match a recorded timer of unknown kind (`WAIT`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +90,10 @@ class Divergence:
 
 
 def explain(run_id: RunId, begin: Begin, history: Sequence[bytes]) -> Divergence | None:
-    """Return why the code diverges from ``history``; None if it replays all of it."""
+    """Return why the code diverges from ``history``; None if it replays all of it.
+
+    ``begin`` starts the workflow's code, given the run's first event.
+    """
     events = [decode(data) for data in history]
     try:
         advance(run_id, begin, history)
@@ -136,6 +144,7 @@ def compare(
 
 
 def _first_difference(recorded: Sequence[Step], yielded: Sequence[Step]) -> int | None:
+    """Return the index of the first recorded step that the code does not repeat, or None."""
     for index, step in enumerate(recorded):
         if index >= len(yielded) or not _is_same_step(step, yielded[index]):
             return index
@@ -160,6 +169,7 @@ def _has_same_arguments(old: Step, new: Step) -> bool:
 
 
 def _tag_with_types(value: Any) -> Any:
+    """Return a copy of a value in which each scalar is paired with the name of its type."""
     match value:
         case list() | tuple():
             return [_tag_with_types(one) for one in value]
@@ -238,6 +248,7 @@ def _label(step: Step) -> str:
 
 # ------------------------------------------------------------------ values
 def _differences(was: Step, now: Step) -> list[str]:
+    """Return one line for each value that differs between the arguments of two steps."""
     match was.kind:
         case "compute":
             return _call_differences(unpack(was.arguments), unpack(now.arguments))
@@ -264,7 +275,7 @@ def _truncate(lines: Iterable[str]) -> list[str]:
 
 
 def _diff(location: str, old: object, new: object) -> Iterator[str]:
-    """Yield ``place: old -> new`` for each nested value that differs."""
+    """Yield ``location: old -> new`` for each nested value that differs."""
     match old, new:
         case dict(), dict():
             for key in [*old, *(key for key in new if key not in old)]:
@@ -343,6 +354,7 @@ def render(divergence: Divergence) -> list[str]:
 
 
 def _columns(row: Row, ended: bool) -> tuple[str, str, str, str]:
+    """Return the texts of a row: history position, recorded step, replayed step and source location."""
     old, new = row.recorded, row.yielded
     number, text = ("", "") if old is None else (str(old.position), _shorten(old.text))
     if new is None:
@@ -360,5 +372,6 @@ def _shorten(text: str) -> str:
 
 
 def _location(line: str) -> str:
+    """Shorten ``path/file:line`` to ``file:line``; empty if there is no line number."""
     path, _, number = line.rpartition(":")
     return f"{PurePath(path).name}:{number}" if number.isdecimal() else ""

@@ -1,4 +1,9 @@
-"""Convert exceptions to the failures that a history stores, and failures back to exceptions."""
+"""Convert exceptions to the failures that a history stores, and failures back to exceptions.
+
+A stored failure is the list ``[name, message, details]``. It may be followed by its *origin*: the source line
+(``where``), and a map of the exception's class names and traceback. ``details["outcome"]`` says whether the failed
+attempt may still have taken effect. `Rules` selects the stored form that the run's release expects.
+"""
 
 from __future__ import annotations
 
@@ -106,12 +111,13 @@ def failure_of(error: BaseException, declared: Declared = None, rules: Rules = E
 def to_stored_failure(error: BaseException, *, explained: bool = True) -> Failure:
     """Reverse `as_error`: return the stored failure that an exception was built from.
 
-    Classes and traceback need format 3, so they are included only if ``explained`` is set.
+    Classes and traceback are included only if ``explained`` is set, because older releases cannot read them.
     """
     return _propagated_failure(error, CURRENT if explained else EARLIER)
 
 
 def _propagated_failure(error: BaseException, rules: Rules) -> Failure:
+    """Return the stored failure for an exception, keeping the origin that a `WorkflowFailed` already has."""
     failure = failure_of(error, None, rules)
     if not isinstance(error, WorkflowFailed):
         return failure
@@ -123,7 +129,7 @@ def _propagated_failure(error: BaseException, rules: Rules) -> Failure:
 def run_failure(error: BaseException, rules: Rules) -> Failure:
     """Return the failure that ends a run. If the workflow's own code raised it, it includes that traceback.
 
-    A replay compares such an end by its name only, so line numbers may change.
+    A replay compares this failure by its name only, so line numbers may change.
     """
     is_propagated = isinstance(error, WorkflowFailed) and (error.attempts or error.traceback)
     if is_propagated or not rules.explains_failures or isinstance(error, Cancelled):
@@ -153,6 +159,7 @@ def attempt_failure(
 
 
 def _with_origin(failure: Failure, where: str, classes: Sequence[str], traceback: str) -> Failure:
+    """Append the origin to a failure. The classes and the traceback are dropped if they cannot be stored."""
     if classes or traceback:
         extended: Failure = [*failure, where, {"classes": [*classes], "traceback": traceback}]
         with suppress(InvalidInput, LimitExceeded):
@@ -177,6 +184,7 @@ def class_name(kind: type) -> str:
 
 
 def _collect_fields(error: BaseException, declared: Declared) -> dict[str, Any]:
+    """Return an exception's details and the values of its annotated or ``declared`` attributes."""
     if isinstance(error, Cancelled):
         return {}
     fields = dict(error.details) if isinstance(error, WorkflowFailed) else {}
@@ -231,7 +239,10 @@ def as_application_error(failure: Value, attempts: int = 0) -> WorkflowFailed:
 
 
 def as_error(failure: Value, attempts: int = 0) -> WorkflowFailed:
-    """Return a stored failure as an exception, with its fields in their stored form."""
+    """Return a stored failure as an exception, with its fields in their stored form.
+
+    ``attempts`` is the number of attempts that the failed step made, or 0 if that does not apply.
+    """
     match failure:
         case [str(name), str(message), dict(details)]:
             return WorkflowFailed(name, message, details, attempts=attempts)

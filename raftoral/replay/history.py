@@ -8,6 +8,11 @@ An event is encoded once; from then on its bytes are stored and compared unchang
 
 Some answers are stored outside the history (`is_beside`), and do not count towards its limits. The group keeps a
 step's most recent ones until the step is settled, so that a new owner can read them.
+
+Terms: the *owner* is the node that executes a run's activities, and the run's *group* is the Raft group that stores
+it (unlike a group of branches). A step is *settled* once its end is committed to the log. A *path* is a step's
+unique name in its run, such as ``pages[7]/fetch``. A *generation* of a run ends at a `ContinueAsNew` or retry. A
+*part* is an intermediate result that an activity records with `remember`.
 """
 
 from __future__ import annotations
@@ -83,7 +88,11 @@ DUE_MAX: Final = 253_402_300_799_999
 
 
 class RunStarted(NamedTuple):
-    """The first event: the run's definition, input, start time and `raftoral.replay.rules`."""
+    """The first event: the run's definition, input, start time and `raftoral.replay.rules`.
+
+    ``meaning_hash`` is the fingerprint of the workflow's definition. ``parent`` identifies the parent run, and is
+    empty if there is none.
+    """
 
     name: str
     version: int
@@ -106,7 +115,7 @@ class AttemptFailed(NamedTuple):
     """An attempt failed, and the next one is due at ``next_at``.
 
     ``attempt`` counts every attempt that started, and ``lost`` counts those that never finished because their
-    owner was lost. ``kept`` forces the event into the history regardless of its number, as commit a8fbda7 did,
+    owner was lost. ``kept`` forces the event into the history regardless of its number (for migrated runs),
     and ``omitted`` keeps it out (`is_beside`).
     """
 
@@ -386,7 +395,7 @@ Event: TypeAlias = Yielded | Answer | Arrival
 # Each set selects the events that one rule acts on; the rule passes over all others without an error. So
 # tests/replay/test_event_sets.py fails until a new event class is either added to each set or excluded from it.
 #
-# `apply` uses the sets in this first block. Moving an existing class into or out of one needs a new format.
+# The replicated state machine uses the sets in this first block. Moving an existing class needs a new format.
 StepEnd: TypeAlias = ActivityEnded | ChildEnded | CallbackEnded
 """Ends a step with a result or a failure. A retry looks among these for the cause of a run's end."""
 
@@ -400,7 +409,7 @@ ExternalOpened: TypeAlias = ChildRequested | CallbackOpened
 """Opens a step that is completed from outside the run."""
 
 ExternalResult: TypeAlias = ChildEnded | CallbackEnded
-"""Completes such a step. A retry keeps the event, even after its cut, if the step is open at the cut."""
+"""Completes such a step. A retry keeps the event if the step is open where the retry truncates the history."""
 
 ExternalClosed: TypeAlias = ChildEnded | CallbackEnded | ChildAbandoned
 """Closes such a step, with or without a result."""
@@ -467,7 +476,7 @@ WaitResolved: TypeAlias = StepEnd | MailReceived | TimerFired | ValueRecorded
 """Marks a step as done in the timeline."""
 
 WithoutLane: TypeAlias = Logged | BranchesOpened | BranchesClosed
-"""Has a path, but no lane in the timeline."""
+"""Has a path, but no row of its own in the timeline."""
 
 WithoutSpan: TypeAlias = CellSet | Logged
 """Has a path, but no OpenTelemetry span of its own."""
@@ -519,6 +528,7 @@ _TAGS: Final[dict[type[Event], str]] = {
 _KINDS: Final = {tag: cast("Callable[..., Event]", kind) for kind, tag in _TAGS.items()}
 _FIELDS: Final = {tag: kind._fields for kind, tag in _TAGS.items()}
 _HEADS: Final = {kind: pack(tag) for kind, tag in _TAGS.items()}
+"""The packed tag of each event class. In an encoded event it follows the one-byte list header."""
 _MAY_BE_BESIDE: Final = (_HEADS[HeartbeatNoted], _HEADS[AttemptFailed])
 _NAMES: Final = {kind: ("kind", *kind._fields) for kind in _TAGS}
 
@@ -585,6 +595,7 @@ def extend_chain(chain: bytes, events: Iterable[bytes]) -> bytes:
 
 
 _TOKEN: Final = re.compile(rb"(rcb9[a-z2-7]+9)[a-z2-7]{26}")
+"""Matches a callback token: its public prefix (captured), then its 26-character secret."""
 
 
 def without_secrets(data: bytes) -> bytes:
@@ -739,6 +750,7 @@ def check(event: Event) -> None:
 
 
 def _is_valid_encrypted(event: Event) -> bool:
+    """Return whether an event with an encrypted text or input is valid apart from that field."""
     if isinstance(event, Logged) and sealed_in(event.text):
         return _is_valid(event._replace(text=""))
     if isinstance(event, ChildRequested | ContinuedAsNew) and sealed_in(event.input):

@@ -15,6 +15,10 @@ Invariants:
 Two pitfalls. Closing a suspended generator runs its `finally` blocks, so a workflow's generators are closed only
 in `Replay.close`, and effects yielded while closing are ignored. A workflow's exception is kept as data (name,
 message, declared fields), never as an object.
+
+Terms: the *owner* is the node that executes the run's activities. An *answer* is an event that resolves a wait,
+such as an activity's result. An event is *settled* once it is committed to the log. A *path* is a step's unique
+name in its run, and a `CellSet` is the event that sets a checkpoint.
 """
 
 from __future__ import annotations
@@ -128,6 +132,8 @@ class Replay(Scheduler):
     ``observe`` is called with a branch's path and its new state: ``begun``, ``done``, ``failed`` or
     ``cancelled``. ``known`` is as much of the history to be fed as is available. It supplies the ids of children,
     which after a fork or a retry can belong to another run or generation.
+
+    ``begin`` starts the workflow's code, given the run's `RunStarted` event.
     """
 
     def __init__(
@@ -191,7 +197,7 @@ class Replay(Scheduler):
         return self.where(self._branch_of.get(path))
 
     def wait_location(self, path: str) -> tuple[int, Position]:
-        """Return the line at which the code waits for a step (0 if unknown), and the position since which it has."""
+        """Return the source line (0 if unknown) and the history position at which the wait for a step began."""
         branch = outer = self._branch_of.get(path, self.root)
         place = self.line_of(path)
         # A branch that is a single effect has no line of its own, so use that of its group.
@@ -202,7 +208,7 @@ class Replay(Scheduler):
         return int(line) if line.isdecimal() else 0, Position(branch.blocked_since)
 
     def fan_out_of(self, path: str) -> int:
-        """Return how many items the groups around the step at ``path`` have, multiplied; 1 outside any group."""
+        """Return the product of the sizes of the branch groups around the step at ``path``; 1 outside any group."""
         items, branch = 1, self._branch_of.get(path, self.root)
         while branch.join is not None:
             items, branch = items * len(branch.join.plan.segments), branch.join.parent
@@ -258,12 +264,13 @@ class Replay(Scheduler):
         if event.status != "terminated":
             self._on_yielded(event, data)
             return
-        # The group ended the run, so the code yielded no matching event.
+        # The run was ended from outside, so the code yielded no matching event.
         self._pending.advance_past(data)
         self._pending.clear()
         self._mark_ended()
 
     def _on_started(self, event: RunStarted, data: bytes) -> None:
+        """Select the run's rules, start the workflow's code and run it to its first wait."""
         if self.started is not None:
             raise self._divergence(event, self.root)
         self.started, self.rules = event, rules_of(event.rules)
@@ -282,6 +289,7 @@ class Replay(Scheduler):
         self._run_ready()
 
     def _on_cancel(self, event: CancelRequested, data: bytes) -> None:
+        """Deliver a cancellation request to the workflow's root branch."""
         self._pending.advance_past(data)
         self.run_ahead()
         if self.restarting and not (self.root.cancelling or self.root.scopes.shield):
@@ -349,6 +357,7 @@ class Replay(Scheduler):
             self.changed[path] = None
 
     def _on_pause(self, event: Event, data: bytes) -> None:
+        """Record the position of a `Paused` or `Resumed` event, unless it leaves the state unchanged."""
         # A pause restrains only the owner; the code does not notice it.
         self._pending.advance_past(data)
         if isinstance(event, Resumed) == len(self.pauses) % 2:
@@ -494,6 +503,7 @@ class Replay(Scheduler):
         return True
 
     def _deliver(self, branch: Branch, event: Any, wait: Wait) -> None:
+        """Resume a branch with the value of any answer except an activity's end."""
         match event, wait:
             case SignalReceived() | UpdateAnswered(), SignalWait() | UpdateWait():
                 self._resume_with_value(branch, event, wait.effect.kind)
@@ -513,6 +523,10 @@ class Replay(Scheduler):
     def _deliver_activity_end(
         self, branch: Branch, wait: ComputeWait, event: ActivityEnded
     ) -> None:
+        """Resume a branch with an activity's result or failure, and register the step's compensation.
+
+        A pending cancellation is raised instead if it stopped the attempt, or if the branch has lost a race.
+        """
         undo, compensates_in_doubt = wait.effect.options.undo, self.rules.compensates_in_doubt
         if not event.ok:
             failure = as_application_error(event.value, event.attempts)
@@ -636,6 +650,7 @@ def _close_branch(branch: Branch) -> None:
 
 
 def _close(generator: Any) -> None:
+    """Close a `yield from` chain from the inside out, ignoring whatever its `finally` blocks yield or raise."""
     ignored = 0
     while ignored < CLOSING_YIELDS_MAX:
         innermost = _innermost(generator)

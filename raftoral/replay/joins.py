@@ -54,6 +54,10 @@ class Branch:
     - ``cancel_due``: the exception to raise at its next blocking effect.
     - ``compensation``, ``caller``: the compensation that it runs, and the branch that requested it.
     - ``variables``: the `contextvars` context in which its code runs.
+
+    ``join`` is the group that it belongs to, and ``index`` its number there. ``blocked_since`` is the history
+    position at which its current wait began. *Lockstep* is the debugger's mode, in which code never runs ahead of
+    the history.
     """
 
     scopes: Scopes
@@ -91,7 +95,12 @@ def check_size(plan: Plan, rules: Rules) -> None:
 
 
 class Join:
-    """A running group of branches, on which its parent branch is blocked."""
+    """A running group of branches, on which its parent branch is blocked.
+
+    ``branches`` holds the running branches by index, and ``order`` the indexes of the ended ones. ``started``,
+    ``running`` and ``done`` are counts; ``done`` counts successes only. ``stopping`` means that the outcome is
+    decided and the remaining branches are being cancelled. ``closed`` means that `BranchesClosed` was yielded.
+    """
 
     __slots__ = (
         "branches",

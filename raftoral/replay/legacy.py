@@ -1,6 +1,7 @@
-"""Convert events from the encoding of commit a8fbda7, which tagged them by class name and stored no times.
+"""Convert events from and to the legacy encoding, which tagged them by class name and stored no times.
 
-Only the migration and the reader of old exports import this module.
+That encoding was written by the code at commit a8fbda7. Only the migration and the reader of old exports import
+this module.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ _TAGS: Final = {
     "Updated": "update",
     "Restarted": "again",
 }
+"""Maps each legacy class name to the event's current tag."""
 _FORWARD: Final = {pack(name): pack(tag) for name, tag in _TAGS.items()}
 _BACKWARD: Final = {tag: name for name, tag in _FORWARD.items()}
 
@@ -56,12 +58,12 @@ def _replace_tag(data: bytes, names: dict[bytes, bytes]) -> bytes:
 
 
 def upgrade_event(data: bytes) -> bytes:
-    """Return an event of a8fbda7 in the current encoding; raise `CorruptionError` for other bytes."""
+    """Return a legacy event in the current encoding; raise `CorruptionError` for other bytes."""
     return mark_as_legacy(_replace_tag(data, _FORWARD))
 
 
 def mark_as_legacy(data: bytes) -> bytes:
-    """Return a current event with the fields set that make it replay as it did in a8fbda7."""
+    """Return an event in the current encoding, with the flags that select the legacy replay behaviour."""
     if is_kind(data, RunStarted) or history.is_beside(data):
         match decode(data):
             case RunStarted() as started:
@@ -74,7 +76,7 @@ def mark_as_legacy(data: bytes) -> bytes:
 
 
 def downgrade_event(data: bytes) -> bytes:
-    """Return the bytes that a8fbda7 stored for an event; the inverse of `upgrade_event`."""
+    """Return an event in the legacy encoding; the inverse of `upgrade_event`."""
     if is_kind(data, RunStarted) or is_kind(data, AttemptFailed):
         match decode(data):
             case RunStarted() as started:

@@ -2,6 +2,9 @@
 
 Everything that shows a value to a person goes through a `Notation`. `raftoral.registry.notation` returns the one
 for a definition.
+
+A stored value is plain data with an optional *tag* that names its original Python type. Tags such as ``$tuple``
+stand for built-in types, and ``@Name`` for an object stored as its fields (`raftoral.tagged`).
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ class Notation:
     """
 
     for_display = False
+    """Whether the output is meant for people rather than programs."""
     width = 60
     """The number of characters of a value in a one-line description."""
 
@@ -55,7 +59,7 @@ class Notation:
         return reword(text) if self.for_display else text
 
     def is_timeout(self, path: str) -> bool:
-        """Return whether the timer at ``path`` only limits the other branches of its race."""
+        """Return whether the timer at ``path`` acts as a timeout: it is the ``after`` branch of an unnamed race."""
         *outer, branch, _ = "", "", *path.split("/")
         return branch == "after" and outer[-1].startswith("race#")
 
@@ -149,6 +153,7 @@ def _format_pair(label: str, value: Any) -> Iterator[str]:
 
 
 def _format_items(opening: str, items: Iterable[Iterable[str]], closing: str) -> Iterator[str]:
+    """Yield the fragments of comma-separated items between an opening and a closing bracket."""
     yield opening
     for at, item in enumerate(items):
         yield ", " if at else ""

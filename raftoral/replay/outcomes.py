@@ -27,6 +27,7 @@ FAILED: Final = "failed"
 """The attempt did not take effect."""
 
 _ERRORS_MAX: Final = 1_000
+"""The maximum number of related exceptions to inspect. With more, the verdict is `UNKNOWN`."""
 
 
 def outcome_of(error: BaseException) -> str:
@@ -116,7 +117,7 @@ def _classify_os_error(error: OSError) -> str:
 
 
 def _message_rule(connecting: str) -> Callable[[Any], str]:
-    """Return a rule for a class that covers both cases: `UNREACHED` if the message matches, else `UNKNOWN`."""
+    """Return a classifier that gives `UNREACHED` if the message matches the regex ``connecting``, else `UNKNOWN`."""
     return lambda error: UNREACHED if re.search(connecting, str(error), re.IGNORECASE) else UNKNOWN
 
 
@@ -129,6 +130,7 @@ def _classify_grpc(error: Any) -> str:
 
 
 def _classify_postgres(error: Any) -> str:
+    """Classify a PostgreSQL error by its SQLSTATE code, or by its message if it has none."""
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     if state is None:
         return _message_rule(
@@ -141,6 +143,7 @@ def _classify_postgres(error: Any) -> str:
 
 
 def _classify_mysql(error: Any) -> str:
+    """Classify a MySQL client error by number: 2006 and 2013 are lost connections, the others failed connects."""
     number = error.args[0]
     return UNKNOWN if number in (2006, 2013) else UNREACHED if number in (2002, 2003, 2005) else ""
 
@@ -229,3 +232,4 @@ _RULES: Final[dict[str, dict[str, str | Callable[[Any], str]]]] = {
         "TimeoutError ProtocolError", "ConnectTimeoutError EmptyPoolError ProxyError"
     ),
 }
+"""The verdict or classifier for each exception class, by top-level package and class name."""

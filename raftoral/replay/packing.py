@@ -1,4 +1,9 @@
-"""Encode a run's calls, checkpoints and results as the bytes that its history stores."""
+"""Encode a run's calls, checkpoints and results as the bytes that its history stores.
+
+A replay compares these bytes with the recorded ones. It tolerates *safe model changes*: changes to an application's
+classes that keep old histories valid, such as a new field with a constant default. ``rules`` is the run's versioned
+replay behaviour, which selects how values are encoded, and ``kind`` is a declared type.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +53,7 @@ _YIELDED_VALUES: Final[dict[type, str]] = {
     ContinuedAsNew: "input",
     RunEnded: "value",
 }
+"""The field that holds an application value, for each event class that workflow code yields."""
 
 
 class UnreadableValue(NonDeterminismError):
@@ -93,6 +99,7 @@ def _packed_call(activity: str, arguments: Any, **options: Any) -> bytes:
 
 
 def _call_or_digest(activity: str, data: bytes) -> bytes:
+    """Return a packed call unchanged if it is short, and otherwise ``[activity, digest, size]``."""
     if len(data) <= CALL_BYTES_MAX:
         return data
     return pack([activity, sha256(data).hexdigest(), len(data)])
@@ -197,7 +204,7 @@ def result_of(data: bytes, function: Callable[..., Any], rules: Rules = CURRENT)
 def stored_result(
     activity: str, function: Callable[..., Any] | None, value: object, rules: Rules
 ) -> tuple[Value, bytes]:
-    """Return both `pack_result` and `result_bytes`."""
+    """Check an activity's result as `pack_result` does, and return its stored form and its packed bytes."""
     try:
         hints = rules.hints
         kind = (

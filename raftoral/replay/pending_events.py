@@ -40,15 +40,18 @@ class Outbox:
         self.last_input = Position(0)
         """The position of the last event that the code did not yield, which is the event that resumed the code."""
         self.size = 0
+        """The size in bytes of the history plus the pending events."""
         self.capacity = 1
         """By how much retries have multiplied the limits of the history."""
         self.entries: dict[int, bytes] = {}
+        """The pending events, by sequence number."""
         self._lines: dict[int, str] = {}
         self._sources: dict[int, object] = {}
         """The value that each event was built from."""
         self._sequence = 0
         self._recorded: Iterator[bytes] = iter(())
         self._lookahead: bytes | None = None
+        """A recorded event that `put` read but could not confirm. `stream` yields it next."""
 
     def __len__(self) -> int:
         """Return the number of yielded events that the history lacks."""
@@ -89,7 +92,7 @@ class Outbox:
     ) -> bool:
         """Add an event that ``branch`` yields; return True if the history already has it.
 
-        ``line`` returns the current source location, for reporting a divergence.
+        ``line`` returns the current source location, for reports. ``source`` is the value that the event holds.
         """
         self.size += len(data)
         if not self.entries and self._lookahead is None:
@@ -135,7 +138,7 @@ class Outbox:
         return True
 
     def withdraw(self, branch: Branch) -> None:
-        """Discard the newest pending event of ``branch``, which will never be settled."""
+        """Discard the newest pending event of ``branch``, which will never be committed."""
         number = branch.outbox.pop()
         self.size -= len(self.entries.pop(number))
         del self._lines[number], self._sources[number]

@@ -32,6 +32,9 @@ class Memory:
     ``known`` maps the names of settled parts to their events. ``settle`` submits a part's result, and returns a
     future that completes once a majority has stored it. ``refusal`` is the reason why no part can be settled now,
     if any. ``reached`` is the most parts that an earlier attempt got through.
+
+    ``tries`` is the number of attempts since the step last made progress. Part names nest with slashes: ``a/b`` is
+    inside ``a``.
     """
 
     __slots__ = (
@@ -63,6 +66,7 @@ class Memory:
         self._used: set[str] = set()
         """The parts that this attempt has recalled or settled."""
         self._settled = False
+        """Whether this attempt has settled a new part."""
         self._refused: list[BaseException] = []
         self.settle: Settling | None = None
         self.unreadable = ""
@@ -74,6 +78,7 @@ class Memory:
         self._in_progress: set[str] = set()
         self._known = known or {}
         self._claimed: set[str] = set()
+        """The part names that this attempt has reserved."""
 
     def claim(self, part: str) -> None:
         """Reserve a part's name for this attempt; raise `UsageError` if it is invalid or already in use."""
@@ -122,7 +127,7 @@ class Memory:
 
     @contextmanager
     def storing(self, part: str) -> Iterator[None]:
-        """Track the storing of a part's result, which may be refused although its work is done."""
+        """Wrap the storing of a part's result: mark the part as settled, or record the error that refused it."""
         try:
             yield
         except (InvalidInput, LimitExceeded, WorkflowFailed) as error:
@@ -144,7 +149,7 @@ class Memory:
         return part != ""
 
     def count_used(self) -> int:
-        """Return how many parts this attempt got through, with those nested in them, except forgotten ones."""
+        """Return the number of parts that this attempt has used, including nested ones and excluding forgotten ones."""
         if not self._used:
             return 0
         parts, redo = {*self._known, *self._used}, [*self.redo]

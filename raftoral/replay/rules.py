@@ -3,6 +3,10 @@
 A replay has to repeat what an earlier release did, even where that was wrong. So every change of behaviour inside
 a run is a field of `Rules`, and other code checks the run's rules instead of testing for a release. A run
 switches to the current rules only when it continues as new.
+
+Terms in the flags below: to *park* a run is to stop it until its code is fixed. `.rwf` is Raftoral's own workflow
+language. A *retry* continues a failed run from its failed step. A *part* is an intermediate result that an activity
+records with `remember`.
 """
 
 from __future__ import annotations
@@ -44,9 +48,9 @@ class Rules:
     finishes_cleanup: bool = True
     """Whether a cancellation is deferred while clean-up code runs. Otherwise it interrupts that code."""
     cancels_every_bug: bool = True
-    """Whether cancelling a run also ends the branches that were cancelled before and then stopped at a bug."""
+    """Whether cancelling a run also ends already-cancelled branches that are suspended at a bug."""
     retries_undo_end: bool = True
-    """Whether a retry repeats clean-up, revives the children that the end closed, and counts unsettled attempts."""
+    """Whether a retry repeats clean-up, revives the children that the end closed, and counts unfinished attempts."""
     accounts_for_mail: bool = True
     """Whether a completed run keeps its unread messages, and a timer never wins against an older message."""
     omits_failures: bool = True
@@ -54,7 +58,7 @@ class Rules:
     marks_stray_parts: bool = True
     """Whether a part records that its attempt did not continue from the step's newest part."""
     extends_full_history: bool = True
-    """Whether a retry continues a run that its full history ended, and doubles the limits of that history."""
+    """Whether a retry can continue a run that hit the history limit, and doubles that limit."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -114,7 +118,7 @@ def is_known(number: object) -> bool:
 
 
 def for_new_runs(cluster_format: int) -> Rules:
-    """Return the rules of a run that starts now in a cluster of that format."""
+    """Return the rules for a new run. ``cluster_format`` is the format version that the cluster has enabled."""
     if supports(cluster_format, "rules_2"):
         return CURRENT
     return RELEASE_0_4 if supports(cluster_format, "start.rules") else EARLIER

@@ -3,6 +3,11 @@
 `Scheduler` is the half of a replay that drives the code; `Replay` adds the half that consumes events. Its
 behaviour depends only on the events fed so far. A generator is resumed only in response to an event, so branches
 start and end in log order.
+
+Terms: a *branch* is one generator of the run, and a *group* is a set of concurrent branches, tracked by a `Join`. A
+*path* is a step's unique name in the run. A *cell* is the handle of a checkpoint. An event is *settled* once it is
+committed to the log. In *lockstep*, the debugger's mode, a branch is *held* at each event that it yields until that
+event is fed back. The *owner* is the node that executes the run's activities.
 """
 
 from __future__ import annotations
@@ -153,7 +158,9 @@ class Body(Protocol):
 
 
 Begin: TypeAlias = "Callable[[RunStarted], Body]"
+"""A function that starts a workflow's code, given the run's first event."""
 Observer: TypeAlias = "Callable[[str, str], None]"
+"""A callback that receives a branch's path and its new state."""
 
 
 class Scheduler:
@@ -165,12 +172,14 @@ class Scheduler:
         self.logged_at: dict[str, tuple[str, int]] = {}
         """The file and line of each `Log` that the history did not have yet. The owner consumes these."""
         self.changed: dict[str, None] = {}
+        """An ordered set of the paths whose wait was added, changed or removed. The owner clears it."""
         self.ended = False
         self.restarting = False
         self.started: RunStarted | None = None
         self.rules = CURRENT
         self.cells: dict[str, Cell[Any]] = {}
         self.committed: dict[str, bytes] = {}
+        """The last committed `CellSet` event of each checkpoint, by path."""
         self.body: Body | None = None
         self.bugs: dict[Branch, tuple[str, BaseException]] = {}
         """The branches that a bug has stopped, each with a description and the exception."""
@@ -187,16 +196,21 @@ class Scheduler:
         self._callbacks_of: dict[str, list[CallbackWait]] = {}
         """The callbacks that were opened inside each live branch or group, by its path."""
         self._paths: set[str] = set()
+        """The step paths that are already in use."""
         self._children: dict[str, str] = {}
+        """The recorded ids of child runs, by path."""
         self._live_branches = 0
         self._parts_in_doubt: dict[str, dict[str, Position]] = {}
         """The positions of the parts of each step with an unknown outcome. A saga attempts such a step again."""
         self._abandoned: set[str] = set()
+        """The paths of cancelled or skipped waits, whose late answers are ignored."""
         self._open_at_end: dict[str, Wait] = {}
         """The waits that were still open when the code finished."""
         self._arrived: dict[str, ChildEnded | CallbackEnded] = {}
+        """The results of children and callbacks that have ended, by path."""
         self._held: dict[Branch, None] = {}
         self._ready: deque[tuple[Branch, BaseException | None, Any]] = deque()
+        """The branches to resume, each with the exception to throw or the value to send."""
         self._compensating: dict[str, Branch] = {}
         """The branches that run compensations, by the path of the compensated step."""
         self._skipped: set[str] = set()
@@ -217,6 +231,7 @@ class Scheduler:
         self._ready.append((branch, None, value))
 
     def _throw(self, branch: Branch, error: BaseException) -> None:
+        """Queue a branch to have ``error`` raised in it by `_run_ready`."""
         branch.blocked = None
         self._ready.append((branch, error, None))
 
@@ -336,6 +351,7 @@ class Scheduler:
         self._mark_ended()
 
     def _mark_ended(self) -> None:
+        """Mark the code as finished, and set its open waits aside in case the end is withdrawn."""
         self.ended = True
         self.changed.update(dict.fromkeys(self.waits))
         self._open_at_end = dict(self.waits)
@@ -349,6 +365,7 @@ class Scheduler:
         self._held[branch] = None
 
     def _release(self, branch: Branch) -> None:
+        """Let a held branch continue: assign its pending checkpoint value, and run its continuation."""
         if branch.unset is not None:
             cell, value = branch.unset
             cell.value, branch.unset = value, None
@@ -474,6 +491,7 @@ class Scheduler:
             self.changed[path] = None
 
     def _open_cell(self, branch: Branch, effect: Checkpoint[Any]) -> Cell[Any]:
+        """Create a checkpoint, and yield the event for its initial value."""
         kind = effect.kind
         path = self._path(branch, effect.key)
         if kind is None and type(effect.value) is float:
@@ -515,6 +533,10 @@ class Scheduler:
         return self._yield(branch, path, data, source)
 
     def _yield(self, branch: Branch, path: str, data: bytes, source: object = None) -> bool:
+        """Add an event to the outbox; return True if the history already has it.
+
+        ``source`` is the application value that the event was built from.
+        """
         recorded = self._pending.put(branch, data, lambda: self.where(branch), source)
         if not recorded and path:
             self._branch_of[path] = branch
@@ -538,6 +560,7 @@ class Scheduler:
     def _request_child(
         self, branch: Branch, effect: CallWorkflow[Any] | StartWorkflow, path: str
     ) -> str:
+        """Yield the event that requests a child run, and return the child's id."""
         assert self.started is not None
         child = self._children.get(path) or f"{self.run_id}/{self.started.generation}/{path}"
         child_input = self.rules.values.encode_input(effect.given)
@@ -556,6 +579,7 @@ class Scheduler:
         return child
 
     def _await_callback(self, branch: Branch, path: str, kind: Any) -> object:
+        """Return a callback's result if it has arrived, and otherwise block the branch on it."""
         arrived = self._arrived.get(path)
         if arrived is not None:
             if not arrived.ok:
@@ -577,6 +601,8 @@ class Scheduler:
         """Pass the callbacks of a branch or group to the one around it, or abandon them if no result can hold them.
 
         This changes nothing that the code can observe, so it applies under all rules.
+
+        ``ended`` is the path of the branch or group that has ended, and ``outer`` the path of the enclosing one.
         """
         for wait in self._callbacks_of.pop(ended, ()):
             if self.waits.get(wait.path) is not wait:
@@ -588,11 +614,12 @@ class Scheduler:
                 self._callbacks_of.setdefault(outer, []).append(wait)
 
     def _continue_as_new(self, branch: Branch, effect: ContinueAsNew) -> object:
+        """End this generation of the run, once all running compensations have finished."""
         if branch is not self.root:
             raise UsageError(
                 "`ContinueAsNew` belongs to the workflow itself, not to one of its branches"
             )
-        self._raise_if_cancelled(branch, during_cleanup=True)  # The next generation would not know.
+        self._raise_if_cancelled(branch, during_cleanup=True)  # Otherwise it would be lost.
         if self._compensating:
             self._deferred_end = partial(self._resume, branch, effect)
             return _LATER
@@ -694,6 +721,7 @@ class Scheduler:
             self._continue_group(join, stop=stop)
 
     def _continue_group(self, join: Join, *, stop: bool) -> None:
+        """Cancel a group's running branches if ``stop`` is set, then start more branches or close the group."""
         if stop:
             for other in list(join.branches.values()):
                 self._cancel(other, "another branch ended first")
@@ -711,6 +739,7 @@ class Scheduler:
             self._leave_group(join)
 
     def _leave_group(self, join: Join) -> None:
+        """Resume a closed group's parent branch with the group's result or error."""
         parent = join.parent
         due = self._take_cancellation(parent)
         try:
@@ -863,6 +892,7 @@ class Scheduler:
     def _abandon_wait(
         self, branch: Branch, path: str, cancelled: Cancelled | WorkflowFailed
     ) -> None:
+        """Drop the wait at ``path``, and raise ``cancelled`` in its branch."""
         self._remove_wait(path)
         self._abandoned.add(path)
         self._throw(branch, cancelled)

@@ -3,6 +3,9 @@
 A step is one effect in the workflow's source. It can have several events: a timer starts and fires, or an attempt
 fails and the next succeeds. `recorded_steps` reads steps from events. `yielded_steps` runs the code with the
 recorded answers, and continues past a divergence so that a step that only moved is not reported as removed.
+
+An *answer* is an event that resolves a wait, such as an activity's result. A *path* is a step's name in its run,
+such as ``pages[7]/fetch``, and a *group* is a set of concurrent branches.
 """
 
 from __future__ import annotations
@@ -133,6 +136,7 @@ def _next_count(step: Step, counts: defaultdict[str, int]) -> int:
 
 
 def _with_location(step: Step, position: int, count: int, line: str = "") -> Step:
+    """Return a copy of a step with its history position, count and source line."""
     return Step(step.kind, step.path, step.arguments, step.text, count, position, line)
 
 
@@ -178,6 +182,7 @@ def _step_of(event: Event) -> Step | None:
 
 
 def _comparable(status: str, value: Any) -> Any:
+    """Return the part of a run's end that is compared: the result, or the failure's name."""
     # A failure's message may differ between processes, but its name may not.
     return value if status == "completed" else value[0]
 
@@ -202,13 +207,17 @@ class _Lookahead:
     def __init__(self, run_id: RunId, begin: Begin, events: list[Event]) -> None:
         self._replay = Replay(run_id, begin)
         self._answers: defaultdict[str, deque[tuple[int, Event]]] = defaultdict(deque)
+        """The recorded answers that have not been fed yet, with their history positions, by path."""
         self._arrivals: deque[tuple[int, Event]] = deque()
+        """The recorded interruptions, such as cancellations, with their history positions."""
         self._steps: list[Step] = []
         self._counts: defaultdict[str, int] = defaultdict(int)
         self._waited: set[str] = set()
+        """The paths that the code has waited on. ``_answered`` has those that received an answer."""
         self._answered: set[str] = set()
         self._events = events
         self._yielded: defaultdict[tuple[type, str], deque[Event]] = defaultdict(deque)
+        """The recorded events that the original code yielded, by class and path."""
         for position, event in enumerate(events):
             if isinstance(event, Interruption):
                 self._arrivals.append((position, event))
@@ -219,6 +228,7 @@ class _Lookahead:
                 self._yielded[type(event), getattr(event, "path", "")].append(event)
 
     def walk(self) -> tuple[list[Step], bool]:
+        """Feed events until the code ends or none fits; return its steps, and whether it ended."""
         first = self._events[0] if self._events else None
         if not isinstance(first, RunStarted):
             return [], False
@@ -314,6 +324,7 @@ class _Lookahead:
         return False
 
     def _feed_arrival(self) -> bool:
+        """Feed the next recorded interruption; return False if there is none."""
         if not self._arrivals:
             return False
         self._replay.feed(encode(self._arrivals.popleft()[1], floats=True))

@@ -48,6 +48,7 @@ def text_of(value: object) -> str:
 
 
 def _format(value: object, seen: frozenset[int]) -> str:
+    """Format one value. ``seen`` holds the ids of the enclosing containers, to detect cycles."""
     match value:
         case Money() | Decimal():
             return str(value)

@@ -24,6 +24,8 @@ _MEMBER: Final = "The above exception is a member of the exception group below."
 
 
 class _Link(NamedTuple):
+    """One exception in a chain of causes, contexts and group members."""
+
     error: BaseException
     relation: str
     """The line printed after this exception: whether it is a cause, a context or a group member."""
@@ -54,7 +56,7 @@ def traceback_of(error: BaseException) -> str:
 
 
 def causes_of(error: BaseException) -> list[BaseException]:
-    """Return an exception with all that its traceback would show: its causes, contexts and group members."""
+    """Return an exception together with its causes, contexts and group members, recursively."""
     return [link.error for link in _walk_chain(error)]
 
 
@@ -87,6 +89,7 @@ def _allocate_frames(lengths: list[int]) -> list[int]:
 
 
 def _format_exception(error: BaseException, frames: list[Frame], frames_max: int) -> str:
+    """Format one exception with at most ``frames_max`` frames, after any traceback that it already stores."""
     lines = [f'  File "{frame.file}", line {frame.line}, in {frame.function}' for frame in frames]
     if len(lines) > frames_max:
         lines[1 : len(lines) - frames_max + 1] = [f"  [{len(lines) - frames_max} more frames]"]
@@ -104,6 +107,7 @@ def _stored_traceback(error: BaseException) -> str:
 
 
 def _last_line(error: BaseException) -> str:
+    """Return the ``Name: message`` line that ends a traceback."""
     message = message_of(error)[:MESSAGE_MAX]
     if isinstance(error, WorkflowFailed):
         return message

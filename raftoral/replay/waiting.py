@@ -1,4 +1,9 @@
-"""Describe what a run waits for in the terms of its source: ``signal decided (line 37), at most 2d``."""
+"""Describe what a run waits for in the terms of its source: ``signal decided (line 37), at most 2d``.
+
+A step's path shows the branches around it: ``race#0/after/sleep#0`` is a sleep in the arm ``after`` of the first
+unnamed race. Such a timer is reported as the timeout of the other arms, not as a step. A `Notation` formats values
+in the workflow's language.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,11 @@ if TYPE_CHECKING:
 
 
 class Awaited(NamedTuple):
-    """A pending step. Its timer, if any, lasts ``span_ms`` and ends at ``due``. A number is 0 if it is unknown."""
+    """A pending step, reduced to what is displayed.
+
+    ``kind`` is a word such as ``compute`` or ``signal``, and ``line`` is the source line. The step's timer, if any,
+    lasts ``span_ms`` and ends at ``due``. A number is 0 if it is unknown.
+    """
 
     path: str
     kind: str
@@ -60,7 +69,7 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
 
 
 def timeouts(steps: Sequence[Awaited], notation: Notation) -> dict[str, Awaited]:
-    """Return the timers that only limit other pending steps, by the path of their race."""
+    """Return the timers that act as timeouts for other pending steps, keyed by race path."""
     timers = (each for each in steps if each.kind == "sleep" and notation.is_timeout(each.path))
     return {
         race: timer
@@ -100,6 +109,7 @@ def limit_text(step: Awaited) -> str:
 
 
 def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation: Notation) -> str:
+    """Describe the arms of the race at path ``race``, joined by "or", followed by its timeout ``timer``."""
     arms: dict[str, list[Awaited]] = {}
     for step in steps:
         if step is not timer:
@@ -108,7 +118,7 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
         _step_text(arm[0]) if len(arm) == 1 else f"({waiting_text(arm, notation)})"
         for arm in arms.values()
     ]
-    # Arms in the same line name it once.
+    # If all arms share a source line, print its number once.
     line = f" (line {steps[0].line})"
     if all(text.endswith(line) for text in texts):
         texts = [*(text.removesuffix(line) for text in texts[:-1]), texts[-1]]
@@ -129,9 +139,10 @@ def _step_text(step: Awaited) -> str:
 
 
 def _count_duplicates(texts: Iterable[str]) -> list[str]:
+    """Merge equal texts, appending "in N branches" to each repeated one."""
     return [text + f" in {n} branches" * (n > 1) for text, n in Counter(texts).items()]
 
 
 def _enclosing_group(path: str) -> str:
-    """Return the path of the group that has a step as one of its named branches; empty if there is none."""
+    """Return the path of the race or group around a step: ``race#0`` for ``race#0/arm/step``; empty if none."""
     return path.rsplit("/", 2)[0] if path.count("/") > 1 else ""

@@ -1,4 +1,9 @@
-"""The things that a run can wait for. Each record describes work for the run's owner."""
+"""The things that a run can wait for. Each record describes work for the run's owner.
+
+The *owner* is the node that executes the run's activities and timers. ``path`` is the step's unique name in its
+run, ``effect`` is what the workflow yielded, and ``rules`` is the run's versioned replay behaviour. A *part* is an
+intermediate result that an activity records with `remember`.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,7 @@ class ComputeWait:
     - ``owners_lost``: the times of such losses since the most recent failure.
     - ``claimed_attempt``, ``claimed_at``: the number and position of the last `AttemptClaimed`. It is recorded
       before each attempt of an `at_most_once` step, and before the first attempt of a queued step.
-    - ``cancelling``: the branch was cancelled, so the attempt must be stopped and the step settled with its outcome.
+    - ``cancelling``: the branch was cancelled, so the attempt must be stopped and its outcome recorded.
     - ``last_heartbeat``: the last details that an attempt reported.
     - ``unsure``: an earlier attempt may have taken effect.
     - ``parts``: the history position of each remembered part's result.
@@ -82,7 +87,10 @@ class ComputeWait:
     failures_at_part: int = 0
 
     def count_lost(self, owners: tuple[Millis, ...]) -> None:
-        """Count the attempts whose owners were lost since the last failure. Idempotent."""
+        """Add newly lost attempts to the counters; idempotent.
+
+        ``owners`` holds the time of each loss of an owner since the last failure.
+        """
         more = len(owners) - len(self.owners_lost)
         self.attempt += more
         self.lost += more
@@ -138,7 +146,11 @@ class TokenWait:
 
 @dataclass(slots=True)
 class CallbackWait:
-    """An open callback that the holder of ``token`` can complete, whether or not a branch awaits it yet."""
+    """An open callback that the holder of ``token`` can complete, whether or not a branch awaits it yet.
+
+    ``kind`` is the type of its result, ``due`` its deadline, and ``beat`` the heartbeat timeout in milliseconds (0
+    for none).
+    """
 
     path: str
     token: str
@@ -151,7 +163,7 @@ class CallbackWait:
 
 @dataclass(slots=True)
 class ChildWait:
-    """A wait for the end of a child, which the child's group reports."""
+    """A wait for the end of a child, whose run id is ``id``."""
 
     path: str
     id: str

@@ -1,6 +1,10 @@
 """Runs the test blocks of `.rwf` files as real runs in a `World`, with the block's mocks.
 
 An unmocked activity returns none if it declares no result. Any other unmocked activity fails the test.
+
+`.rwf` is Raftoral's own workflow language, and a `World` is an in-memory cluster with a virtual clock. A *trial* is
+one compiled test block, and a *unit* one compiled workflow. A `Node` is a piece of compiled code (IR) as nested
+lists. An event is *settled* once it is committed to its run's history.
 """
 
 from __future__ import annotations
@@ -181,6 +185,11 @@ def _stub_workflow(
 
 
 class _TrialRunner:
+    """Executes one test block: builds its mocks, sends its scheduled events and checks its expectations.
+
+    See `run_trial` for the parameters.
+    """
+
     def __init__(
         self,
         trial: CheckedTest,
@@ -192,6 +201,7 @@ class _TrialRunner:
         self.crash_behind = crash_behind
         self.fault = fault
         self.deferred_events: list[TestEvent] = []
+        """Test events whose child or callback does not exist yet because of the injected fault."""
         unit = next(
             each
             for each in compiled.units
@@ -213,6 +223,7 @@ class _TrialRunner:
         self.world = self.world_of(self.mocks(results))
         self.ended_at = 0
         self.children: dict[RunId, str] = {}
+        """The workflow name of each running child, by run id."""
         self.events: list[Event] = []
         self.settled: list[tuple[RunId, Event]] = []
         self.wrong: list[tuple[Span, str]] = []
@@ -221,6 +232,7 @@ class _TrialRunner:
         return World(definitions=_definitions_with_stubs(self.compiled, self.trial), mocks=mocks)
 
     def instrument(self, coverage: Coverage) -> None:
+        """Make the world run instrumented code, which reports to ``coverage``."""
         default = self.world.begin
 
         def begin(definition: Definition) -> Begin:
@@ -231,7 +243,7 @@ class _TrialRunner:
 
     # -------------------------------------------------------------- values
     def value(self, node: Node, frame: list[Any] | None = None) -> Any:
-        """Evaluate an expression of the test block."""
+        """Evaluate an expression of the test block. ``frame`` holds the values of its variables, by slot."""
         run = expression(number_calls(node, self.numbers), self.context)
         meter = Meter(FUEL, Shared({}))
         slots = [meter, *(frame or ())]
@@ -240,6 +252,7 @@ class _TrialRunner:
 
     # -------------------------------------------------------------- mocks
     def mocks(self, results: Mapping[str, Node]) -> dict[str, Callable[..., Any]]:
+        """Build the mock functions, by activity name. ``results`` maps activities and children to result types."""
         queues: dict[str, list[MockOutcome]] = {}
         for mock in self.trial.mocks:
             queues.setdefault(mock.name, []).append(mock)
@@ -271,6 +284,11 @@ class _TrialRunner:
         return self.value(lines[-1][1]) if lines else None
 
     def mock(self, name: str, queue: list[MockOutcome], *, void: bool) -> Callable[..., Any]:
+        """Return the function that mocks ``name`` with the outcomes in ``queue``.
+
+        Each call uses the first outcome that matches its arguments and is not used up. ``void`` means that the
+        activity declares no result, so a call needs no matching outcome.
+        """
         remaining = [mock.times for mock in queue]
         # An attempt that is repeated after a crash must have the same outcome as the lost one.
         chosen: dict[tuple[str, int, str, int], MockOutcome | None] = {}
@@ -301,6 +319,7 @@ class _TrialRunner:
         return mocked_activity
 
     def outcome_of_mock(self, mock: MockOutcome, duration: Any) -> Any:
+        """Return or raise a mock's outcome. With a ``duration``, return it wrapped in `Takes` instead."""
         value = self.value(mock.value)
         if mock.fails:
             value = _as_failure(value)
@@ -359,6 +378,7 @@ class _TrialRunner:
         return default(name, real)
 
     def on_settled(self, run_id: RunId, event: Event) -> None:
+        """Record a settled event, inject the crash if it is due, track children, and resend deferred test events."""
         self.settled.append((run_id, event))
         if len(self.settled) > EVENTS_MAX:
             raise UsageError(f"the test does not end: its runs have written {EVENTS_MAX:,} events")
@@ -376,6 +396,7 @@ class _TrialRunner:
             self.ended_at = self.world.clock
 
     def send_event(self, event: TestEvent) -> None:
+        """Carry out a scheduled test event: a crash, cancellation, signal, update or callback completion."""
         world = self.world
         run_id: str | None = _RUN_ID
         if event.child:
@@ -405,6 +426,7 @@ class _TrialRunner:
         return {name: self.value(node) for name, node in event.given}
 
     def complete(self, test_event: TestEvent, run_id: str) -> None:
+        """Complete or fail the latest callback with the name that ``test_event`` gives."""
         tokens = [
             event.token
             for event in self.world.events(run_id)
@@ -416,7 +438,7 @@ class _TrialRunner:
         if not tokens:
             raise UsageError(f"callback {test_event.name} is not open when the test completes it")
         if self.world.is_abandoned(tokens[-1]):
-            return  # Its holder is refused, which is no mistake of the test.
+            return  # The workflow abandoned the callback, so this is not a test error.
         value = self.value(test_event.given[0][1])
         if test_event.fails:
             failure = _as_failure(value)
@@ -426,6 +448,7 @@ class _TrialRunner:
 
     # -------------------------------------------------------------- expectations
     def compare(self, elapsed: int) -> None:
+        """Check the final expectations, and add mismatches to ``wrong``. ``elapsed`` is in milliseconds."""
         last = self.events[-1]
         if not isinstance(last, RunEnded):
             waits = (
@@ -449,7 +472,10 @@ class _TrialRunner:
                 self.check(expectation, outcome, failure)
 
     def frame(self, expectation: Expectation, outcome: list[Any]) -> list[Any]:
-        """Build the variable frame in which an expectation is evaluated, from the current state."""
+        """Build the variable frame in which an expectation is evaluated, from the current state.
+
+        ``outcome`` fills the first three slots: the run's result, its error text and the elapsed time.
+        """
         events = self.world.events(_RUN_ID)
         checkpoints = {event.path: event.value for event in events if isinstance(event, CellSet)}
         calls: list[tuple[str, Any]] = [*self.world.attempts_made]
@@ -470,6 +496,7 @@ class _TrialRunner:
         return frame
 
     def check_failure(self, expectation: Expectation, last: RunEnded, failure: str | None) -> None:
+        """Check that the run ended with the expected error and fields. ``failure`` describes its actual error."""
         error_name = last.value[0] if failure is not None and isinstance(last.value, list) else None
         if error_name != expectation.failure or any(
             as_error(last.value).details.get(name) != self.value(expected)
@@ -481,6 +508,7 @@ class _TrialRunner:
     def check(
         self, expectation: Expectation, outcome: list[Any], failure: str | None = None
     ) -> None:
+        """Evaluate an expectation's condition, and add a mismatch to ``wrong``. See `frame` for ``outcome``."""
         assert expectation.test is not None
         try:
             frame = self.frame(expectation, outcome)

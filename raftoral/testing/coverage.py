@@ -1,4 +1,7 @@
-"""Statement and branch coverage for the tests of `.rwf` workflows."""
+"""Statement and branch coverage for the tests of `.rwf` workflows.
+
+`.rwf` is Raftoral's own workflow language. A *unit* is one compiled workflow, and ``ir`` is its encoded code.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +50,7 @@ class Coverage:
     def __init__(self, compiled: Compiled) -> None:
         self._compiled = compiled
         self.notes = {unit.ir: Notes() for unit in compiled.units}
+        """The statements reached and the branches taken so far, keyed by each workflow's compiled code."""
         self._programs = {ir: Program(load(ir).unit, notes) for ir, notes in self.notes.items()}
 
     def knows(self, definition: Definition) -> bool:
@@ -80,6 +84,7 @@ class Coverage:
 
 
 def _measure_coverage(unit: Unit, body: list[ast.Stmt], notes: Notes, source: Source) -> Covered:
+    """Compare a workflow's statements (``body``) with those that ``notes`` recorded as executed."""
     missed: set[int] = set()
     skipped: list[tuple[int, str]] = []
     branches = 0

@@ -2,6 +2,9 @@
 
 A crash discards the generators and the attempts in flight, then rebuilds the run by replaying its committed
 events. Crashes are injected after each event and in the middle of each activity attempt.
+
+`crash_at_every_event` does this for a workflow in a Python test, and `crash_trial` for a test block (a *trial*) of
+a `.rwf` file. The *baseline* is the run without a crash. An event is *settled* once it is committed.
 """
 
 from __future__ import annotations
@@ -88,6 +91,7 @@ def crash_trial(trial: CheckedTest, compiled: Compiled, baseline: Verdict) -> It
 
 
 def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
+    """Describe how a crashed run differs from the baseline; empty if it does not, or only as expected."""
     if not crashed.history:
         return "\n".join(f"  {message}" for _, message in crashed.wrong)
     if encode_for_comparison(crashed.events) == encode_for_comparison(baseline.events):
@@ -105,7 +109,11 @@ def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
 def _run_with_crash(
     plan: Plan[R], where: str, *, after_event: int = 0, attempt: int = -1
 ) -> Tested[R]:
-    """Run the plan with one crash. Raises `AssertionError` if the rebuilt run diverges from its history."""
+    """Run the plan with one crash. Raises `AssertionError` if the rebuilt run diverges from its history.
+
+    The crash follows event number ``after_event`` (from 1), or interrupts attempt number ``attempt`` (from 0).
+    ``where`` describes that point for the error message.
+    """
     worlds: list[World] = []
 
     def prepare(world: World, mocks: Mocks) -> None:
@@ -142,6 +150,7 @@ def _run_with_crash(
 
 
 def _listen(world: World, callback: Any) -> None:
+    """Call ``callback(run_id, event)`` after each settled event, in addition to the world's existing hook."""
     before = world.settled
 
     def settled(run: RunId, event: Event) -> None:
@@ -185,7 +194,7 @@ def strip_lost_attempts(event: Event) -> Event:
 
 
 def _strip_origin(failure: Any) -> list[Value]:
-    """Return a failure without its origin. A mock that raises the same exception twice extends its traceback."""
+    """Return a failure without its source line and traceback, which grows when a mock raises it again."""
     return [*failure[:3]]
 
 

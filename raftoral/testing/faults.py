@@ -2,6 +2,9 @@
 
 The test's own expectations no longer apply to such a run. The only requirement is that it ends, either
 successfully or with a declared error.
+
+A *trial* is a test block of a `.rwf` file (Raftoral's own workflow language), and its *baseline* is the result of
+running it without faults. A *unit* is one compiled workflow; its types are `Node` lists such as ``["list", item]``.
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ def fault_trial(
 
 
 def _undeclared_failure(verdict: Verdict, declared: set[str]) -> str:
+    """Describe the problem if a run did not end, or failed with an error not in ``declared``; else empty."""
     last = verdict.events[-1] if verdict.events else None
     if not isinstance(last, RunEnded):
         return "\n  ".join(message for _, message in verdict.wrong)

@@ -2,6 +2,9 @@
 
 A history is an `.rhx` file, exported from a cluster (`raftoral history RUN --export FILE`) or saved by a test
 (`Tested.save`).
+
+`.rwf` is Raftoral's own workflow language. The history of a `.rwf` run includes its compiled code (``ir``); that of
+a Python run does not.
 """
 
 from __future__ import annotations

@@ -43,7 +43,10 @@ def to_mock_function(mock: Any) -> Callable[..., Any]:
 
 
 def attempt_timeouts(wait: ComputeWait, takes: Takes, span: int) -> Iterable[tuple[int, Failure]]:
-    """Yield each timeout that applies to an attempt: the milliseconds until it expires, and its failure."""
+    """Yield each timeout that applies to an attempt: the milliseconds until it expires, and its failure.
+
+    ``wait`` is the pending activity call, ``takes`` its mock, and ``span`` the mock's duration in milliseconds.
+    """
     options = wait.effect.options
     if options.within is not None:
         yield millis_of(options.within), timeout_failure("Timeout", options.within)

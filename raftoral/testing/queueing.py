@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class QueuedAttempt(NamedTuple):
-    """An attempt that waits in a queue."""
+    """A waiting attempt: its activity call (``wait``), its queue, key and priority (``place``), and the limits."""
 
     run_id: RunId
     wait: ComputeWait
@@ -31,6 +31,7 @@ class AttemptQueue:
     def __init__(self) -> None:
         self._waiting: list[QueuedAttempt] = []
         self._started: defaultdict[str, deque[Millis]] = defaultdict(deque)
+        """The start times of the admitted attempts, by queue name, for rate limiting."""
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
@@ -69,5 +70,6 @@ class AttemptQueue:
         return {at for at in map(self._allowed_at, self._waiting) if at > now}
 
     def _allowed_at(self, queued: QueuedAttempt) -> Millis:
+        """Return the earliest time at which the queue's rate limit lets this attempt start."""
         started, limits = self._started[queued.place.queue], queued.limits
         return Millis(started[-limits.rate] + limits.per if len(started) >= limits.rate else 0)

@@ -28,6 +28,9 @@ class CodeLocation:
     """The location of the code: an application's registry, or a workflow in a module.
 
     If all fields are empty, each history replays on the `.rwf` code stored in it.
+
+    ``app`` names the application to load. Otherwise the workflow ``name`` and ``version`` is looked up in
+    ``module``, which is loaded from ``file`` if it cannot be imported.
     """
 
     app: str = ""

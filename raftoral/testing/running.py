@@ -81,8 +81,10 @@ class Tested(Generic[R]):
     - ``status``: ``completed``, ``failed``, ``cancelled``, or ``running`` if the run is blocked.
     - ``waits``: the steps that a blocked run is waiting for.
     - ``calls``: the name and arguments of each activity attempt.
-    - ``times``: the time at which each event of the history was settled.
+    - ``times``: the time at which each event of the history was committed.
     - ``clock``: the virtual time at which nothing was left to do.
+
+    ``definition`` is the workflow that ran, and ``kind`` its declared result type.
     """
 
     status: str
@@ -237,7 +239,12 @@ def _collect_workflows(
 # ------------------------------------------------------------------ repeatable runs
 @dataclass(frozen=True, slots=True)
 class Plan(Generic[R]):
-    """The complete configuration of a test run, which can be run any number of times."""
+    """The complete configuration of a test run, which can be run any number of times.
+
+    Most fields are the `Options` of the same name. ``start`` is the initial clock, and ``definitions`` holds the
+    `.rwf` workflows. ``has_all_workflows`` means that the test passed a registry, so an unknown child is an error
+    rather than a warning.
+    """
 
     workflow: Testable[R]
     input: object
@@ -297,6 +304,7 @@ class Plan(Generic[R]):
         return flow_result(self.workflow.function) if isinstance(self.workflow, Workflow) else Any
 
     def _schedule(self, world: World) -> None:
+        """Schedule the plan's signals, updates and cancellation on the world's clock."""
         for signal in self.signals:
             send = partial(world.signal, DEFAULT_RUN_ID, signal.name, signal.payload)
             world.at(signal.after, _with_context(f"signal {signal.name}", signal.after, send))
@@ -342,8 +350,9 @@ def _with_context(
 
 
 def _complete(world: World, token: str, value: Any) -> None:
+    """Complete a callback with ``value``, or fail it if ``value`` is an exception."""
     if world.is_abandoned(token):
-        return  # Its holder is refused, which is no mistake of the test.
+        return  # The workflow abandoned the callback, so this is not a test error.
     if isinstance(value, BaseException):
         failure: Any = failure_of(value)
         world.fail(token, *failure)

@@ -27,7 +27,11 @@ if TYPE_CHECKING:
 def with_timeouts(
     function: Callable[..., Any], wait: ComputeWait, pulse: Pulse, now: Millis
 ) -> Callable[..., Any]:
-    """Wrap an activity's function to enforce the timeout, heartbeat timeout and deadline of its step."""
+    """Wrap an activity's function to enforce the timeout, heartbeat timeout and deadline of its step.
+
+    ``wait`` is the pending activity call, ``pulse`` the attempt's heartbeat and cancellation state, and ``now`` the
+    virtual time. After a timeout the wrapper returns a `Takes`, a mocked outcome whose duration exceeds the limit.
+    """
     options = wait.effect.options
     if options.within is None and options.heartbeat is None and wait.due is None:
         return function
@@ -59,6 +63,7 @@ class _Watchdog:
         self._heartbeat_timeout = heartbeat_timeout
         self._started = time.monotonic()
         self._beats = [0]
+        """The times of the heartbeats, in milliseconds since the start, which counts as the first."""
         self._finished = threading.Event()
         self._cancel: Callable[[], object] = lambda: None
         self._thread = threading.Thread(
@@ -79,6 +84,7 @@ class _Watchdog:
         return int((time.monotonic() - self._started) * 1_000)
 
     def _beat(self) -> float:
+        """Record a heartbeat unless the call has timed out. The return value only satisfies `Pulse.clock`."""
         if not self.has_expired():
             self._beats.append(self._now())
         return 0.0
@@ -106,6 +112,7 @@ class _Watchdog:
             return  # The call's event loop has already closed.
 
     async def run_cancellable(self, work: Coroutine[Any, Any, Any]) -> Any:
+        """Await ``work`` as a task that the watchdog thread can cancel."""
         task = asyncio.ensure_future(work)
         self._cancel = lambda: task.get_loop().call_soon_threadsafe(task.cancel)
         if self.has_expired():

@@ -3,6 +3,10 @@
 It uses a real node's state machine, replay and owner logic, and replaces the disk, network and threads with
 direct calls. A run therefore has the same history as on a cluster. A crash loses what a real crash can lose, the
 generators and the attempts in flight, and never a settled event.
+
+Terms: a *group* is a Raft group. A run's *owner* is the node that executes its activities; its logic is `RunOwner`.
+An event is *settled* once it is committed to the history. A *part* is an intermediate result that an activity
+records with `remember`. A *path* is a step's unique name in its run.
 """
 
 from __future__ import annotations
@@ -196,12 +200,18 @@ class World:
         """Keeps transaction keys unique: ids and times repeat across worlds, which may share a real database."""
         self._live: dict[RunId, LiveRun] = {}
         self._pending: list[events.Event] = []
+        """State machine notifications that `_handle_events` has yet to process."""
         self._scheduled: list[tuple[Millis, int, Callable[[], object]]] = []
+        """A heap of the calls scheduled with `at`: (due time, sequence number, function)."""
         self._counter = 0
         self._timers: list[tuple[Millis, tuple[RunId, str]]] = []
+        """A heap of the times at which to wake a step: (due time, (run id, path))."""
         self._pending_crash: bool | None = None
+        """The ``rejoin`` argument of a scheduled crash; None if no crash is scheduled."""
         self._settled_parts: list[tuple[str, str, RaftoralError | None]] = []
+        """The parts that were settled or refused: (path, part name, refusal or None)."""
         self._lost_attempts: dict[tuple[RunId, str], Millis] = {}
+        """The start times of the attempts lost in a crash with ``rejoin``, by run id and path."""
         self._queue = AttemptQueue()
         self._rejoins = False
         self._crashes = 0
@@ -219,6 +229,7 @@ class World:
         return result
 
     def _apply(self, command: Command) -> Result:
+        """Apply a command as the next log entry, process its notifications, and return its result."""
         self._index += 1
         txn = Overlay(self._store)
         result, emitted = self._machine.apply(Index(self._index), self.clock, command.encode(), txn)
@@ -243,6 +254,8 @@ class World:
         """Start a run, or join an existing one, and return its id: ``start(order, a, b)``.
 
         If the workflow is given by name, pass its whole input as one value: ``start("order", [a, b])``.
+
+        ``version`` 0 selects the newest. ``policy`` says what to do if ``run_id`` is already in use.
         """
         if workflow is None or deprecated:
             workflow, args = start_arguments(workflow, args, deprecated)
@@ -542,6 +555,7 @@ class World:
         return future
 
     def _call(self, wait: ComputeWait, context: ActivityContext) -> Any:
+        """Call an activity or its mock with copied arguments, and run a coroutine to completion."""
         call = wait.effect.call
         real = self.registry.implementation(call)[0]
         function = self.choose(
@@ -573,6 +587,7 @@ class World:
         return True
 
     def _outcome(self, live: LiveRun, path: str, attempt: Attempt) -> AttemptEnded:
+        """Convert a finished attempt's result or exception to the input for the run's owner."""
         if isinstance(attempt.outcome, BaseException):
             context = attempt.context
             failure = attempt_failure(
@@ -609,6 +624,7 @@ class World:
         return False
 
     def _as_command(self, message: outbox.Message) -> bytes | None:
+        """Return the encoded command that delivers a message between runs; None if there is nothing to apply."""
         if isinstance(message, outbox.Say):
             return message.command
         try:
@@ -627,6 +643,7 @@ class World:
 
     # -------------------------------------------------------------- events
     def _handle_events(self) -> None:
+        """Pass the state machine's notifications to the runs' owners, and call the `settled` hook."""
         while self._pending:
             event = self._pending.pop(0)
             match event:
@@ -673,6 +690,7 @@ class World:
         )
 
     def _open(self, run: Run) -> None:
+        """Create the owner of a run, and replay the run's history."""
         self._close(run.id)
         events = runs.history(self._store, run.id)
         body = self.begin(self._definition(run.name, run.version))
@@ -680,6 +698,7 @@ class World:
         live.core.begin(Replay(run.id, body, observe=self._observe, known=events), events)
 
     def _close(self, run_id: RunId) -> None:
+        """Discard the owner, the generators and the queued attempts of a run."""
         live = self._live.pop(run_id, None)
         self._queue.remove(run_id)
         if live is not None and live.core.replay is not None:

@@ -1,4 +1,8 @@
-"""Activities, the functions that may have side effects, and their retry policies."""
+"""Activities, the functions that may have side effects, and their retry policies.
+
+A workflow calls an activity by yielding a `Compute` effect. `.rwf` is Raftoral's own workflow language, whose
+programs refer to activities by name.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +81,10 @@ class RetryPolicy:
         return timedelta(milliseconds=min(millis, longest) * (100 + spread) // 100)
 
     def repeats(self, failure: str, attempt: int, classes: Sequence[str] = ()) -> bool:
-        """Return whether to retry after attempt number ``attempt`` failed with this error name and ``classes``."""
+        """Return whether to retry after attempt number ``attempt`` failed.
+
+        ``failure`` is the error's name, and ``classes`` holds the qualified names of its class and base classes.
+        """
         if attempt >= self.attempts or _matches(self.never, failure, classes):
             return False
         return not self.only or _matches(self.only, failure, classes)
@@ -90,7 +97,10 @@ _BASE_CLASSES: Final = ("builtins.Exception", "builtins.BaseException")
 
 
 def error_names(errors_or_names: ErrorFilter, option: str) -> tuple[str, ...]:
-    """Convert an error filter to names, qualifying classes by module. Raises `UsageError` for other values."""
+    """Convert an error filter to names, qualifying classes by module.
+
+    Raises `UsageError`, which names the parameter ``option``, for an item that is neither a class nor a name.
+    """
     is_collection = isinstance(errors_or_names, Iterable) and not isinstance(
         errors_or_names, str | type
     )
@@ -145,6 +155,7 @@ class Activity(Generic[P, R]):
         self.function = function
         self.process = process
         self.place = None if queue is None else place_in(queue)
+        """The queue in which calls wait, with the default key and priority; None if there is no queue."""
         if process:
             _check_importable(name, function)
         self.__doc__ = function.__doc__

@@ -1,8 +1,11 @@
 """The base class of all effects, and validation of their common arguments.
 
-An effect is only a description. The interpreter either matches it against the history or passes it to the run's
-owner. `Effect[T]` is iterable, so mypy and pyright infer the exact type of ``x = yield from Compute("x", f, 1)``.
+An effect is only a description. The interpreter matches it against the history, or hands it to a node to
+run. `Effect[T]` is iterable, so mypy and pyright infer the exact type of ``x = yield from Compute("x", f, 1)``.
 ``x = yield Compute("x", f, 1)`` behaves the same, but has the type `Any`.
+
+A *key* names a step, and is the last segment of the step's path, such as ``fetch`` in ``pages[7]/fetch``. Workflow
+code sees *guarded* copies of functions and classes, which reject nondeterministic calls.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A branch is a single effect or a generator of effects. It has its own scopes, may read the variables around it,
 and returns its result. Branches are ordered by the log, never by the event loop, so they replay identically on
 every node.
+
+Each of these effects is a *group*. Its ``key`` names it in the history, and prefixes the paths (the unique names)
+of the steps inside it. Groups whose key is None are numbered.
 """
 
 from __future__ import annotations
@@ -30,8 +33,10 @@ DONE, FAILED, CANCELLED, NOT_BEGUN = "done", "failed", "cancelled", "not begun"
 EVERY: Final = "all completed"
 ENOUGH: Final = "enough successful"
 TOO_MANY: Final = "too many failures"
+"""The three reasons why a group that tolerates failures can finish; see `Outcomes.reason`."""
 
 FlowFactory: TypeAlias = "Callable[[], Flow[Any]]"
+"""A function that creates the generator of one branch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +46,9 @@ class Plan:
     An `ALL` group returns a dict if it is ``named``, a list if it is ``listed``, and otherwise a tuple. A `BATCH`
     finishes early after ``enough`` successes, or when more than ``failures`` branches, or more than ``percent``
     percent of them, have failed.
+
+    ``mode`` is `ALL` (every branch must succeed), `RACE` (the first to end decides) or `BATCH` (failures are
+    tolerated). ``limit`` is the maximum number of branches that run concurrently.
     """
 
     key: str | None
@@ -269,6 +277,7 @@ class ForEach(_TolerantGroup[list[R], R], Generic[R]):
 
 
 def _group(plan: Plan) -> Group[Any]:
+    """Wrap a plan in a `Group`, without calling a constructor."""
     group: Group[Any] = Group.__new__(Group)
     group.plan = plan
     return group
@@ -281,6 +290,7 @@ def _key(key: str | None) -> str | None:
 def _plan(
     key: str | None, mode: str, branches: tuple[Branch[Any], ...], named: dict[str, Branch[Any]]
 ) -> Plan:
+    """Build the plan of a `Parallel` or a `Race` from its positional or its named branches."""
     if branches and named:
         raise UsageError("give the branches by position or by name, not both")
     segments = [f"[{index}]" for index in range(len(branches))]

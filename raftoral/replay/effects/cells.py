@@ -14,7 +14,11 @@ T = TypeVar("T")
 
 
 class Cell(Generic[T]):
-    """The handle of a checkpoint. `value` is the last recorded value, and `set` records a new one."""
+    """The handle of a checkpoint. `value` is the last recorded value, and `set` records a new one.
+
+    ``path`` is the checkpoint's unique name in its run, and ``kind`` the type of its value. ``declared`` is false
+    if that type was inferred from the initial value.
+    """
 
     __slots__ = ("declared", "kind", "path", "value")
 

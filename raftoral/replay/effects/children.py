@@ -18,7 +18,14 @@ T = TypeVar("T")
 
 
 class _Child(Effect[T], Generic[T]):
-    """The base class of `CallWorkflow` and `StartWorkflow`. ``given`` is the input, as a list or a dict."""
+    """The base class of `CallWorkflow` and `StartWorkflow`.
+
+    - ``key``: the step's name in the history; steps whose key is None are numbered.
+    - ``name``, ``version``: the child workflow. Version 0 means the newest.
+    - ``target``: the child's function, or None if the child was given by name.
+    - ``given``: the input, as a list or a dict.
+    - ``closing``: what happens to the child when this run ends; see `StartWorkflow.on_close`.
+    """
 
     __slots__ = ("closing", "given", "key", "name", "target", "version")
 
@@ -32,6 +39,7 @@ class _Child(Effect[T], Generic[T]):
     def _set_target(
         self, key: str | None, fn: Workflow[..., Any] | str, args: Any, kwargs: Any
     ) -> None:
+        """Set the key, the child workflow and its input. Raises `UsageError` if the input does not fit."""
         self.key = None if key is None else check_key(key)
         if isinstance(fn, Workflow):
             self.name, self.version, self.target = fn.name, fn.version, fn.function
@@ -52,6 +60,7 @@ class _Child(Effect[T], Generic[T]):
 
 
 def _copy_with(child: Any, **changes: Any) -> Any:
+    """Return a copy of a child effect with some attributes replaced."""
     kind: Any = type(child)
     copy = kind.__new__(kind)
     for name in _Child.__slots__:
@@ -150,7 +159,10 @@ class ContinueAsNew(Effect[NoReturn]):
         self.newest = False
 
     def on_newest(self) -> ContinueAsNew:
-        """Continue on the version that new runs use if it accepts the input, and otherwise on the current one."""
+        """Continue on the newest version if it accepts the input, and otherwise on the current one.
+
+        The newest version is the one that new runs use. This modifies the effect in place and returns it.
+        """
         self.newest = True
         return self
 

@@ -1,4 +1,8 @@
-"""`Compute`, the effect that runs an activity on the run's owner."""
+"""`Compute`, the effect that runs an activity on the run's owner.
+
+The *owner* is the node that currently executes a run's activities. A *compensation* is an activity call that undoes
+a completed step when the `Saga` around that step fails.
+"""
 
 from __future__ import annotations
 

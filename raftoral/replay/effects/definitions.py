@@ -21,7 +21,10 @@ Query: TypeAlias = "Callable[[Mapping[str, Any]], Any]"
 
 
 class Workflow(Generic[P, R]):
-    """A generator function with a name and a version. Calling it creates the generator."""
+    """A generator function with a name and a version. Calling it creates the generator.
+
+    See `workflow` for the parameters.
+    """
 
     def __init__(
         self,
@@ -60,6 +63,7 @@ class Workflow(Generic[P, R]):
         self.retention_ms = _retention_ms(retention, "retention")
         self.id_retention_ms = _retention_ms(id_retention, "id_retention")
         self.mail = {"signal": signals, "update": updates}
+        """The declared payload types of signals and updates, by name; None where nothing was declared."""
         self.signature = signature_of(function)
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__

@@ -1,4 +1,7 @@
-"""Queues: cluster-wide limits on the activity calls of many runs."""
+"""Queues: cluster-wide limits on the activity calls of many runs.
+
+A call in a queue waits for a *permit*, which is granted when the queue's limits allow another call to start.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ NO_LIMIT: Final = 2**31
 """Represents "unlimited". No real count comes close to it."""
 
 RATE_MAX: Final = 10_000
-"""The maximum number of starts per rate period. The group stores a timestamp for each start."""
+"""The maximum number of starts per rate period. The cluster stores a timestamp for each start."""
 
 PRIORITY: Final = 5
 PRIORITY_LAST: Final = 9
@@ -111,7 +114,7 @@ def queue_key(key: str) -> str:
 
 
 def place_in(queue: Queue | str, key: object = "", priority: int = PRIORITY) -> Place:
-    """Build a `Place`. Raises `UsageError` for an invalid key or priority."""
+    """Return the `Place` for a call in ``queue``. Raises `UsageError` for an invalid key or priority."""
     if isinstance(key, bool) or not isinstance(key, str | int):
         raise UsageError(f"the key of a queue is a text or a whole number, not {key!r:.60}")
     if type(priority) is not int or not 1 <= priority <= PRIORITY_LAST:

@@ -3,6 +3,9 @@
 This is pure bookkeeping on top of the other effects. When a `Compute` with a compensation completes, or may have
 completed, the interpreter records it in the innermost saga, in log order. Each compensation runs in its own
 branch, so one that keeps failing can be retried until it succeeds without blocking the older ones.
+
+A *compensation* is an activity call that undoes a step. A step is *in doubt* if it failed but may still have taken
+effect, as after a timeout. A *path* is the unique name of a step within its run.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class Compensate(Effect[None]):
         self.over = False
         self.detached = False
         self.sequential = False
-        """Whether the run's rules lack ``compensates_concurrently``."""
+        """True in old runs, whose compensations run strictly one after another (`Rules.compensates_concurrently`)."""
         self.error: BaseException | None = None
 
     def flow(self) -> Flow[None]:
@@ -85,7 +88,11 @@ class InDoubt:
     failure: WorkflowFailed
 
     def resolve(self, path: str, key: str) -> Flow[Compute[Any] | None]:
-        """Repeat the step with the same idempotency key. Return its compensation if it took effect."""
+        """Repeat the step with the same idempotency key. Return its compensation if it took effect.
+
+        ``path`` is the path of the original step, and ``key`` names the repetition. Returns None if the step had no
+        effect, and raises ``OutcomeUnknown`` if it cannot be repeated.
+        """
         options, undo = self.step.options, self.step.options.undo
         assert undo is not None, "a step without a compensation is not in doubt"
         if is_done(self.failure):
@@ -161,7 +168,11 @@ class CompensationFailed(WorkflowFailed):
 
 
 def merge_compensation_errors(failure: BaseException, error: BaseException | None) -> BaseException:
-    """Merge a branch's failure to compensate with the ``error`` that it would otherwise hide."""
+    """Combine a compensation ``failure`` with another ``error``, so that neither hides the other.
+
+    The result lists the failed compensations of both, and has the original cause of ``error`` as its cause. If
+    neither lists any, ``failure`` is returned unchanged.
+    """
     steps: list[Compensate] = []
     inner: BaseException | None = failure
     for each in (failure, error):

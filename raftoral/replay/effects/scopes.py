@@ -1,4 +1,8 @@
-"""Scopes: the nested names from which the path of a step is built."""
+"""Scopes: the nested names from which the path of a step is built.
+
+A step's *path* is its unique name in the run: the open scopes and the step's key, joined by slashes, such as
+``pages[7]/fetch``. `.rwf` is Raftoral's own workflow language.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,11 @@ if TYPE_CHECKING:
 
 
 class Scopes:
-    """The open scopes of one branch of a run, and the counters for its unnamed steps."""
+    """The open scopes of one branch of a run, and the counters for its unnamed steps.
+
+    It also holds the branch's saga and cancellation state, which effects reach through `current_scopes`. ``inside``
+    lists the scopes that are open at the start.
+    """
 
     __slots__ = (
         "_counters",
@@ -73,7 +81,11 @@ class Scopes:
         return previous
 
     def within(self, key: str, segment: str) -> tuple[str, ...]:
-        """Return the scopes for the branch with path segment ``segment`` in the group ``key``."""
+        """Return the scopes for the branch with path segment ``segment`` in the group ``key``.
+
+        For the group ``got``, the segment ``[0]`` adds the scope ``got[0]``, and ``hotel`` adds ``got`` and
+        ``hotel``.
+        """
         if segment.startswith("["):
             return (*self._open, key + segment)
         return (*self._open, key, segment)

@@ -1,4 +1,9 @@
-"""Effects that wait for time, signals, updates and callbacks."""
+"""Effects that wait for time, signals, updates and callbacks.
+
+A *signal* is a one-way message to a run, and an *update* is a message whose sender waits for a response. In all
+effects, ``key`` names the step in the history (steps without one are numbered), ``kind`` is the type of the
+received value, and ``within`` is the timeout.
+"""
 
 from __future__ import annotations
 
@@ -124,6 +129,7 @@ class Callback(Effect["Pending[T]"], Generic[T]):
         self.kind = declared(kind)
         self.within: timedelta | None = None
         self.beat: timedelta | None = None
+        """The maximum time between two heartbeats; None means no limit."""
 
     def timeout(self, limit: Span) -> Callback[T]:
         """Return a copy with a time limit for the result to arrive."""
