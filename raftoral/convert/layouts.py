@@ -76,14 +76,14 @@ class Layout:
     def _fields(self) -> list[Field]:
         infos = getattr(self.kind, "__pydantic_fields__", {})
         return [
-            _pydantic_field(each.name, infos[each.name])
-            if each.name in infos
+            _pydantic_field(field.name, infos[field.name])
+            if field.name in infos
             else Field(
-                each.name,
-                each.name,
-                _default(each.default, each.default_factory, dataclasses.MISSING),
+                field.name,
+                field.name,
+                _default(field.default, field.default_factory, dataclasses.MISSING),
             )
-            for each in dataclasses.fields(self.kind)
+            for field in dataclasses.fields(self.kind)
         ]
 
     def types(self) -> Mapping[str, Any]:
@@ -143,8 +143,8 @@ class _Attrs(Layout):
 
     def _fields(self) -> list[Field]:
         return [
-            Field(each.name, each.name, self._default_of(each))
-            for each in self.kind.__attrs_attrs__
+            Field(field.name, field.name, self._default_of(field))
+            for field in self.kind.__attrs_attrs__
         ]
 
     @staticmethod
@@ -192,11 +192,11 @@ class _Struct(Layout):
             self.constants[config.tag_field] = config.tag
         return [
             Field(
-                each.encode_name,
-                each.name,
-                _default(each.default, each.default_factory, msgspec.NODEFAULT),
+                field.encode_name,
+                field.name,
+                _default(field.default, field.default_factory, msgspec.NODEFAULT),
             )
-            for each in msgspec.structs.fields(kind)
+            for field in msgspec.structs.fields(kind)
         ]
 
     @functools.cached_property
@@ -228,7 +228,7 @@ class _Model(Layout):
         self._is_root = self.kind.__pydantic_root_model__
         self._is_open = self.kind.model_config.get("extra") == "allow"
         self._private = self.kind.__private_attributes__
-        return [_pydantic_field(*each) for each in self.kind.model_fields.items()]
+        return [_pydantic_field(*field) for field in self.kind.model_fields.items()]
 
     def types(self) -> Mapping[str, Any]:
         declared = {name: info.annotation for name, info in self.kind.model_fields.items()}

@@ -124,14 +124,14 @@ def _find_keys(kind: Any, value: Any, steps: list[str], message: str) -> None:
 
     The key is found by bisection: a prefix of the map's items reproduces the error if it includes the invalid item.
     """
-    for at, step in enumerate(steps):
+    for depth, step in enumerate(steps):
         if step != "...":
             continue
-        items = [*_get_at(value, steps[:at]).items()]
-        reproduces_error = partial(_fails_with, kind, value, steps[:at], items, message)
+        items = [*_get_at(value, steps[:depth]).items()]
+        reproduces_error = partial(_fails_with, kind, value, steps[:depth], items, message)
         key, item = items[bisect_left(range(1, len(items)), True, key=reproduces_error)]
-        value = _replace_at(value, steps[:at], {key: item})
-        steps[at] = key
+        value = _replace_at(value, steps[:depth], {key: item})
+        steps[depth] = key
 
 
 def _fails_with(
@@ -157,8 +157,8 @@ def _replace_at(value: Any, steps: Sequence[str], new: object) -> Any:
     if not steps:
         return new
     if isinstance(value, list):
-        at = int(steps[0])
-        return [*value[:at], _replace_at(value[at], steps[1:], new), *value[at + 1 :]]
+        index = int(steps[0])
+        return [*value[:index], _replace_at(value[index], steps[1:], new), *value[index + 1 :]]
     return {**value, steps[0]: _replace_at(value[steps[0]], steps[1:], new)}
 
 

@@ -135,15 +135,23 @@ def _part_types(kind: Any, key: str | int) -> list[Any]:
     if kind is Any or kind is object:
         return [Any]
     if (custom := conversion_of(outer)) is not None:
-        return [one for each in _flatten([custom.stored]) for one in _part_types(each, key)]
+        return [
+            part_type
+            for member in _flatten([custom.stored])
+            for part_type in _part_types(member, key)
+        ]
     if (layout := layout_of(outer)) is not None:
         declared, type_arguments = layout.types(), arguments_of(kind)
         if is_root(outer):
-            return [one for each in _flatten([declared["root"]]) for one in _part_types(each, key)]
+            return [
+                part_type
+                for member in _flatten([declared["root"]])
+                for part_type in _part_types(member, key)
+            ]
         field_types = [
             with_arguments(declared.get(field.attribute, Any), type_arguments)
-            for at, field in enumerate(layout.fields, len(layout.constants))
-            if key in (field.key, at, *field.aliases)
+            for index, field in enumerate(layout.fields, len(layout.constants))
+            if key in (field.key, index, *field.aliases)
         ]
         is_open = getattr(outer, "model_config", {}).get("extra") == "allow"
         return field_types or [Any] * is_open
@@ -154,5 +162,5 @@ def _part_types(kind: Any, key: str | int) -> list[Any]:
     if issubclass(outer, Mapping):
         return [parts[1] if len(parts) == 2 else Any]
     if outer is tuple and parts and parts[-1] is not Ellipsis:
-        return [each for at, each in enumerate(parts) if at == key]
+        return [member for index, member in enumerate(parts) if index == key]
     return [parts[0] if parts else Any]

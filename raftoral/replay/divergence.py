@@ -282,13 +282,15 @@ def _diff(location: str, old: object, new: object) -> Iterator[str]:
                 inner = f"{location}.{key}" if location.strip() else f"{location}{key}"
                 yield from _diff_item(inner, old, new, key)
         case [*_], [*_]:
-            one, other = list(old), list(new)
-            for index in range(max(len(one), len(other))):
+            old_items, new_items = list(old), list(new)
+            for index in range(max(len(old_items), len(new_items))):
                 # Number arguments from 1.
                 inner = (
                     f"{location}{index + 1}" if location == "argument " else f"{location}[{index}]"
                 )
-                yield from _diff_item(inner, dict(enumerate(one)), dict(enumerate(other)), index)
+                yield from _diff_item(
+                    inner, dict(enumerate(old_items)), dict(enumerate(new_items)), index
+                )
         case _:
             if _tag_with_types(old) != _tag_with_types(new):
                 name = f"{location}: " if location else ""
@@ -315,20 +317,20 @@ def _build_table(
     names = {step.name for step in recorded}
     extra = [step for step in yielded if step.name not in names and step.kind != CLOSED]
     rows: list[Row] = []
-    at = 0
+    divergent_row = 0
     for step in recorded:
         if step.kind == CLOSED and step is not old:
             continue  # It corresponds to no statement in the workflow.
         other = by_name.get(step.name)
         if step is old:
-            at = len(rows)
+            divergent_row = len(rows)
             if now is not None and now.name != step.name:
                 rows.append(Row(step, now, False))
                 extra = [one for one in extra if one is not now]
                 continue
         rows.append(Row(step, other, other is not None and _is_same_step(step, other)))
     rows += [Row(None, step, False) for step in extra]
-    return tuple(rows), at
+    return tuple(rows), divergent_row
 
 
 def render(divergence: Divergence) -> list[str]:
@@ -359,8 +361,8 @@ def _columns(row: Row, ended: bool) -> tuple[str, str, str, str]:
     number, text = ("", "") if old is None else (str(old.position), _shorten(old.text))
     if new is None:
         return number, text, "! gone" if ended else "", ""
-    mark = "= same" if row.same else f"! {_shorten(new.text)}"
-    return number, text, mark, _location(new.line)
+    replayed = "= same" if row.same else f"! {_shorten(new.text)}"
+    return number, text, replayed, _location(new.line)
 
 
 def _steps_text(count: int, adjective: str) -> str:

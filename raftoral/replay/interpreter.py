@@ -199,12 +199,14 @@ class Replay(Scheduler):
     def wait_location(self, path: str) -> tuple[int, Position]:
         """Return the source line (0 if unknown) and the history position at which the wait for a step began."""
         branch = outer = self._branch_of.get(path, self.root)
-        place = self.line_of(path)
+        location = self.line_of(path)
         # A branch that is a single effect has no line of its own, so use that of its group.
-        while outer.join is not None and (place.startswith(_LIBRARY) or place == self.where()):
+        while outer.join is not None and (
+            location.startswith(_LIBRARY) or location == self.where()
+        ):
             outer = outer.join.parent
-            place = self.where(outer)
-        line = place.rpartition(":")[2]
+            location = self.where(outer)
+        line = location.rpartition(":")[2]
         return int(line) if line.isdecimal() else 0, Position(branch.blocked_since)
 
     def fan_out_of(self, path: str) -> int:
@@ -665,10 +667,10 @@ def _close(generator: Any) -> None:
 
 def _innermost(generator: Any) -> Any:
     """Return the innermost suspended generator of a `yield from` chain; None if none is suspended."""
-    found = None
+    innermost = None
     while isgenerator(generator) and getgeneratorstate(generator) == "GEN_SUSPENDED":
-        found, generator = generator, generator.gi_yieldfrom
-    return found
+        innermost, generator = generator, generator.gi_yieldfrom
+    return innermost
 
 
 # ------------------------------------------------------------------ a whole replay in one call

@@ -112,12 +112,12 @@ def estimated_times(events: Sequence[bytes], ended_at: int = 0) -> list[int]:
                     pass
     if ended_at:
         known[len(events) - 1] = ended_at
-    positions = sorted(known)
+    known_positions = sorted(known)
     times: list[int] = []
     latest = 0
     for position in range(len(events)):
-        at = bisect_right(positions, position)
-        before, after = positions[at - 1], positions[min(at, len(positions) - 1)]
+        at = bisect_right(known_positions, position)
+        before, after = known_positions[at - 1], known_positions[min(at, len(known_positions) - 1)]
         is_nearer = after - position < position - before and after not in fired
         latest = max(latest, known[after if is_nearer else before])
         times.append(min(latest, ended_at or history.DUE_MAX))

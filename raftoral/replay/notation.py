@@ -155,8 +155,8 @@ def _format_pair(label: str, value: Any) -> Iterator[str]:
 def _format_items(opening: str, items: Iterable[Iterable[str]], closing: str) -> Iterator[str]:
     """Yield the fragments of comma-separated items between an opening and a closing bracket."""
     yield opening
-    for at, item in enumerate(items):
-        yield ", " if at else ""
+    for index, item in enumerate(items):
+        yield ", " if index else ""
         yield from item
     yield closing
 

@@ -688,13 +688,15 @@ class Scheduler:
         segment = join.plan.segments[index]
         *inside, key = join.path.split("/")
         outer_scopes = join.parent.scopes
-        place = Scopes(inside).within(key, segment)
-        scopes = Scopes(place, outer_scopes.undo)
+        scope_names = Scopes(inside).within(key, segment)
+        scopes = Scopes(scope_names, outer_scopes.undo)
         scopes.is_bug = outer_scopes.is_bug
         scopes.unwinding = self._is_unwinding(join.parent)
         parent = join.parent
         variables = parent.variables.copy()
-        branch = Branch(scopes, "/".join(place), join, index, parent.depth + 1, variables=variables)
+        branch = Branch(
+            scopes, "/".join(scope_names), join, index, parent.depth + 1, variables=variables
+        )
         join.start(branch)
         self._live_branches += 1
         self._notify_observer(branch, "begun")

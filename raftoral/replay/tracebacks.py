@@ -82,9 +82,9 @@ def _allocate_frames(lengths: list[int]) -> list[int]:
     """Divide `FRAMES_MAX` evenly among tracebacks of these lengths."""
     # Shortest first, so that the frames that a short traceback does not need go to the longer ones.
     shares, left = [0] * len(lengths), FRAMES_MAX
-    for done, at in enumerate(sorted(range(len(lengths)), key=lengths.__getitem__)):
-        shares[at] = min(lengths[at], left // (len(lengths) - done))
-        left -= shares[at]
+    for done, index in enumerate(sorted(range(len(lengths)), key=lengths.__getitem__)):
+        shares[index] = min(lengths[index], left // (len(lengths) - done))
+        left -= shares[index]
     return shares
 
 

@@ -54,7 +54,7 @@ class AttemptQueue:
         for place in running:
             by_queue[place.queue] += 1
             by_key[place.queue, place.key] += 1
-        for at, queued in enumerate(self._waiting):
+        for index, queued in enumerate(self._waiting):
             (queue, key, *_), limits = queued.place, queued.limits
             if (
                 by_queue[queue] < limits.concurrency
@@ -62,7 +62,7 @@ class AttemptQueue:
                 and self._allowed_at(queued) <= now
             ):
                 self._started[queue].append(now)
-                return self._waiting.pop(at)
+                return self._waiting.pop(index)
         return None
 
     def wake_times(self, now: Millis) -> set[Millis]:

@@ -105,13 +105,13 @@ def error_names(errors_or_names: ErrorFilter, option: str) -> tuple[str, ...]:
         errors_or_names, str | type
     )
     names = []
-    for each in cast("Iterable[object]", errors_or_names if is_collection else [errors_or_names]):
-        if isinstance(each, type) and issubclass(each, BaseException):
-            names.append(class_name(each))
-        elif isinstance(each, str):
-            names.append(each)
+    for item in cast("Iterable[object]", errors_or_names if is_collection else [errors_or_names]):
+        if isinstance(item, type) and issubclass(item, BaseException):
+            names.append(class_name(item))
+        elif isinstance(item, str):
+            names.append(item)
         else:
-            raise UsageError(f"`{option}` takes exception classes or their names, not {each!r:.60}")
+            raise UsageError(f"`{option}` takes exception classes or their names, not {item!r:.60}")
     return tuple(filter(None, names))
 
 

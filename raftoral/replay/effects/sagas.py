@@ -175,8 +175,8 @@ def merge_compensation_errors(failure: BaseException, error: BaseException | Non
     """
     steps: list[Compensate] = []
     inner: BaseException | None = failure
-    for each in (failure, error):
-        inner = each
+    for outermost in (failure, error):
+        inner = outermost
         while isinstance(inner, CompensationFailed):
             steps += inner.steps
             inner = inner.cause
