@@ -1,8 +1,8 @@
 """Durable agents for Pydantic AI: ``Agent(..., capabilities=[Durable()])``.
 
-Inside an activity, each model response and each tool result is stored as a part (see `raftoral.remember`). When
-the activity is attempted again, on any node, the agent runs from the start and reads those parts from the
-history. Nothing else about the agent is stored, so it can use any tools, streams and dependencies.
+Inside an activity, each model response and each tool result is stored as a *part*: a named result in the run's
+history (see `raftoral.remember`). When the activity is attempted again, on any node, the agent runs from the start
+and reads those parts. Nothing else about the agent is stored, so it can use any tools, streams and dependencies.
 
 Requires ``pip install 'raftoral[pydantic-ai]'``. Only this package and the demo import Pydantic AI.
 """
@@ -101,6 +101,7 @@ class Durable(AbstractCapability[Any]):
                 raise
 
     async def _remember(self, part: str, function: Callable[[], Any]) -> Any:
+        """Return the stored result named ``part`` of this agent run; if there is none, call and store ``function``."""
         if self._parts is None:
             outer, agent, input_digest = self._run
             name = outer.inside(f"{agent}-{digest(input_digest, part)}").part
@@ -210,7 +211,10 @@ def _request_digest(request: ModelRequestContext) -> str:
 
 @contextmanager
 def _prefix_parts(outer: ActivityContext, agent: str, input_digest: str) -> Iterator[None]:
-    """Prefix the parts that an agent's hooks remember in one run. A second run with a name uses ``name#2``."""
+    """Prefix the names of parts remembered in this block with the agent's name and ``input_digest``.
+
+    A second run with the same prefix uses ``prefix#2``. Raises `UsageError` if the two run concurrently.
+    """
     memory, full = outer.memory, outer.inside(f"{agent}-{input_digest}").part
     if full in memory.running_names:
         raise UsageError(

@@ -151,6 +151,7 @@ def _captured_values(function: FunctionType) -> list[object]:
 
 
 def _attributes(value: object) -> dict[str, Any]:
+    """Return an object's instance attributes, from its ``__dict__`` and its slots."""
     attributes = dict(getattr(value, "__dict__", {}))
     for base in type(value).__mro__:
         slots = vars(base).get("__slots__", ())

@@ -2,7 +2,7 @@
 
 Parallel tools and the agents that they delegate to all update one `RunUsage` in place, so the difference between
 two readings cannot be attributed to one call. While a call is measured, the object's class is therefore swapped
-for a subclass that reports each increment to the meters of the current task.
+for a subclass that reports each increment to the current task's *meters*: one dict of counts per open `measure` block.
 """
 
 from __future__ import annotations
@@ -71,12 +71,14 @@ def restore(usage: Any, spent: Mapping[str, int | str]) -> None:
 
 
 def _report(usage: object, name: str, increment: Any) -> None:
+    """Add an increment of the counter ``name`` to each of this task's meters that measures ``usage``."""
     for watched, spent in _meters.get():
         if watched is usage:
             spent[name] = spent.get(name, 0) + increment
 
 
 def _original_class(kind: type) -> Any:
+    """Return the usage class that ``kind`` was derived from by `_make_reporting_class`, or ``kind`` itself."""
     return vars(kind).get("_unmeasured", kind)
 
 

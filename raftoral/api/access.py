@@ -1,6 +1,7 @@
 """Authenticate callers, check their scopes, redact responses and write the audit log.
 
-Each endpoint declares the scopes that it requires.
+A *scope* is a permission, and each endpoint declares those that it requires. The scope ``values`` allows reading
+the data of runs, including their checkpoints (the workflow's replicated variables, ``cells`` in the code).
 """
 
 from __future__ import annotations
@@ -157,7 +158,10 @@ def _caller_from_certificate(certificate: dict[str, Any]) -> Caller:
 
 
 def write_audit_record(caller: Caller, action: str, where: str, outcome: str) -> None:
-    """Write the audit record for a request that changes state, or tries to. Payloads are never logged."""
+    """Write the audit record for a request that changes state, or tries to. Payloads are never logged.
+
+    ``where`` is the client's address, and ``outcome`` is ``ok``, an error code, or ``unknown``.
+    """
     action = without_tokens(action)
     fields = {"who": caller.name, "what": action[:500], "source": where, "outcome": outcome}
     audit.info("%s from %s: %r: %s", caller.name, where, action[:500], outcome, extra=fields)

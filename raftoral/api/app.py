@@ -1,6 +1,9 @@
 """The stateless ASGI application of a node's HTTP API. It can be mounted in another application.
 
 Each operation becomes a route, whose requests are converted and passed to `raftoral.api.serving`.
+
+An *operation* is a class that declares one API call. Responses are JSON, unless the client requests the binary format
+of `raftoral.codec`, which the code calls *exact* because it preserves types.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ def application(
 
 
 def _describe(request: Request) -> str:
+    """Return a request's method and path for the log, with any tokens removed."""
     return without_tokens(f"{request.method} {request.url.path}")
 
 
@@ -148,6 +152,7 @@ def _encode_response(request: Request, body: object, status: int = 200) -> Respo
 async def _respond(
     node: Served, handler: Callable[[Served, Request], Awaitable[Response]], request: Request
 ) -> Response:
+    """Call ``handler``, and convert any exception to an error response."""
     operation = _describe(request)
     try:
         return await handler(node, request)

@@ -50,7 +50,10 @@ class ConnectionLimiter:
         self._next_log_at = clock()
 
     def rejection(self, count: int) -> bytes | None:
-        """Return a raw 503 response if the connections, including the new one, exceed the limit; else None."""
+        """Return a raw 503 response if the connections, including the new one, exceed the limit; else None.
+
+        ``count`` is the number of open connections, not counting TLS handshakes in progress.
+        """
         if count + len(self.handshakes) <= self._limit:
             return None
         reason = (

@@ -125,6 +125,10 @@ class Console:
                 yield Message("page", last := text)
 
     async def _render_html(self, name: str, request: Request, *, live: bool) -> str:
+        """Authorize the caller, load the data of the page ``name``, and render it.
+
+        With ``live``, render only the dynamic parts, for the update stream.
+        """
         request.state.caller = await access.caller_of(self._node, request)
         request.state.caller.require("read")
         render, read = await self._load_renderer(), partial(self._read, request)
@@ -145,7 +149,11 @@ class Console:
         cache_key: object = None,
         **kwargs: Any,
     ) -> Any:
-        """Implement `raftoral.console.pages.Read` for the caller of ``request``."""
+        """Call the node's ``method`` and return the result, redacted for the caller of ``request``.
+
+        A result of the same call with the same ``cache_key`` is reused for about ``max_age_s``; 0 disables caching.
+        This implements `raftoral.console.pages.Read`.
+        """
         caller: access.Caller = request.state.caller
         caller.check_filter(kwargs.get("where", ""))
         key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
@@ -168,6 +176,7 @@ class Console:
             raise caller.redacted_error(error) from None
 
     async def _timed_call(self, method: str, args: Any, kwargs: Any) -> tuple[object, float]:
+        """Call the node's ``method``, and return its result and duration in seconds."""
         started = time.monotonic()
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
@@ -262,6 +271,7 @@ def _is_local_http(request: Request) -> bool:
 
 
 def _set_cookie(request: Request, response: Response, token: str) -> None:
+    """Store ``token`` in the console's cookie, or delete the cookie if ``token`` is empty."""
     response.set_cookie(
         access.cookie_name(request),
         token,

@@ -47,6 +47,7 @@ class Node(SharedNode):  # noqa: D101
     _serving: AsyncExitStack | None = None
 
     async def _serve(self) -> str:
+        """Start the configured gRPC and HTTP servers, and return the HTTP address to advertise, if any."""
         await super()._serve()
         self._serving = AsyncExitStack()
         if self.config.grpc:
@@ -151,6 +152,7 @@ class BlockingNode(BlockingCalls):
         with self._lock():
             if self._loop is not None and not self._is_forked():
                 raise UsageError("this node is already started")
+            # In a Django project, some processes start lazily or act only as clients.
             mode = choose_startup()
             if mode.client:
                 self.node.role = "client"
@@ -241,6 +243,10 @@ class BlockingNode(BlockingCalls):
         return self.node.config
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` on the background loop and block for its result.
+
+        Starts the node first if its start was deferred, or if this process is a fork.
+        """
         if (self._deferred and threading.current_thread() is not self._thread) or self._is_forked():
             try:
                 with self._lock():

@@ -76,6 +76,7 @@ def _problem_response(
     *,
     exact: bool = False,
 ) -> Response:
+    """Build an error response whose body is ``{"error": problem}``."""
     if status == 503:
         headers = {"retry-after": "1"}
     if status == 401:

@@ -100,6 +100,8 @@ def _server_credentials(files: TlsFiles) -> Any:
 
 
 class _Method:
+    """The gRPC handler of one API endpoint."""
+
     def __init__(self, node: Served, name: str, endpoint: Endpoint) -> None:
         self._node, self._name, self._endpoint = node, name, endpoint
         self._request_type, self._response_type = proto.message_classes(name)
@@ -121,6 +123,7 @@ class _Method:
         return response
 
     async def _handle_streaming(self, request: Any, context: Any) -> AsyncIterator[Any]:
+        """Execute a call and yield its response messages. An error aborts the call with a gRPC status."""
         try:
             kind = self._endpoint.operation
             assert kind is not None, "only operations are methods"
@@ -149,6 +152,7 @@ class _Method:
             )
 
     def _to_incoming(self, request: Any, context: Any) -> serving.Incoming:
+        """Convert a gRPC request to the path, query and body of the equivalent HTTP request."""
         endpoint, fields = self._endpoint, proto.set_fields(request)
         parts = {name: fields.pop(field, "") for name, field in proto.path_fields(endpoint).items()}
         query = {name: str(fields.pop(name)) for name, _ in endpoint.query if name in fields}

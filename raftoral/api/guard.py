@@ -32,7 +32,8 @@ def host_of(header: str) -> str:
 class Guard:
     """Rejects requests that name another host, or whose body is too large or has an unsupported type.
 
-    If ``bound_to`` is None, any host is accepted: no caller is trusted then, so DNS rebinding gains nothing.
+    ``bound_to`` is the host that the server listens on. None accepts any host; it is for servers that require every
+    caller to authenticate, where DNS rebinding gains nothing.
     """
 
     def __init__(self, app: ASGIApp, bound_to: str | None = "127.0.0.1") -> None:
@@ -57,6 +58,7 @@ class Guard:
             await rejection_response(*rejection)(scope, receive, send)
 
     def _check_host(self, headers: Headers) -> tuple[int, str, str] | None:
+        """Return the (status, code, message) of a rejection, or None if the Host header is acceptable."""
         host = host_of(headers.get("host", ""))
         has_token = headers.get("authorization", "").lower().startswith("bearer ")
         if self._any_host or has_token or is_loopback(host) or host.lower() == self._bound_to:
@@ -71,6 +73,7 @@ class Guard:
         )
 
     def _check_body(self, method: str, headers: Headers) -> tuple[int, str, str] | None:
+        """Return the (status, code, message) of a rejection, or None if the body's type and size are acceptable."""
         if method not in ("POST", "PUT", "PATCH"):
             return None  # Other methods have no body, and a web page cannot send a cross-origin DELETE.
         kind = headers.get("content-type", "").partition(";")[0].strip().lower()

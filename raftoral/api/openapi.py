@@ -21,7 +21,11 @@ _SCHEMAS: Final = "#/components/schemas/"
 def build_document(
     endpoints: Sequence[Endpoint], workflows: Sequence[Schemas] = ()
 ) -> dict[str, Any]:
-    """Return the OpenAPI 3.1 document for ``endpoints``, with the input and output schemas of each workflow."""
+    """Return the OpenAPI 3.1 document for ``endpoints``, with the input and output schemas of each workflow.
+
+    A body that depends on the workflow, such as that of a start, becomes an ``anyOf`` of one variant per workflow (or
+    per signal or update) and the general schema.
+    """
     kinds = list({kind for e in endpoints for kind in (e.body, e.response) if kind is not None})
     kinds.append(responses.ErrorResponse)
     schemas, components = json_schema(kinds)
@@ -76,6 +80,7 @@ def _unique_name(preferred: str, used_names: set[str]) -> str:
 
 
 def _name_schema(workflow: Schemas) -> dict[str, Any]:
+    """Return the property that restricts a body's ``name`` to this workflow."""
     return {"name": {"type": "string", "const": workflow.name}}
 
 
@@ -107,6 +112,7 @@ def _message_variants(
 
 
 def _operation_object(endpoint: Endpoint, schemas: dict[type, dict[str, Any]]) -> dict[str, Any]:
+    """Return an endpoint's OpenAPI Operation Object. ``schemas`` maps body types to their schemas."""
     operation: dict[str, Any] = {
         "summary": endpoint.summary,
         "operationId": endpoint.name,
@@ -157,4 +163,5 @@ def _query_parameters(endpoint: Endpoint) -> list[dict[str, Any]]:
 def _content(
     description: str, schema: dict[str, Any], kind: str = "application/json"
 ) -> dict[str, Any]:
+    """Return an OpenAPI Response Object with the media type ``kind``."""
     return {"description": description, "content": {kind: {"schema": schema}}}

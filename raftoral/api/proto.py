@@ -44,6 +44,7 @@ def path_fields(endpoint: Endpoint) -> dict[str, str]:
 
 
 def _build_file() -> FileDescriptorProto:
+    """Build the descriptor of ``raftoral.proto``: the service and all its message types."""
     file = FileDescriptorProto(name="raftoral.proto", package=PACKAGE, syntax="proto3")
     kinds = {
         kind
@@ -72,7 +73,11 @@ def _build_file() -> FileDescriptorProto:
 def _add_message(
     file: FileDescriptorProto, name: str, properties: dict[str, Any], schemas: dict[str, Any]
 ) -> str:
-    """Add a message type unless it exists, and return its full name."""
+    """Add a message type unless it exists, and return its full name.
+
+    ``properties`` holds the JSON schema of each field, and ``schemas`` the named schemas that they refer to. A field
+    without a protobuf equivalent becomes a JSON string.
+    """
     if all(each.name != name for each in file.message_type):
         message = file.message_type.add(name=name)
         for number, (key, schema) in enumerate(properties.items(), 1):

@@ -24,6 +24,7 @@ class Startup(NamedTuple):
     command: str = ""
     """The management command that this process runs; empty for a server."""
     client: bool = False
+    """Whether this process only sends calls to another process's node, and never executes runs."""
 
 
 def choose_startup() -> Startup:

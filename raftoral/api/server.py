@@ -210,6 +210,7 @@ class _Server(uvicorn.Server):
         self._stopping.set()
 
     async def wait_until_started(self, task: asyncio.Task[None]) -> None:
+        """Wait until the server accepts connections. If its ``task`` fails first, raise that error."""
         up = asyncio.create_task(self._started.wait())
         await asyncio.wait({up, task}, return_when=asyncio.FIRST_COMPLETED)
         up.cancel()

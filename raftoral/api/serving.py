@@ -27,7 +27,12 @@ RECHECK_SECONDS: Final = 5.0
 
 
 class Incoming(NamedTuple):
-    """A protocol-independent request. ``read`` is called only after the caller has been authorized."""
+    """A protocol-independent request.
+
+    ``caller`` authenticates the request each time it is called. ``read`` reads its fields, and is called only after the
+    caller has been authorized. ``path`` and ``source`` (the client's address) are for the audit log. ``wait_s`` limits
+    how long the request may wait for a run.
+    """
 
     caller: Callable[[], Awaitable[access.Caller]]
     read: Callable[[], Awaitable[Request]]
@@ -40,7 +45,10 @@ class Incoming(NamedTuple):
 
 
 async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
-    """Execute a request and return its redacted response. For a stream, return an iterator of `Message`s or bytes."""
+    """Execute a request and return its redacted response. For a stream, return an iterator of `Message`s or bytes.
+
+    ``kind`` is the class of the requested operation. Requests other than GET are written to the audit log.
+    """
     # Unauthenticated requests are not audited: they change nothing, and must not be able to flood the log.
     caller, spec = await request.caller(), kind.spec
     outcome, subject = "unknown", ""
@@ -94,6 +102,7 @@ def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:
 
 
 async def _open_stream(node: Served, op: Stream[Any], request: Incoming) -> AsyncIterator[Any]:
+    """Start a streaming operation. Return its messages, or its chunks if it is a download."""
     if last_id := request.headers.get("last-event-id"):
         op = op.resume_after(last_id)
     items = node._stream(op)  # noqa: SLF001

@@ -1,6 +1,6 @@
 """Stream responses as server-sent events.
 
-Each named event carries JSON. ``deadline`` marks a complete stream, and ``error`` carries a code and a message. A
+Each named event carries JSON. The event ``end`` marks a complete stream; ``error`` has a code and a message. A
 stream that ends without either was interrupted. Periodic comments keep the connection alive.
 
 Source: the HTML standard, section "Server-sent events".
@@ -91,6 +91,8 @@ async def stream_response(
     An error before the first message and within `FIRST_EVENT_SECONDS` is raised, so that it becomes an HTTP status.
     Later errors are sent as events. The stream ends after ``seconds``, even if more messages could follow. When
     ``stopping`` is set, it ends with an error, and the client can resume it on another node.
+
+    ``operation`` describes the request, for the log. ``pack`` encodes the bodies in place of JSON.
     """
     first = asyncio.ensure_future(anext(messages, None))
     await asyncio.wait({first}, timeout=FIRST_EVENT_SECONDS)
@@ -108,6 +110,7 @@ async def _stream_body(
     seconds: float | None,
     pack: Pack | None,
 ) -> AsyncIterator[bytes]:
+    """Yield the encoded events and keep-alive comments. ``next_message`` is the read already in progress."""
     loop = asyncio.get_running_loop()
     deadline = math.inf if seconds is None else loop.time() + seconds
     stop = asyncio.ensure_future(stopping.wait())

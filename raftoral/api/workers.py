@@ -3,6 +3,9 @@
 This module has both ends of that socket. The process that holds the folder's lock
 (`raftoral.storage.folder.Claim`) is the node. The operating system releases the lock when that process exits. The
 other processes poll the lock, and the first to acquire it takes over.
+
+The process with the lock is called the *holder*, and the others *workers*. The holder writes a *note* with its settings
+into the lock, so that workers can check that theirs match.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ LOG_AFTER_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.25
 """How often a process checks whether the node's process is ready or has exited."""
 IN_FLIGHT_MAX: Final = 32
-"""The maximum number of requests per lane that a worker has in flight. Each uses a connection."""
+"""The maximum number of requests of one class (lane) that a worker has in flight. Each uses a connection."""
 RESPONSE_TIMEOUT_S: Final = 10.0
 RETRY_TIMEOUT_S: Final = 10.0
 """How long a call is retried while no process is the node, or the new node has not reached its peers yet."""
@@ -302,6 +305,7 @@ class SharedNode(node.Node):
         log.info("this process has taken over node %d", self.id)
 
     async def _serve(self) -> str:
+        """Serve the data folder's Unix socket for the other processes."""
         if self.config.data is not None:
             path = unix.socket_of(self.config.data)
             try:

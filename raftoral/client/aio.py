@@ -1,4 +1,7 @@
-"""The aiohttp `Wire` for `AsyncClient` and worker processes. On asyncio it uses a tenth of httpx's CPU time."""
+"""The aiohttp `Wire` for `AsyncClient` and worker processes. On asyncio it uses a tenth of httpx's CPU time.
+
+A `Wire` is the interface through which the clients send HTTP requests (`raftoral.client.wire`).
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ _BUFFERED_BYTES: Final = 16 * 1024
 
 
 class _Pool(NamedTuple):
-    """One loop's connections to one node. They are closed on that loop when the last reference is dropped."""
+    """One loop's connections to one node. They are closed on that loop when the last reference is dropped.
+
+    ``closing`` is a suspended generator whose finalization closes ``session``. ``process`` is the creator's pid.
+    """
 
     session: aiohttp.ClientSession
     base: URL
@@ -101,6 +107,8 @@ class AiohttpWire:
 
 
 class _Response:
+    """Implements `raftoral.client.wire.Response` for aiohttp."""
+
     def __init__(self, response: aiohttp.ClientResponse, pool: _Pool) -> None:
         self._response = response
         self._pool = pool  # Keeps the connection open.
@@ -153,6 +161,7 @@ async def _close_on_finalize(session: aiohttp.ClientSession) -> AsyncGenerator[N
 
 @contextmanager
 def _map_errors() -> Iterator[None]:
+    """Convert aiohttp's errors to `WireError`."""
     try:
         yield
     except TimeoutError as error:

@@ -197,7 +197,10 @@ def watch_changes(client: Client, run_id: str, timeout: float | None) -> Iterato
 def history_json(
     client: Client, run_id: str, *, local: bool, generation: int | None
 ) -> dict[str, Any]:
-    """Return the history of a run as JSON, with each event's kind, fields and text."""
+    """Return the history of a run as JSON, with each event's kind, fields and text.
+
+    ``local`` and ``generation`` work as in `Client.history`.
+    """
     op = runs.History(run_id, local, generation)
     return run_blocking(HttpTransport(client.node.http).body_of(op))
 
@@ -223,6 +226,7 @@ def _resolve_token(explicit: str | None) -> str:
 
 
 def _with_tls(nodes: list[Address], folder: str | Path | None) -> list[Address]:
+    """Attach a TLS context to each address, from ``folder`` or else ``RAFTORAL_CLIENT_TLS``, if either is set."""
     if not (folder := folder or os.environ.get("RAFTORAL_CLIENT_TLS")):
         return nodes
     from raftoral.security.tls import client_context

@@ -59,7 +59,11 @@ class Event(NamedTuple):
 
 
 class Connection:
-    """A connection to a cluster, with failover. See `raftoral.client.clients.AsyncClient` for the arguments."""
+    """A connection to a cluster, which fails over between its ``nodes``.
+
+    ``wire`` is the adapter for the HTTP library, ``timeout`` the time allowed for one response in seconds, and
+    ``token`` the API token.
+    """
 
     def __init__(
         self, nodes: Sequence[Address], wire: Wire, timeout: float, patience: float, token: str = ""
@@ -138,6 +142,7 @@ class Connection:
         *,
         exact: bool = True,
     ) -> Response:
+        """Send one request to ``node``, without retries. ``exact`` requests a binary response instead of JSON."""
         headers = ({"accept": MEDIA_TYPE, TAGS_HEADER: "1"} if exact else {}) | dict(
             extra_headers or {}
         )
@@ -158,6 +163,7 @@ class Connection:
         return response
 
     async def _read_body(self, node: Address, response: Response) -> dict[str, Any]:
+        """Return the decoded body of a successful response, or raise the error that the response describes."""
         try:
             data = await response.read()
             exact = response.media_type == MEDIA_TYPE
@@ -352,6 +358,7 @@ async def _iter_lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[str]:
 
 
 async def _parse_events(lines: AsyncIterator[str]) -> AsyncIterator[Event]:
+    """Parse server-sent events, whose data is JSON or the binary format in base64."""
     fields: dict[str, str] = {}
     async for line in lines:
         if line:

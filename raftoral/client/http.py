@@ -1,4 +1,4 @@
-"""The deprecated HTTP client of commit a8fbda7, implemented on top of `raftoral.Client`."""
+"""The deprecated first HTTP client, kept for existing callers. Its methods forward to `raftoral.Client`."""
 
 from __future__ import annotations
 

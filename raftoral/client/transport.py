@@ -1,4 +1,8 @@
-"""Sends operations to a node over HTTP, using only their declarations. No operation has special handling."""
+"""Sends operations to a node over HTTP, using only their declarations. No operation has special handling.
+
+An *operation* is an object that describes one API call: its route, arguments and response type. If its ``exact``
+attribute is set, the response is requested in the binary format of `raftoral.codec` instead of JSON.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ R = TypeVar("R")
 POLL_SECONDS: Final = 25.0
 """How long one request of a long poll waits."""
 SLOW_SECONDS: Final = 60.0
+"""The additional response time for an operation that is declared ``slow``."""
 
 
 class HttpTransport:

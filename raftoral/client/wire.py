@@ -31,7 +31,7 @@ _LIMITS: Final = httpx.Limits(max_connections=None, max_keepalive_connections=20
 
 
 class Address(NamedTuple):
-    """A node's address: its ``url`` for display, the ``base`` of request URLs, its socket and its TLS context."""
+    """A node's address: its ``url`` for display, the ``base`` of request URLs, and its Unix socket ``path``, if any."""
 
     url: str
     base: str
@@ -129,6 +129,7 @@ class _SuppliedTransport:
         return self._has_connections and self._process not in (None, os.getpid())
 
     def claim(self) -> None:
+        """Bind the transport to this process. Raises `UsageError` if another process has used it."""
         if self.is_inherited:
             raise UsageError(
                 "this client's `transport` was used before a fork, so its connections belong to another "
@@ -168,6 +169,8 @@ class BlockingWire:
 
 
 class _BlockingResponse:
+    """Implements `Response` for a synchronous httpx response."""
+
     def __init__(self, response: httpx.Response) -> None:
         self._response = response
         self._process = os.getpid()
@@ -215,6 +218,8 @@ class TransportWire:
 
 
 class _AsyncResponse(_BlockingResponse):
+    """Implements `Response` for an async httpx response."""
+
     async def read(self) -> bytes:
         with _map_errors():
             return await self._response.aread()
@@ -248,6 +253,7 @@ def _to_httpx_request(to: Address, request: Request) -> httpx.Request:
 
 @contextmanager
 def _map_errors() -> Iterator[None]:
+    """Convert httpx's errors to `WireError`."""
     try:
         yield
     except httpx.ConnectError as error:

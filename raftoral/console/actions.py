@@ -1,4 +1,8 @@
-"""The console's actions. Each has an HTTP request, a description of its effect, and the equivalent command."""
+"""The console's actions. Each has an HTTP request, a description of its effect, and the equivalent command.
+
+``RunView.standing`` lists the steps that a run is waiting for. A *compensation* is a step that undoes an earlier one. A
+*canary* is a workflow version that receives only a share of the new runs.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,10 @@ class Field(NamedTuple):
 
 
 class Action(NamedTuple):
-    """A POST to ``path`` that requires ``scope``.
+    """A button that sends a POST to ``path``, and requires the token permission ``scope``.
+
+    ``effect`` tells the user what will happen, and ``command`` is the CLI equivalent. The request consists of the
+    fixed ``body`` and the user's input in ``fields``.
 
     ``once`` names the body field that deduplicates a second click. If ``each`` is set, ``path`` lists runs
     instead, and the operation named by ``each`` is sent to each of them.
@@ -70,6 +77,7 @@ def _run_action(run_id: str, verb: str, scope: str, effect: str, *words: object)
 
 
 def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
+    """Return a run action whose form asks for a reason. ``words`` are further command-line arguments."""
     action = _run_action(run_id, verb, "operate", effect, *words, "--reason", "WHY")
     return action._replace(fields=_REASON, once="request")
 
@@ -142,6 +150,8 @@ def message_forms(run: RunView, schemas: dict[str, Any]) -> dict[tuple[str, str]
 
 
 def _form_fields(schema: dict[str, Any], components: dict[str, Any]) -> tuple[Field, ...]:
+    """Return the inputs for a payload's JSON schema: one per property, or a single one if it has none."""
+
     def resolve(subschema: dict[str, Any]) -> Any:
         kinds = [each for each in subschema.get("anyOf", ()) if each.get("type") != "null"]
         subschema = kinds[0] if len(kinds) == 1 else subschema

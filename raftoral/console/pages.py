@@ -1,4 +1,9 @@
-"""Load the data for the console's pages. Each page function returns the variables for the template of its name."""
+"""Load the data for the console's pages. Each page function returns the variables for the template of its name.
+
+Page functions take a `Read`, the run id or workflow name in the URL path (or an empty string), and the URL's query
+parameters. A `Notation` formats values in the syntax of a workflow's language. The node's method ``stops`` replays a
+run and returns its source positions; ``RunView.standing`` lists the steps that the run is waiting for.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ if TYPE_CHECKING:
 
 PAGE_SIZE: Final = 50
 NEW_MAX: Final = 10
+"""The most runs that an open page counts as new since it was loaded."""
 LIVE: Final = ("running", "paused", "parked")
 
 Variables: TypeAlias = "dict[str, Any]"
@@ -56,7 +62,8 @@ class Read(Protocol):
 async def runs(read: Read, _name: str, query: Query) -> Variables:
     """Load the runs that need attention, and one page of the run list.
 
-    An open page lists only the runs that started before ``top``, so that new runs do not shift its rows.
+    An open page lists only the runs that started before the query parameter ``top`` (milliseconds since 1970),
+    so that new runs do not shift its rows.
     """
     status, name, after = (query.get(each) or None for each in ("status", "workflow", "after"))
     where, top = query.get("where", ""), _int_param(query, "top")
@@ -100,7 +107,7 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
 
 
 async def _refused_examples(read: Read, attention: AttentionView) -> set[str]:
-    """Return those of the first examples of the failure causes for which a retry would be refused."""
+    """Check the first example run of each failure cause, and return the ids of those that cannot be retried."""
     refused = set()
     for run_id in (each.examples[0] for each in attention.causes if each.kind == "failed"):
         with suppress(RaftoralError):  # The page must load even if one run cannot be read.
@@ -117,7 +124,7 @@ async def _notations(read: Read, views: list[RunView]) -> dict[tuple[str, int], 
         with suppress(RaftoralError):
             definition = await read("definition", *key, max_age_s=60)
             notations[key] = notation_of(definition.kind, definition.source, *key)
-            # The first value parses the source, which would block the loop.
+            # Formatting the first value parses the source. Do that now, off the event loop.
             await asyncio.to_thread(notations[key].value, None)
     return notations
 
@@ -200,7 +207,10 @@ async def schedules(read: Read, _name: str, _query: Query) -> Variables:
 
 
 async def cluster(read: Read, _name: str, query: Query) -> Variables:
-    """Load the groups by node, and the effect of losing the nodes in ``dead``. Groups placed alike share a row."""
+    """Load the cluster's Raft groups, with one row for all groups that have the same leader and members.
+
+    The query parameter ``dead`` lists nodes whose loss the page simulates.
+    """
     view: ClusterView = await read("status", max_age_s=2)
     dead = {each.id for each in view.nodes if str(each.id) in query.get("dead", "").split(",")}
     rows: dict[object, list[GroupView]] = defaultdict(list)
@@ -215,6 +225,7 @@ async def cluster(read: Read, _name: str, query: Query) -> Variables:
 
 
 def _max_lag(groups: list[GroupView]) -> dict[int, int]:
+    """Return each node's largest lag in log entries across ``groups``, which all have the same members."""
     nodes = [*groups[0].members, *groups[0].learners]
     return dict(
         zip(nodes, map(max, zip(*(each.behind for each in groups), strict=False)), strict=False)

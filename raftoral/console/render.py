@@ -86,9 +86,9 @@ def query_string(query: Mapping[str, str], **changes: object) -> str:
 
 
 def bars(columns: str) -> Iterator[tuple[int, int, str]]:
-    """Yield (start, length, letter) for each bar in a timeline lane. In a short history, each event is a bar.
+    """Yield (start, length, letter) for each bar in a step's timeline. In a short history, each event is a bar.
 
-    ``columns`` has one letter for each column of the lane: "." no event, "o" a result or a checkpoint's value,
+    ``columns`` has one letter for each column of the timeline: "." no event, "o" a result or a variable's new value,
     "r" a failed attempt, "x" a failure, and "b" any other event.
     """
     start = 0

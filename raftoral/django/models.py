@@ -1,4 +1,8 @@
-"""The table for the results of transactional activities."""
+"""The table for the results of transactional activities.
+
+Such an activity commits its result together with its own SQL, so that a retry reads the result instead of repeating the
+work.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,10 @@ HANDOVER_S: Final = 10.0
 
 
 class _ReloadingNode(Node):
-    """Retries starts during a reload, when an old worker may still serve and lack a workflow that we have."""
+    """A node that retries starting a run while the web server reloads.
+
+    During a reload, an old worker process may still be the node, and lack a workflow that this process has.
+    """
 
     async def _start_run(self, op: Start) -> Run[Any]:
         deadline = time.monotonic() + self.config.stop_grace.total_seconds() + HANDOVER_S
@@ -73,6 +76,7 @@ class ProjectNode(BlockingNode):
         return self.start_run(workflow, as_input(args, options), **start_options)
 
     def _become_server(self) -> Self:
+        """Restart with the project's configured role, so that this process may execute runs."""
         self.stop()
         self.node.role = project.read_setting().get("role")
         if self.node.config.data is None:
@@ -121,6 +125,7 @@ def _is_in_async_activity() -> bool:
 
 
 _STATE = frozenset(vars(BlockingNode()))
+"""The instance attributes whose first access initializes a `ProjectNode`."""
 
 node: BlockingNode = ProjectNode()
 

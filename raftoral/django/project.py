@@ -68,6 +68,7 @@ def registry() -> Registry:
 
 
 def _members(value: Any) -> list[Any]:
+    """Return ``value`` in a list, followed by its workflows, activities and queues if it is a registry."""
     if not issubclass(type(value), Registry):
         return [value]
     return [value, *value.workflows.values(), *value.activities.values(), *value.queues.values()]

@@ -36,7 +36,7 @@ class Recording:
 
 
 active: list[Recording] = []
-"""Global, so that it includes the threads of async views and of a live test server."""
+"""The stack of open recordings. Global, so that it covers the threads of async views and of a live test server."""
 
 
 def current_recording() -> Recording | None:

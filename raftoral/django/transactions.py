@@ -1,4 +1,9 @@
-"""Transactional activities on Django's databases."""
+"""Transactional activities on Django's databases.
+
+A transactional activity inserts its result into a table in the same transaction as its own SQL. A retry of the step
+finds that row and returns the result, so the SQL commits exactly once. `raftoral.transactions` implements this
+protocol; this module adapts it to Django's ORM.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +82,10 @@ def purge(*, older_than: Span = "7d", using: str = DEFAULT_DB_ALIAS) -> int:
 
 
 class _Database:
-    """Implements `transactions.Database` with Django's ORM."""
+    """Implements `transactions.Database`, the access to the results table, for the Django database ``alias``.
+
+    ``is_outermost`` is set once this object has opened the transaction, rather than joining another one.
+    """
 
     def __init__(self, alias: str) -> None:
         self._alias = alias

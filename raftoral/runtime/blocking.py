@@ -24,14 +24,14 @@ R = TypeVar("R")
 
 
 def with_arguments(doc: str | None, async_class: type) -> str | None:
-    """Return a blocking class's docstring with the argument list of its async ``async_class`` appended."""
+    """Return the docstring ``doc`` with the bulleted argument list of ``async_class``'s docstring appended."""
     return doc and doc.rstrip() + "".join((async_class.__doc__ or "").partition("\n\n    - ")[1:])
 
 
 def blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    """Wrap an async method of `Calls` in a blocking one."""
+    """Wrap an async method of `Calls`, the base class of nodes and clients, in a blocking one."""
 
     @functools.wraps(method)
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -58,6 +58,8 @@ def blocking_iterator(
 
 
 def _iterate(node: BlockingCalls, items: AsyncIterator[T]) -> Iterator[T]:
+    """Yield from an async iterator, blocking on ``node`` for each item."""
+
     async def next_item() -> T:
         return await anext(items)
 

@@ -1,6 +1,8 @@
 """Views that compare a canary version with its baseline, and their text for the CLI, console and log.
 
 A canary is a version that receives a percentage (its *share*) of the new runs. Its baseline is the version before it.
+
+A run is *parked* if it is stuck until its code is fixed or a node can continue it.
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ class VersionRuns:
 
 @dataclass(frozen=True, slots=True)
 class FailureCount:
-    """The number of ``runs`` that failed with the same ``error`` at the same ``step``; parked runs have no error."""
+    """The number of ``runs`` that failed with the same ``error`` at the same ``step``; parked runs have no error.
+
+    ``example`` is the id of one of these runs.
+    """
 
     error: Public[str]
     step: Public[str]

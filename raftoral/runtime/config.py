@@ -1,4 +1,7 @@
-"""A node's configuration: every option, its default and its validation."""
+"""A node's configuration: every option, its default and its validation.
+
+Runs are spread over *execution groups*. Each is a Raft group, replicated on a few of the cluster's nodes.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +62,10 @@ class NodeConfig(IgnoredOptions):
     - ``activity_threads``: the size of each synchronous activity's own thread pool.
     - ``activity_processes``: the size of the process pool for activities that require one; by default the number
       of CPUs. Processes start on demand.
+    - ``tick_ms``: the length of a Raft tick, the unit of ``heartbeat_ticks`` and ``election_ticks``.
+    - ``plain_cells``: the searchable checkpoints (workflow variables) that stay unencrypted despite ``encryption``.
+
+    `raftoral.Node` describes the options for addresses, access and encryption.
     """
 
     data: str | None = None
@@ -176,6 +183,7 @@ class NodeConfig(IgnoredOptions):
         return self
 
     def _check_access(self) -> None:
+        """Validate the options for authentication, TLS and allowed origins."""
         if self.trust not in ("none", "user", "all"):
             raise UsageError(f"--trust must be none, user or all, not {self.trust!r}")
         if self.tls_mode not in ("accept", "prefer", "require"):
@@ -191,6 +199,7 @@ class NodeConfig(IgnoredOptions):
                 )
 
     def _check_bootstrap(self, expect: int) -> None:
+        """Validate the options that ``expect`` depends on."""
         if expect < 1 or not self.join:
             raise UsageError(
                 "--expect is the number of nodes that bootstrap a cluster; it must be 1 or more, and "

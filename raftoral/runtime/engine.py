@@ -2,6 +2,11 @@
 
 This module fixes the order of startup and shutdown and holds no policy. It connects the store, transport, host,
 executors and cluster manager, and forwards events between them.
+
+The *host* drives this node's Raft groups. Group 0 (`MANAGEMENT`) stores the cluster's nodes and deployed workflows;
+every other group stores runs, and has an *executor* that executes those that this node owns. The *manager* keeps the
+node's group memberships up to date, and announces in each group that the node is up. An *incarnation* is the unique id
+of one start of the node.
 """
 
 from __future__ import annotations
@@ -110,7 +115,8 @@ class Engine:
     ) -> None:
         """Create the components. ``environment`` supplies the clock, network and disk; None selects the real ones.
 
-        ``claim`` is the lock on the data folder, if this process already holds it.
+        ``application`` is the loop that runs async activities. ``claim`` is the lock on the data folder, if this
+        process already holds it.
         """
         self.warnings: list[WarningView] = []
         """Warnings raised during startup. Other nodes cannot see them."""
@@ -119,7 +125,7 @@ class Engine:
             KeyRing(config.encryption) if isinstance(config.encryption, str) else config.encryption
         )
         if codec is not None:
-            Sealer(codec)  # A codec with an unusable digest fails before anything is opened.
+            Sealer(codec)  # Only validates the codec, before anything is opened.
         self._codec = codec
         self.loader = Loader(registry)
         self.executors: dict[GroupId, Executor] = {}
@@ -257,6 +263,7 @@ class Engine:
         await task
 
     async def _load_or_join(self, store: NodeStore) -> Membership:
+        """Return the node's stored membership; without one, join a cluster or bootstrap a new one."""
         identity = store.identity()
         if identity is not None:
             if store.is_retired:
@@ -287,6 +294,7 @@ class Engine:
         self.phase = phase
 
     def _wire(self, store: NodeStore, membership: Membership) -> None:
+        """Create the host, services and manager, connect their callbacks, and start the periodic tasks."""
         identity = membership.identity
         self.transport.become(Local(identity.cluster, identity.node, identity.name))
         config = self.config
@@ -389,6 +397,7 @@ class Engine:
         )
 
     async def _register(self, identity: Identity) -> None:
+        """Record this node in group 0, then declare the application's queues and deploy its workflows."""
         self.phase = "it is registering with the cluster"
         await register_node(self.host, identity, self.config, len(self.executors))
         if self._is_bootstrapping:
@@ -481,6 +490,7 @@ class Engine:
         self._manager.republish()
 
     def _on_applied(self, group: GroupId, _index: Index, events: Sequence[Any]) -> None:
+        """Forward the events that a group's state machine has just produced."""
         if group == MANAGEMENT:
             self.transport.names_changed()
             self._load_revoked_certificates()
@@ -513,7 +523,7 @@ class Engine:
             management.cluster_format(topology), "revisions"
         )
         if not keeps_old_code or any(each.owners()[NO_NODE] for each in self.executors.values()):
-            # Runs without an owner are assigned one only when a node publishes again.
+            # Runs without an owner are assigned one only when a node announces itself again.
             self.application_changed("" if keeps_old_code else definition.name)
         for executor in self.executors.values():
             executor.on_amended()
@@ -531,7 +541,7 @@ class Engine:
             self.services.on_state_replaced(group)
 
     def _stop_if_removed(self) -> None:
-        """Stop this node after the current drain if the local replica of group 0 records its removal."""
+        """Schedule this node's stop if the local replica of group 0 records its removal."""
         if management.is_gone(self.host.groups[MANAGEMENT].state, self.node):
             self._is_removed_from_cluster = True
             asyncio.get_running_loop().call_soon(self._on_removed)
@@ -577,6 +587,8 @@ class Engine:
             log.info("resolved: %s [%s]", each.text, each.code)
 
     def _run_every(self, seconds: float, work: Any) -> None:
+        """Call ``work`` periodically in a background task. If it raises, the node fails."""
+
         async def repeat() -> None:
             while True:
                 try:
@@ -637,7 +649,7 @@ class Engine:
             self._wind_down_task = None
 
     async def stop(self) -> None:
-        """Close all components. Unsettled work is repeated after the next start.
+        """Close all components. Work whose result is not committed yet is repeated after the next start.
 
         An in-memory node cannot restart, so it first spends up to `LEAVE_TIMEOUT_S` leaving the cluster.
         """

@@ -40,7 +40,11 @@ STEP_TIMEOUT_FRACTION: Final = 0.8
 
 
 class Network(Transport, Protocol):
-    """A transport with callbacks that look up the names and states of peers; see `raftoral.transport.tcp`."""
+    """A transport with callbacks that look up the names and states of peers; see `raftoral.transport.tcp`.
+
+    ``name_of`` returns a peer's registered name, and ``is_removed`` and ``has_stopped`` say whether a peer has left the
+    cluster or shut down deliberately. ``on_expelled`` is called when this node learns that it was removed.
+    """
 
     name_of: Callable[[NodeId], str | None]
     on_unknown: Callable[[NodeId], None]
@@ -55,7 +59,10 @@ class Network(Transport, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """The real or simulated machine that a node runs on. ``unique`` returns a new id on every call."""
+    """The real or simulated machine that a node runs on. ``unique`` returns a new id on every call.
+
+    ``watchdog`` limits how long one step of workflow code may block the node's loop.
+    """
 
     clock: Clock
     random_below: Callable[[int], int]
@@ -72,7 +79,10 @@ class Environment:
 
 
 async def open_folder(path: str, claim: Claim | None, report: Callable[[str], None]) -> NodeStore:
-    """Open the store in a folder; migrate it first if commit a8fbda7 wrote it."""
+    """Open the store in a folder, first migrating it if it has the legacy layout (of commit a8fbda7).
+
+    ``claim`` is the lock on the folder, if this process already holds it. ``report`` receives progress messages.
+    """
     claim = claim or Claim(path)
     with closing(
         claim.copy()
@@ -128,4 +138,4 @@ def _memory_trimmer() -> Callable[[], object]:
     try:
         return partial(ctypes.CDLL(None).malloc_trim, 0)
     except (AttributeError, OSError, TypeError):
-        return bool
+        return bool  # A no-op.

@@ -1,4 +1,9 @@
-"""Messages that explain the state of a run, shared by the command line and the console."""
+"""Messages that explain the state of a run, shared by the command line and the console.
+
+``RunView.standing`` lists the steps that a run is waiting for, or the step that failed it. A step of kind ``compute``
+calls an activity, and one of kind ``call`` runs a child workflow. A *parked* run is stuck until its code is fixed or a
+node can continue it. A `Notation` formats values and steps in the syntax of the workflow's language.
+"""
 
 from __future__ import annotations
 
@@ -82,13 +87,14 @@ def waits_for(run: RunView, notation: Notation) -> str:
     if run.ended or not run.standing:
         return run.waiting_for
     text = waiting_text([*map(_to_awaited, run.standing)], notation)
-    # Only `waiting_for` counts the steps that `standing` has no room for.
+    # `standing` is truncated; only the text in `waiting_for` gives the full number of steps.
     more = re.search(r", and (\d+) more$", run.waiting_for)
     is_partial = more is not None and int(more[1]) >= len(run.standing)
     return f"{text.removesuffix('; and more')}; and more" if is_partial else text
 
 
 def _to_awaited(step: StandingView) -> Awaited:
+    """Convert a step to the form that `waiting_text` formats, with its wait rounded to a readable duration."""
     span = max(0, step.due - step.since) if step.since else 0
     # A timer starts slightly after the event that led to it, so round that delay away.
     unit = 60_000 if span >= 6 * 3_600_000 else 1_000 if span >= 1_000 else 10
@@ -96,6 +102,7 @@ def _to_awaited(step: StandingView) -> Awaited:
 
 
 def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
+    """Explain a run that has ended. ``ago`` says when, such as ``5 min ago``."""
     if run.error is None:
         result = "" if run.result is None else notation.value(run.result, "result", columns=200)
         result = HIDDEN_VALUE if run.hidden else result
@@ -120,6 +127,7 @@ def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
 
 
 def _explain_waiting(steps: list[StandingView], now: int, notation: Notation) -> Why:
+    """Explain a live run by its most relevant pending step: an awaited signal, else the most retried step."""
     limits = timeouts([*map(_to_awaited, steps)], notation)
 
     def location_suffix(step: StandingView) -> str:

@@ -2,6 +2,10 @@
 
 Each method builds an operation (`raftoral.runtime.operations`), which validates the arguments, and passes it to
 the transport. Nodes, worker processes and clients differ only in that transport.
+
+A *checkpoint* is a replicated variable of a workflow. A *parked* run is stuck until its code is fixed or a node can
+continue it. A *meaning hash* identifies the code of a workflow version. *Scopes* are the permissions of an API token;
+``values`` is the one for reading the data of runs.
 """
 
 from __future__ import annotations
@@ -78,6 +82,7 @@ class OperationCaller(ABC):
         return uuid4().hex
 
     async def _perform(self, op: Operation[R], *, intercept: bool = True) -> R:
+        """Generate any omitted ids and execute the operation, inside the interceptors if ``intercept`` is set."""
         op = op.with_ids(self._unique)
         if not (
             intercept
@@ -105,10 +110,14 @@ class RunCalls(OperationCaller):
         return Run(self, await self._perform(op), kind)
 
     async def _result(self, op: ops.runs.Start, timeout: float | None) -> Any:
+        """Start a run, wait for it to end, and return its result."""
         return await (await self._start_run(op)).result(timeout)
 
     async def _result_in(self, view: RunView, kind: Any, timeout: float | None) -> Any:
-        """Return the result from the view that a wait returned. A result that is declared as None is no secret."""
+        """Return the result in ``view`` as the type ``kind``, or raise as `Run.result` does.
+
+        A caller without the scope ``values`` still receives None if the workflow declares that it returns nothing.
+        """
         if view.hidden and view.status == "completed":
             if kind in (None, type(None)):
                 return None
@@ -891,6 +900,7 @@ def _start_operation(
     key: str | int = "",
     priority: int = PRIORITY,
 ) -> ops.runs.Start:
+    """Build the `Start` operation from the arguments of `RunCalls.start_run`."""
     name, version = _name_and_version(workflow, version)
     arguments = arguments_of(input)
     return ops.runs.Start(

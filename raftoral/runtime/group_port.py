@@ -1,4 +1,8 @@
-"""Connects an executor to its execution group on a running node."""
+"""Connects an executor to its execution group on a running node.
+
+An execution group is a Raft group that stores runs, and its executor executes those that this node owns. The host
+drives the node's Raft groups. Group 0 holds the *catalog* of deployed workflow definitions.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,10 @@ class GroupPort:
         on_result: Callable[[Result | RaftoralError], None],
         quiet: bool = False,
     ) -> None:
-        """Propose a command to the group, and pass the result or error to the callback."""
+        """Propose a command to the group, and pass the result or error to the callback.
+
+        With ``quiet``, other members may apply the command up to one heartbeat later.
+        """
         if self._is_full():
             on_result(ProposalDropped("the group's disks are full; the command will be retried"))
             return
@@ -74,7 +81,10 @@ class GroupPort:
         return self._group in short and short[self._group] is Level.LAST
 
     def published(self) -> bool:
-        """Return whether the group has applied the `Publish` of this node's current incarnation."""
+        """Return whether the group has recorded that this node is up, since the node last started.
+
+        The node announces itself with a `Publish` command, which carries the id of this start (its incarnation).
+        """
         if self._engine.config.dev and not self._engine.is_running:
             return False  # Runs would be parked because of code that is about to be replaced.
         # True even if the node has since been marked down: only the owner can hand a run over without losing work.
@@ -82,14 +92,14 @@ class GroupPort:
         return member is not None and member[0] == self._engine.incarnation
 
     def supports(self, feature: str) -> bool:
-        """Return whether the cluster's format allows ``feature``; see `raftoral.formats.supports`."""
+        """Return whether the cluster's data format version allows ``feature``; see `raftoral.formats.supports`."""
         # Fast path, as this runs for every step: in the newest format the host refuses nothing.
         return self._host.refusal is None or self._engine.services.routing.supports(feature)
 
     def request_permit(
         self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Request a queue permit for a call."""
+        """Request admission of a call to a queue. ``place`` names the queue, key and priority."""
         return self._engine.services.permits.request(place, since, on_change)
 
     def definition(self, run: Run) -> Definition | None:
@@ -120,7 +130,7 @@ class GroupPort:
         return catalog.find(group_zero.state, run.name, run.version), group_zero.store.applied
 
     def sealer(self) -> Sealer:
-        """Return the cluster's sealer, which encrypts and decrypts values."""
+        """Return the object that encrypts and decrypts the values of runs."""
         return self._engine.services.routing.encryption.sealer()
 
 

@@ -1,4 +1,8 @@
-"""Maps each operation to the service that executes it, and carries calls over to the node's event loop."""
+"""Maps each operation to the service that executes it, and carries calls over to the node's event loop.
+
+An *operation* is one API call as an object (`raftoral.runtime.operations`). A *lane* is a class of operations with its
+own limit on concurrent requests; an admitted operation holds a *ticket* of its lane until it is done.
+"""
 
 from __future__ import annotations
 
@@ -103,6 +107,7 @@ class LocalTransport:
         self._handlers: Handlers | None = None
 
     def _current(self) -> Handlers:
+        """Return the handlers of the running engine, creating new ones if the node has restarted."""
         engine, handlers = self._get_engine(), self._handlers
         if handlers is None or handlers.engine is not engine:
             handlers = self._handlers = Handlers(engine)
@@ -137,6 +142,8 @@ class LocalTransport:
 
 
 async def _start(engine: Engine, op: runs.Start) -> str:
+    """Start a run and return its id, first declaring its queue if the caller supplied limits."""
+
     def start(arguments: object) -> Awaitable[str]:
         return engine.services.requests.start(
             op.workflow,
@@ -165,6 +172,7 @@ async def _start(engine: Engine, op: runs.Start) -> str:
 
 
 async def _show(engine: Engine, op: runs.Show) -> RunView:
+    """Return a run's view; with a ``timeout``, first wait for the run to end."""
     if op.timeout:
         return await engine.services.lookup.wait(
             op.id, _timeout_or_none(op.timeout), or_parked=op.or_parked
@@ -205,6 +213,7 @@ async def _backfill(engine: Engine, op: schedules.BackfillSchedule) -> list[str]
 
 
 def _share(op: definitions.Deploy | definitions.DeployAll | definitions.SetVersion) -> Share:
+    """Return the canary settings of an operation: its percentage of new runs and its failure limit."""
     return Share.of(op.percent, op.max_failed, op.min_runs)
 
 
@@ -236,6 +245,7 @@ def _millis(at: datetime | None) -> int | None:
 
 
 def _build_table(engine: Engine) -> dict[type, Any]:
+    """Map each operation class to its handler."""
     services = engine.services
     return dict([
         runs.Start.handled_by(partial(_start, engine)),

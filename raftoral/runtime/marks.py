@@ -1,6 +1,8 @@
 """Annotations that say which fields of a view a caller without the scope ``values`` may see.
 
 An unmarked field is hidden, and a test rejects it. `raftoral.runtime.redaction` applies the marks.
+
+A *view* is a dataclass that the API returns. ``values`` is the token permission for reading the data of runs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Migrates a data folder written by commit a8fbda7 when its node starts. Imported only in that case.
+"""Migrates a data folder from the legacy layout (of commit a8fbda7) when its node starts.
 
 Each node migrates its own folder, independently of its peers. It converts its applied state and keeps its term,
 its vote and the log entries after that state, so Raft's guarantees still hold (`raftoral.machines.legacy`).
@@ -61,7 +61,7 @@ async def migrate_in_thread(path: str, claim: Claim, report: Callable[[str], Non
 
 
 def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: None) -> None:
-    """Migrate the folder, or finish an interrupted migration. ``claim`` stays open.
+    """Migrate the folder, or finish an interrupted migration. ``claim``, the folder's lock, stays held.
 
     ``report`` is called after each batch, and aborts the migration if it raises. Raises `StorageFailed` or
     `CorruptionError`; no data is lost, and the next start tries again.
@@ -93,6 +93,7 @@ def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: N
 
 
 def _build_draft(folder: Path, claim: Claim, report: Callable[[str], None]) -> None:
+    """Write the converted data to a new store, the draft, which replaces the old store once it is complete."""
     with (
         closing(legacy.LegacyStore(folder, claim.copy())) as old,
         closing(RocksNodeStore(legacy.new_draft(folder))) as new,
@@ -132,6 +133,7 @@ class _Progress:
 
 
 def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
+    """Copy one Raft group into the store ``node``: its converted state, term and vote, and remaining log."""
     new = node.group(old.group)
 
     def flush() -> None:
@@ -159,6 +161,7 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
 
 
 def _wrap_as_legacy(entry: Entry) -> Entry:
+    """Wrap an entry's command in `Legacy`, which marks it as being in the old format. Its timestamp is kept."""
     if entry.kind is EntryKind.CONF or not entry.data:
         return entry
     command = split_timestamp(entry.data)[1]

@@ -262,7 +262,7 @@ class Node(Calls):
         The node starts no new activities, gives those in flight ``stop_grace`` to finish, and serves requests
         until then. After that, async activities are cancelled. A synchronous activity cannot be cancelled, so
         this waits for it, and no other node starts the same step until it returns. An activity that uses
-        `remember` stops after its current part.
+        `remember` stops after its current call of `remember`.
 
         If you cancel `stop` or call it a second time, the node stops immediately. It remains a member of the cluster.
         """
@@ -277,6 +277,7 @@ class Node(Calls):
                 self._process = None
 
     async def _close(self) -> None:
+        """Stop the servers, the engine and the node's thread, without waiting for activities."""
         await self._stop_serving()
         engine, self._engine = self._engine, None
         if engine is not None:
@@ -358,6 +359,7 @@ class Node(Calls):
 
     # -------------------------------------------------------------- calls into the node's thread
     def _running(self) -> Engine:
+        """Return the engine. Raises `NodeStopped`, or `Unavailable` if it cannot handle requests yet."""
         if self._process not in (None, os.getpid()):
             raise NodeStopped(
                 "this process was forked from the one that started this node; use it here inside "
@@ -380,6 +382,8 @@ class Node(Calls):
         return LocalTransport(self._running, self._call)
 
     async def _deploy_python(self, workflow: Workflow[Any, Any]) -> DefinitionView:
+        """Deploy a workflow. If it is not in the registry yet, add it and make the engine reload."""
+
         async def changed(engine: Engine) -> None:
             engine.application_changed()
 
@@ -401,6 +405,7 @@ class Node(Calls):
             await self._deploy_python(workflow)
 
     async def _call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` on the node's loop, and wait for its result on the caller's loop."""
         if self._loop is None:
             work.close()
             raise NodeStopped("this node is not running")
@@ -410,9 +415,10 @@ class Node(Calls):
 class Local(Calls):
     """The `Calls` that a node's own servers use, which always go to the engine in this process.
 
-    The servers cannot use the `Node` itself: a worker that has taken over still sends its calls to the socket,
-    which it now serves. An overloaded node refuses requests from the network, but never requests from its
-    ``workers``.
+    The servers cannot use the `Node` itself. A process that has just taken over a shared data folder may still forward
+    its calls to the folder's socket, which it now serves, so they would loop.
+
+    ``workers`` is set for the server of that socket. Under overload, its requests wait instead of being refused.
     """
 
     def __init__(self, node: Node, *, workers: bool = False) -> None:

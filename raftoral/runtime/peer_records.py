@@ -11,6 +11,8 @@ default. Nodes of different releases then still understand each other:
 
 Responses that are plain lists follow the same rule: unpack them with a trailing ``*_``, and append an item only if
 the cluster's format allows it.
+
+``cluster_format`` is the cluster-wide version number that limits what nodes may send and store.
 """
 
 from __future__ import annotations

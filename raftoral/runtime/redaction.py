@@ -2,6 +2,8 @@
 
 A field is hidden unless it is marked public (`raftoral.runtime.marks`). A message that mixes names with data, such
 as a run's ``reason``, is secret too. `rebuild_messages` rebuilds it from the redacted view, so it cannot contain data.
+
+A *view* is a dataclass that the API returns, and a *scope* is a permission of an API token.
 """
 
 from __future__ import annotations
@@ -131,6 +133,7 @@ def _rebuild_run(view: RunView) -> RunView:
 
 
 def _waiting_for(steps: list[StandingView]) -> str:
+    """Describe a run's pending steps, using only their public fields."""
     if not steps:
         return ""
     step, more = steps[0], len(steps) - 1

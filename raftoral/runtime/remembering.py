@@ -2,6 +2,8 @@
 
 Invariant: an activity receives a part's result only after a majority has stored it, and in exactly the form that
 the next attempt would read.
+
+A *part* is one named call of `remember`. ``context.memory`` holds the recorded parts of the current activity.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ def remember(part: str, function: Callable[..., Any], /, *args: Any, **kwargs: A
     """Run one part of an activity's work once: call ``function`` and record its result in the run's history.
 
     A later attempt of the activity, on any node, receives the recorded result without calling ``function``.
-    Failures are not recorded. If the node dies before the result is settled, the part runs again with the same
+    Failures are not recorded. If the node dies before the result is committed, the part runs again with the same
     `ActivityContext.idempotency_key`.
 
     ``part`` is a name that must be the same in every attempt and unique within an attempt. The names of nested
@@ -106,10 +108,12 @@ async def _remember_async(
 
 
 def _to_stored_form(context: ActivityContext, function: Callable[..., Any], result: object) -> Any:
+    """Encode and decode a result, so that this attempt sees the value that a later one would read."""
     return unpack(result_bytes(f"part `{context.part}`", function, result, _rules(context)))
 
 
 def _read(context: ActivityContext, function: Callable[..., Any], stored: Any) -> Any:
+    """Convert a stored value to the return type that ``function`` declares."""
     rules = _rules(context)
     try:
         return rules.values.read(stored, rules.hints.result_type(function))
@@ -124,6 +128,7 @@ def _rules(context: ActivityContext) -> Rules:
 
 
 def _settle(context: ActivityContext, value: Any) -> concurrent.futures.Future[None]:
+    """Submit a part's result to the run's history. The future completes once the result is committed."""
     settle = context.memory.settle
     assert settle is not None, "checked before the part was done"
     return settle(context.part, value)

@@ -1,4 +1,8 @@
-"""`Run`: an application's handle to one run."""
+"""`Run`: an application's handle to one run.
+
+A run is one execution of a workflow. Each retry or restart begins a new *generation* of its history. Its *checkpoints*
+are the workflow's replicated variables. Calls with the same ``request`` id take effect only once.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ R = TypeVar("R")
 class Run(Generic[R]):
     """A handle to a run that was started or joined. `result` waits for the run to end.
 
-    The other methods call the matching methods of `raftoral.Node` with this run's id.
+    The other methods call the matching methods of `raftoral.Node` with this run's id. ``kind`` is the type that the
+    result is converted to.
     """
 
     def __init__(self, node: RunCalls, run_id: str, kind: Any = Any) -> None:
@@ -99,7 +104,10 @@ class Run(Generic[R]):
         await self._node.resume(self.id, request=request)
 
     async def retry(self, *, new_keys: bool = False) -> int:
-        """Retry the run if it ended without completing; return its new generation."""
+        """Retry the run if it ended without completing; return its new generation.
+
+        With ``new_keys``, the retried steps receive new idempotency keys.
+        """
         return await self._node.retry(self.id, new_keys=new_keys)
 
     def __repr__(self) -> str:
@@ -113,7 +121,10 @@ def result_kind(workflow: Workflow[Any, Any] | None) -> Any:
 
 
 def unwrap_result(view: RunView, kind: Any, timeout: float | None) -> Any:
-    """Return the result from the view that a wait returned, or raise as `Run.result` does."""
+    """Return the result in ``view`` as the type ``kind``, or raise as `Run.result` does.
+
+    ``timeout`` is how long the caller waited, for the error message.
+    """
     if view.status == "parked":
         raise RunParked(f"run {view.id} is parked").quoting(view.reason)
     if not view.ended:

@@ -299,6 +299,7 @@ def _resolve(
 
 
 def _read(setting: Setting, value: Any, label: str, source: str) -> ResolvedSetting:
+    """Parse a setting's value. ``label`` names it in an error message, and ``source`` says where it came from."""
     try:
         return ResolvedSetting(setting, setting.kind.read(value), source)
     except (ValueError, TypeError, OverflowError):

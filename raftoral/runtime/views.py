@@ -1,4 +1,13 @@
-"""The state of runs, nodes and schedules: plain values for callers, the HTTP API and the CLI."""
+"""The state of runs, nodes and schedules: plain values for callers, the HTTP API and the CLI.
+
+Terms in this module: the *owner* is the node that executes a run, and the run's *epoch* grows with each new owner. A
+*generation* is the part of a run between two restarts or retries. An event is *settled* once it is committed to the
+Raft log. A *checkpoint* is a replicated variable of a workflow. A *meaning hash* identifies the code of a workflow
+version, and ``ir`` is its compiled form.
+
+A caller whose token lacks the scope ``values`` sees the `Public` fields, while the `Secret` ones are emptied. The class
+docstrings also appear in the OpenAPI document.
+"""
 
 from __future__ import annotations
 

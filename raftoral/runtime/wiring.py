@@ -1,6 +1,9 @@
 """Creates a node's services in dependency order, and forwards group events and ticks to them.
 
 The engine holds one `Services`; `raftoral.runtime.handlers` dispatches each operation to one of its services.
+
+The engine is the core of a node, and a group is one of the Raft groups that the node hosts. Group 0 (`MANAGEMENT`)
+stores the cluster's metadata; the execution groups store runs.
 """
 
 from __future__ import annotations
@@ -56,6 +59,7 @@ if TYPE_CHECKING:
     from raftoral.transport.base import Transport
 
 _ONLY_SETTLED: Final = {execution.Settled}
+"""The event types of a batch that only appended to the histories of runs, which most services ignore."""
 
 
 class Services:
@@ -73,6 +77,11 @@ class Services:
         condition: Callable[[], Condition],
         wall: Callable[[], Millis],
     ) -> None:
+        """Create the services.
+
+        ``unique`` returns a new id, ``condition`` this node's health report for its peers, and ``wall`` the wall-clock
+        time.
+        """
         self.routing = Routing(
             host,
             transport,

@@ -1,4 +1,7 @@
-"""Reports the runs whose activities delay a replica move or a node removal."""
+"""Reports the runs whose activities delay a replica move or a node removal.
+
+A node that is leaving a Raft group takes no new work in it, but first finishes the activities that it is running.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ LISTED_RUNS_MAX: Final = 10
 
 
 async def serve_busy(engine: Observed) -> Value:
-    """Return the count and first ids of the runs with attempts here, in groups where this node takes no new work."""
+    """Handle the peer call ``node.busy``: return ``[count, *first run ids]`` of the runs that this node delays.
+
+    These runs have an activity in flight here, in a group where this node no longer takes new work.
+    """
     busy = {
         attempt.context.run_id
         for group, executor in engine.executors.items()
@@ -27,7 +33,7 @@ async def serve_busy(engine: Observed) -> Value:
 
 
 async def handover_delays(engine: Observed) -> list[str]:
-    """Return a message for each node whose activities delay a membership change."""
+    """Query all nodes, and return a message for each one whose activities delay a membership change."""
     routing = engine.services.routing
     topology = routing.topology
     is_moving = len(management.stable_groups(topology)) < len(management.groups(topology))

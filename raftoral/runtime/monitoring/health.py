@@ -2,6 +2,9 @@
 
 Each rule is a pure function from the views of nodes and groups to `WarningView` objects. This module uses no
 clock, disk or network.
+
+In a `GroupView`, ``members`` are the Raft group's current voters and ``meant`` its intended ones. Group 0 stores the
+cluster's metadata. ``NodeView.gaps`` lists the workflows whose code a node lacks or has in another form.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ class ClusterSnapshot(NamedTuple):
     """A snapshot of the cluster as one node sees it; the input of every rule.
 
     ``waiting`` says why the node cannot serve requests, and ``upgrade`` what remains to finish an upgrade.
-    ``key_reports`` and ``active_keys`` come from `raftoral.machines.encryption_keys`.
+    ``key_reports`` says which encryption keys each node has, and ``active_keys`` lists all keys that were ever active.
+    ``replicas`` is the configured number of voters per group.
     """
 
     nodes: list[NodeView]

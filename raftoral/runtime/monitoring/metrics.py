@@ -1,8 +1,8 @@
 """Renders a node's metrics in the Prometheus text format. The only module that imports prometheus-client.
 
-Each fact is reported by exactly one node: runs by their group's leader, queues by the leader of group 0, and
-steps by the owner. The sum over all nodes is therefore the cluster's total. Without a majority, a node still
-reports its local metrics.
+Each fact is reported by exactly one node: runs by their group's leader, queues by the leader of the
+management group, and steps by the node that executes them. The sum over all nodes is therefore the cluster's total.
+Without a majority, a node still reports its local metrics.
 
 A labelled counter is exported as 0 as soon as its labels are known, because `rate` misses the first sample of a
 series.
@@ -114,6 +114,7 @@ def _with_zeros(labels: Iterable[Any], counted: Mapping[Any, int]) -> dict[Any, 
 
 
 def _node_metrics(engine: Observed) -> Iterator[Metric]:
+    """Yield the metrics of this node itself: Raft, request admission and disk."""
     counters, groups, disk_space = (
         engine.counters,
         [each.view() for each in engine.host.groups.values()],
@@ -157,6 +158,7 @@ def _node_metrics(engine: Observed) -> Iterator[Metric]:
 
 
 async def _cluster_metrics(engine: Observed) -> list[Metric]:
+    """Return the run and queue counts of the groups that this node leads, and whether counting succeeded."""
     services, led = (
         engine.services,
         [gid for gid, each in engine.host.groups.items() if each.is_active_leader],
@@ -191,7 +193,10 @@ async def _cluster_metrics(engine: Observed) -> list[Metric]:
 
 
 def _metric(name_and_labels: str, text: str, values: Mapping[Any, int] | int) -> Metric:
-    """Build a counter or gauge. ``name_and_labels`` is separated by spaces, as in ``runs status workflow``."""
+    """Build a counter or gauge. ``name_and_labels`` is separated by spaces, as in ``runs status workflow``.
+
+    ``text`` is the help text. ``values`` maps label values to numbers, or is one number if there are no labels.
+    """
     name, *labels = f"raftoral_{name_and_labels}".split()
     family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
         name, text, labels=labels

@@ -37,7 +37,13 @@ class ObservedServices(Protocol):
 
 
 class Observed(Protocol):
-    """The members of `raftoral.runtime.engine.Engine` that monitoring reads. They are documented there."""
+    """The members of `raftoral.runtime.engine.Engine` that monitoring reads.
+
+    ``host`` drives the node's Raft groups, ``executors`` execute their runs, and ``loader`` loads workflow code.
+    ``lanes`` are the admission queues for requests, and ``warnings`` come from startup. ``phase`` describes the
+    current stage of startup or shutdown, and ``waiting`` why the node cannot serve requests yet. ``condition``
+    returns the node's disk space and certificate expiry.
+    """
 
     config: NodeConfig
     host: Host

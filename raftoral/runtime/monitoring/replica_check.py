@@ -30,6 +30,7 @@ FIRST_CHECK_S: Final = 30.0
 """The delay before a new leader's first comparison."""
 
 HOLD_S: Final = 0.1
+"""How long the leader holds back proposals while the members take their snapshots."""
 DIGEST_TIMEOUT_S: Final = 600.0
 """How long a member may take to hash a large state."""
 
@@ -117,6 +118,7 @@ class ReplicaChecker:
             log.debug("could not compare the replicas of group %d: %s", group, error)
 
     async def _record_result(self, group: GroupId, difference: str) -> Value:
+        """Handle the peer call ``state.compared``: record a difference, or clear it if empty."""
         if difference:
             log.error("group %d: %s", group, difference)
             self.differences[group] = difference

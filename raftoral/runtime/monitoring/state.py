@@ -1,4 +1,9 @@
-"""Builds the views of the cluster, its nodes and its groups, as one node sees them."""
+"""Builds the views of the cluster, its nodes and its groups, as one node sees them.
+
+Group 0 (`MANAGEMENT`) is the Raft group that stores the cluster's metadata, including the intended voters of every
+group. The other groups store runs; a run's *owner* is the node that executes it. The ``serve_*`` functions handle calls
+from peers.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,7 @@ class Groups(NamedTuple):
 
 
 async def all_groups(engine: Observed) -> Groups:
-    """Return all groups: local ones from this node's replicas, the others as their members report them."""
+    """Return the views of all groups, querying peers for the groups that this node does not host."""
     routing = engine.services.routing
     local = local_groups(engine)
     views, owned = {GroupId(each.id): each for each in local.views}, local.owned
@@ -174,6 +179,7 @@ def _intended_voters(engine: Observed) -> dict[GroupId, list[NodeId]]:
 
 
 def _group_view(engine: Observed, group: GroupId, intended: list[NodeId]) -> GroupView:
+    """Return a group's view from the local replica; without one, a placeholder with the ``intended`` voters."""
     host = engine.host
     if group not in host.groups:
         return GroupView(group, [*intended], [], 0, 0, 0, 0, member=False, meant=sorted(intended))
@@ -236,7 +242,7 @@ def waiting_for(engine: Observed) -> str:
 
 
 def _describe_next_move(engine: Observed, reader: Reader) -> str:
-    """Describe the planner's next move, based on this node's view."""
+    """Describe the next planned move of a replica between nodes, or why there is none."""
     if not supports(management.cluster_format(reader), MoveMember.tag):
         return "no replica moves until the upgrade is finished; see `raftoral upgrade`"
     staying = management.staying_nodes(reader)
@@ -255,6 +261,7 @@ def _describe_next_move(engine: Observed, reader: Reader) -> str:
 def _snapshot(
     engine: Observed, groups: Groups, missing_code: Mapping[NodeId, list[str]] = _NO_MISSING_CODE
 ) -> ClusterSnapshot:
+    """Collect the input of the health checks."""
     nodes, upgrade = (
         node_views(engine, groups.owned, missing_code),
         engine.services.releases.pending(),
@@ -317,7 +324,7 @@ def _warnings(engine: Observed, cluster: ClusterSnapshot) -> list[WarningView]:
 
 
 def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
-    """Return a note if this node's ``replicas`` differs from the cluster's, which a restart must not change."""
+    """Return a note if this node's ``replicas`` setting differs from the cluster's, and so has no effect."""
     if (configured := engine.config.replicas) in (None, replicas):
         return []
     text = f"this node has the setting replicas = {configured}, but the cluster keeps {replicas}"
@@ -326,7 +333,7 @@ def _unused_setting(engine: Observed, replicas: int) -> list[WarningView]:
 
 
 async def cluster_view(engine: Observed) -> ClusterView:
-    """Return the view of the whole cluster."""
+    """Query the peers, and return the view of the whole cluster."""
     reader = engine.host.groups[MANAGEMENT].state
     groups, missing_code, lags, voters, delays = await asyncio.gather(
         all_groups(engine),

@@ -2,6 +2,9 @@
 
 A check returns the normalized argument, or raises `ValueError` or `UsageError` with a message that is
 appended to the argument's name. Checks that depend on the cluster's state belong in the handlers.
+
+A *checkpoint* is a replicated variable of a workflow; the code and the stored form call it a *cell*. A search's
+``attributes`` map checkpoint names to required values.
 """
 
 import math
@@ -118,6 +121,7 @@ def _check_new_id(value: object) -> str:
 
 
 def _check_run_id(value: object) -> str:
+    """Check the id of an existing run. The id of a child run contains slashes, and may be longer."""
     return name(value) if "/" in text(value) else _check_new_id(value)
 
 
@@ -274,6 +278,7 @@ def _write_attributes(cells: dict[str, Any]) -> str:
 
 
 def _read_attributes(value: str) -> dict[str, Any]:
+    """Decode either form that `_write_attributes` produces."""
     try:
         return _check_attributes(unpack_message(b64decode(value, b"-_", validate=True)))
     except (ValueError, CorruptionError):
@@ -289,14 +294,14 @@ TEXT: Final = Kind(text)
 NUMBER: Final = whole()
 REQUEST: Final = Kind(_check_request_id)
 MAIL_ID: Final = Kind(key)
-"""These two are generated if omitted, so that a call can be resent safely."""
+"""`REQUEST` and `MAIL_ID` (the id of a signal or update) are generated if omitted, so that resending is safe."""
 ACTOR: Final = Kind(lambda value: text(value))
 """The caller who makes a change. A server prefixes it with the authenticated caller's name."""
 AUTHOR: Final = Kind(lambda value: text(value))
 """Like `ACTOR`, but the authenticated caller's name replaces it."""
 FILTER: Final = Kind(_check_filter)
 ATTRIBUTES: Final = Kind(_check_attributes, str, _write_attributes, _read_attributes)
-"""These two require the scope ``values`` if they refer to a checkpoint."""
+"""`FILTER` and `ATTRIBUTES` require the scope ``values`` if they refer to a checkpoint."""
 
 DEFAULT_KINDS: Final = {str: TEXT, int: NUMBER, bool: Kind(_check_flag, bool)}
 

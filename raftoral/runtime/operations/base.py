@@ -1,4 +1,9 @@
-"""Base classes of operations: validated arguments, a route, a scope, and conversion to and from requests."""
+"""Base classes of operations: validated arguments, a route, a scope, and conversion to and from requests.
+
+An *operation* is one API call, declared as a class. A *scope* is a permission that the caller's token must have. "Wire"
+means the form in an HTTP request: `Field.wire` is an argument's name there. *Packed* values use the binary format of
+`raftoral.codec`, which preserves types that JSON lacks.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +118,7 @@ class Spec:
         return [each.name for each in self.fields if each.kind in kinds]
 
     def _field(self, name: str, hint: Any, segment: str) -> Field:
+        """Build a `Field` from an annotation. ``segment`` is the route placeholder that it fills, or empty."""
         metadata: list[Any] = []
         while (origin := get_origin(hint)) in (Annotated, Union, UnionType):
             hint, *more = (each for each in get_args(hint) if each is not NoneType)

@@ -1,4 +1,8 @@
-"""The operations on the cluster: its nodes, queues, upgrades, backups, tokens and certificates."""
+"""The operations on the cluster: its nodes, queues, upgrades, backups, tokens and certificates.
+
+Each class declares one API call: its route, the token permission (``scope``) that it needs, and its arguments as
+fields. Its docstring is the call's description in OpenAPI.
+"""
 
 import re
 from collections.abc import Iterable
@@ -31,6 +35,8 @@ def _check_replicas(value: object) -> int:
 
 
 def _matching(pattern: str, description: str) -> Kind:
+    """Return the type of a string argument that must match ``pattern``. Errors quote ``description``."""
+
     def check(value: object) -> str:
         string = arguments.text(value)
         if not (re.fullmatch(pattern, string) and string.isprintable()):

@@ -1,4 +1,8 @@
-"""Response objects other than views. Most of them wrap a result in their first field."""
+"""Response objects other than views. Most of them wrap a result in their first field.
+
+A *view* is a result dataclass from `raftoral.runtime.views`. `Secret` fields are emptied for a caller whose token lacks
+the scope ``values``; `Public` ones are kept. The class docstrings appear in the OpenAPI document.
+"""
 
 from dataclasses import dataclass, field
 from types import SimpleNamespace

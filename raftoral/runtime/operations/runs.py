@@ -1,4 +1,12 @@
-"""The operations on runs: start, inspect, send to, and control them."""
+"""The operations on runs: start, inspect, send to, and control them.
+
+Each class declares one API call: its route, the token permission (``scope``) that it needs, and its arguments as
+fields. Its docstring is the call's description in OpenAPI, and its methods override the hooks of `Operation` or
+`Stream`. `Wire` gives a field another name in the request, and ``by`` names the caller for the run's records.
+
+A *generation* is the part of a run between two restarts or retries. A *parked* run is stuck until its code is fixed or
+a node can continue it. A *checkpoint* is a replicated variable of a workflow.
+"""
 
 from base64 import b64decode, b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
@@ -40,6 +48,7 @@ def _queue_key(value: object) -> str:
 
 
 def _check_dimensions(value: Any) -> list[str]:
+    """Parse the properties to group a count by, given as a list or a comma-separated string."""
     words = [value] if isinstance(value, str) else map(arguments.text, value)
     dimension = one_of("status", "workflow", "version", "step")
     return [dimension.check(each) for each in ",".join(words).replace(",", " ").split()]
@@ -260,6 +269,7 @@ def _encode_events(first: int, times: list[int], events: list[bytes]) -> list[_E
 
 
 def _encode_event(position: int, at: int, data: bytes) -> _Event:
+    """Return the fields of a `responses.HistoryEvent` for the stored event ``data``."""
     # Lazy imports: clients do not need them.
     from raftoral.replay.describe import describe
     from raftoral.replay.history import decode

@@ -1,4 +1,9 @@
-"""The operations on schedules."""
+"""The operations on schedules.
+
+Each class declares one API call: its route, the token permission (``scope``) that it needs, and its arguments as
+fields. Its docstring is the call's description in OpenAPI. A client calls ``make_idempotent`` before sending, to fix
+the values that a resent request must repeat.
+"""
 
 from datetime import UTC, datetime
 from typing import Annotated, Self, get_args

@@ -68,6 +68,10 @@ def _strip_django_options(words: Sequence[str]) -> list[str]:
 
 
 def _run(words: Sequence[str], *, ends_process: bool) -> int:
+    """Run the CLI with the project's node, keys and registry as defaults, and return its exit code.
+
+    ``ends_process`` tells the CLI that the process exits after this command.
+    """
     if [*words[:1]] == ["dev"]:
         raise UsageError('in a Django project, set "dev": DEBUG in RAFTORAL and use `runserver`')
     options = project.options()

@@ -1,4 +1,7 @@
-"""`manage.py raftoral_purge`: deletes the stored results that no run can need any more."""
+"""`manage.py raftoral_purge`: deletes the stored results that no run can need any more.
+
+A transactional activity stores its result in the project's database, so that a retry does not repeat its SQL.
+"""
 
 from __future__ import annotations
 
