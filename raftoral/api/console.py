@@ -127,7 +127,7 @@ class Console:
     async def _render_html(self, name: str, request: Request, *, live: bool) -> str:
         """Authorize the caller, load the data of the page ``name``, and render it.
 
-        With ``live``, render only the dynamic parts, for the update stream.
+        With ``live``, the page is for the update stream, and templates may omit static parts.
         """
         request.state.caller = await access.caller_of(self._node, request)
         request.state.caller.require("read")

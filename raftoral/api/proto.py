@@ -48,24 +48,25 @@ def _build_file() -> FileDescriptorProto:
     file = FileDescriptorProto(name="raftoral.proto", package=PACKAGE, syntax="proto3")
     kinds = {
         kind
-        for each in METHODS.values()
-        for kind in (each.body, each.response)
+        for endpoint in METHODS.values()
+        for kind in (endpoint.body, endpoint.response)
         if kind and kind is not bytes
     }
     schemas = json_schema([*kinds])[1] | {"Chunk": {"properties": {"data": {"type": "bytes"}}}}
     service = file.service.add(name="Raftoral")
-    for name, each in METHODS.items():
-        fields = {field: {"type": "string"} for field in path_fields(each).values()}
+    for name, endpoint in METHODS.items():
+        fields = {field: {"type": "string"} for field in path_fields(endpoint).values()}
         fields |= {
-            field: {"type": "integer" if kind is int else "string"} for field, kind in each.query
+            field: {"type": "integer" if kind is int else "string"}
+            for field, kind in endpoint.query
         }
-        fields |= schemas[each.body.__name__]["properties"] if each.body else {}
-        response = "Chunk" if each.response is bytes else each.response.__name__
+        fields |= schemas[endpoint.body.__name__]["properties"] if endpoint.body else {}
+        response = "Chunk" if endpoint.response is bytes else endpoint.response.__name__
         service.method.add(
             name=name,
             input_type=_add_message(file, f"{name}Request", fields, schemas),
             output_type=_add_message(file, response, schemas[response]["properties"], schemas),
-            server_streaming=each.stream or each.response is bytes,
+            server_streaming=endpoint.stream or endpoint.response is bytes,
         )
     return file
 

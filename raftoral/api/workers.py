@@ -149,9 +149,9 @@ class Holder:
         """Send an operation. As on a node, a start is refused if the local code differs from the deployed code."""
         if not isinstance(op, runs.Start) or (local := op.code or self._local_workflow(op)) is None:
             return await self._remote.call(op)
-        meaning = self._equivalent.get(local) or python_definition(local).meaning_hash
+        code_hash = self._equivalent.get(local) or python_definition(local).meaning_hash
         try:
-            sent = op.replace(code_hash=f"{local.version}:{meaning}")
+            sent = op.replace(code_hash=f"{local.version}:{code_hash}")
             return cast("T", await self._remote.call(sent))
         except DefinitionRefused:
             # Equivalent code can have different hashes. And for a start by name, another node may have the code.
@@ -204,25 +204,25 @@ class SharedNode(node.Node):
         if self.role == "client":
             await self._connect()
             return
-        started, log_after_s, seen = time.monotonic(), LOG_AFTER_S, ""
-        while (other := await self._try_to_become_node()) is not None:
+        started, log_after_s, last_note = time.monotonic(), LOG_AFTER_S, ""
+        while (held := await self._try_to_become_node()) is not None:
             self._holder = holder = self._holder or Holder(
                 unix.socket_of(str(self.config.data)), self.registry
             )
-            if other.note != self._note:
+            if held.note != self._note:
                 # Require the same note twice, because the first may be left over from the previous holder.
-                if other.note and other.note == seen:
+                if held.note and held.note == last_note:
                     raise UsageError(
-                        f"process {other.process} uses the data folder {self.config.data} with `{seen}`, and this "
+                        f"process {held.process} uses the data folder {self.config.data} with `{last_note}`, and this "
                         f"one has `{self._note}`. Processes that share a folder need the same settings; two "
                         "nodes need two folders"
                     )
-                seen = other.note
+                last_note = held.note
             elif await holder.is_ready():
                 self.url, self._forwards = holder.url, True
                 self._successor = asyncio.create_task(self._take_over(), name="raftoral-successor")
                 return
-            reason = f"process {other.process} holds its data folder, and {holder.waiting}"
+            reason = f"process {held.process} holds its data folder, and {holder.waiting}"
             waited = time.monotonic() - started
             if not can_open() and waited > RETRY_TIMEOUT_S:
                 raise Unavailable(f"this process has no node: {reason}")

@@ -137,8 +137,8 @@ async def run(read: Read, name: str, query: Query) -> Variables:
     state, schemas = (view.started_at, view.version, view.generation, view.events), {}
     try:
         newest: ReplayView = await read("stops", name, max_age_s=60, cache_key=state)
-        at = _int_param(query, "at")
-        page["replay"] = await read("stops", name, at) if at else newest
+        position = _int_param(query, "at")
+        page["replay"] = await read("stops", name, position) if position else newest
         page["line"], schemas = _current_line(view, newest), newest.workflow.schemas
     except RaftoralError as error:
         page["problem"] = str(error)

@@ -578,13 +578,13 @@ class Engine:
             return
         appeared, resolved = self._logged_warnings.update(current_warnings(self))
         levels = {"error": logging.ERROR, "warning": logging.WARNING, "note": logging.INFO}
-        for each in appeared:
-            if self.config.dev and each.severity == "note":
+        for warning in appeared:
+            if self.config.dev and warning.severity == "note":
                 continue  # A single node is intentional in development.
-            message = ". ".join(filter(None, (each.text, each.hint)))
-            log.log(levels[each.severity], "%s [%s]", message, each.code)
-        for each in resolved:
-            log.info("resolved: %s [%s]", each.text, each.code)
+            message = ". ".join(filter(None, (warning.text, warning.hint)))
+            log.log(levels[warning.severity], "%s [%s]", message, warning.code)
+        for warning in resolved:
+            log.info("resolved: %s [%s]", warning.text, warning.code)
 
     def _run_every(self, seconds: float, work: Any) -> None:
         """Call ``work`` periodically in a background task. If it raises, the node fails."""

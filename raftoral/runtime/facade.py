@@ -534,10 +534,10 @@ class RunCalls(OperationCaller):
         try:
             page = Page(await self._perform(op))
         except UnknownRun:
-            if (place := parse_cursor(op.after or "")) is None:
+            if (cursor := parse_cursor(op.after or "")) is None:
                 raise
             # Nodes before 0.4 mistake a cursor for the id of a child.
-            page = Page(await self._perform(op.replace(after=place.run_id)))
+            page = Page(await self._perform(op.replace(after=cursor.run_id)))
         self._cursors.record(filters, page)
         return page
 

@@ -77,8 +77,8 @@ class GroupPort:
 
     def _is_full(self) -> bool:
         """Return whether the group has stopped writing because its disks are full."""
-        short = self._engine.services.node_reports.full_groups
-        return self._group in short and short[self._group] is Level.LAST
+        disk_levels = self._engine.services.node_reports.full_groups
+        return self._group in disk_levels and disk_levels[self._group] is Level.LAST
 
     def published(self) -> bool:
         """Return whether the group has recorded that this node is up, since the node last started.

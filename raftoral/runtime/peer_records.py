@@ -118,10 +118,10 @@ def _nested_records(kind: type) -> dict[str, type]:
     """Return the fields of a dataclass that are declared as ``X``, ``X | None`` or ``list[X]`` for a dataclass X."""
     hints = get_type_hints(kind) if is_dataclass(kind) else {}
     return {
-        name: each
+        name: candidate
         for name, hint in hints.items()
-        for each in (hint, *get_args(hint))
-        if isinstance(each, type) and is_dataclass(each)
+        for candidate in (hint, *get_args(hint))
+        if isinstance(candidate, type) and is_dataclass(candidate)
     }
 
 

@@ -243,13 +243,13 @@ _MERGE_KEYS_HINT: Final = (
 def _check_keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     """Warn of active keys that a node lacks, and of new keys that a node has not reported yet."""
     reports = {int(node): report for node, report in cluster.key_reports.items()}
-    everywhere = (
+    on_all_nodes = (
         encryption_keys.common_ids(reports.values())
         if len(reports) == len(cluster.nodes)
         else set()
     )
-    files = [each.ids for each in reports.values()]
-    new = {key for ids in files for key in ids} - everywhere - {*cluster.active_keys}
+    key_lists = [each.ids for each in reports.values()]
+    pending_keys = {key for ids in key_lists for key in ids} - on_all_nodes - {*cluster.active_keys}
     no_codec = all(each.source == encryption_keys.NONE for each in reports.values())
     for node in cluster.nodes:
         report = reports.get(node.id)
@@ -268,7 +268,7 @@ def _check_keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
                 else _MERGE_KEYS_HINT,
                 node=node.id,
             )
-        if waiting := sorted(new.difference(node_keys)):
+        if waiting := sorted(pending_keys.difference(node_keys)):
             yield WarningView(
                 "key_waiting",
                 "warning",
