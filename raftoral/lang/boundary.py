@@ -5,6 +5,10 @@ strings (``"9.99EUR"``, ``"1h30m"``, an ISO time, ``"0.60"``). The output is the
 
 Inputs and signals must match exactly; a result may have fields that the record does not declare. An enum case is
 its name, or ``[name, {field: value}]`` if it has fields.
+
+A `Unit` is a compiled workflow. Throughout, ``given`` is the raw value, ``where`` is its path for error messages,
+and ``kind`` is its type in the compiled form (IR), such as ``["list", ["int"]]``. A field is ``[name, type,
+default]``, where the default is ``[]`` or ``[value]``.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ _DESCRIPTIONS: Final = {
 
 
 def statements(block: ast.Block) -> list[ast.Stmt]:
-    """Return all statements of a body in source order, which is how the IR's side table numbers them."""
+    """Return all statements of a body in source order, which is how a compiled workflow numbers them."""
     collected: list[ast.Stmt] = []
     todo: list[Any] = [block]
     while todo:

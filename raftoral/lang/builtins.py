@@ -2,6 +2,9 @@
 
 A rule takes the argument types and returns the primitive to call, its result type and any constants to append to
 the arguments. If the arguments are invalid, it raises `ArgumentError` with the message of the diagnostic.
+
+A primitive is an operation of the evaluator, identified by a name such as ``"sum.int"``. `UNKNOWN` is the type of an
+expression that already has an error, and `NEVER` is the item type of an empty list.
 """
 
 from __future__ import annotations
@@ -132,6 +135,8 @@ def _text(args: list[Type]) -> Resolution:
 
 
 def _fixed_signature(name: str, primitive: str, expected: tuple[Type, ...], result: Type) -> Rule:
+    """Return the rule of a built-in that has the parameter types ``expected`` and a fixed result type."""
+
     def rule(args: list[Type]) -> Resolution:
         for kind, parameter in zip(args, expected, strict=True):
             _require(kind, parameter, name)
@@ -246,6 +251,8 @@ def _count(args: list[Type]) -> Resolution:
 
 
 def _storable_to_string(name: str, primitive: str) -> Rule:
+    """Return the rule of a built-in that maps any storable value to a string."""
+
     def rule(args: list[Type]) -> Resolution:
         if not is_storable(args[0]):
             raise ArgumentError(f"`{name}` takes a storable value, not {show(args[0])}")

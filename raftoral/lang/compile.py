@@ -2,6 +2,8 @@
 
 `compile_source` runs all stages. It reports errors in the source as diagnostics and never raises for them. The
 other functions need only the stored IR, not the source or lark.
+
+A unit is one compiled workflow version. Its IR (intermediate representation) is the checked program, serialized.
 """
 
 from __future__ import annotations
@@ -149,6 +151,7 @@ def _workflow_unit(unit: Unit, ir: bytes, text: str, text_hash: str) -> Workflow
 
 
 def _names(shapes: Node) -> tuple[str, ...]:
+    """Return the name, which is the first column, of each row of an IR table."""
     return tuple(row[0] for row in shapes)
 
 

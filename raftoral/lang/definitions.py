@@ -50,6 +50,7 @@ ERRORS: Final = frozenset(
 """Built-in errors, raised by the engine and the built-in functions. They need no definition."""
 
 TYPE_DEPTH_MAX: Final = 16
+# The most characters in the dotted name of an activity or a workflow.
 DOTTED_MAX: Final = 200
 
 T = TypeVar("T")
@@ -139,14 +140,20 @@ class ProgramTypes:
 
 @node
 class Mention:
-    """A name and the fields or cases ``among`` which it was looked up. Only the type checker can determine those."""
+    """A lookup of a field or enum case, recorded for editor features.
+
+    ``among`` holds the candidates by name. They depend on types, so only the checker can determine them.
+    """
 
     name: Ident
     among: Mapping[str, Any]
 
 
 class Definitions:
-    """The definitions of one file. ``imports`` maps each import alias to the definitions of that file."""
+    """The definitions of one file. ``imports`` maps each import alias to the definitions of that file.
+
+    ``known`` holds the types that all files of the program share.
+    """
 
     def __init__(
         self,
@@ -165,6 +172,8 @@ class Definitions:
         self.enums: dict[str, Enum] = {}
         self.errors: dict[str, Shape] = {}
         self.constants: dict[str, ast.ConstDef] = {}
+        # Caches for `check.constants`: named constants by name, other constant expressions by span. `constant_stack`
+        # and `computing` hold those being evaluated, to detect cycles.
         self.evaluated: dict[str, tuple[Type, Value]] = {}
         self.constant_stack: list[str] = []
         self.computed: dict[Span, Value] = {}
@@ -172,6 +181,7 @@ class Definitions:
         self.policies: dict[str, ast.PolicyDef] = {}
         self.activities: dict[str, Activity] = {}
         self.functions: dict[str, Function] = {}
+        # The signature of each version of each workflow, by name. `workflows` lists only those with a body.
         self.children: dict[str, list[Child]] = {}
         self.workflows: list[ast.WorkflowDef] = []
         self.tests: list[ast.TestDef] = []
@@ -298,7 +308,10 @@ class Definitions:
         return False
 
     def fields(self, params: Iterable[ast.Param], *, silent: bool = False) -> dict[str, Field]:
-        """Resolve the types of fields and return the fields by name, in declaration order."""
+        """Resolve the types of fields and return the fields by name, in declaration order.
+
+        Duplicate names are skipped, and reported unless ``silent`` is set.
+        """
         by_name: dict[str, Field] = {}
         for param in params:
             name = param.name

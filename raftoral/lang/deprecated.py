@@ -6,6 +6,9 @@ which `fmt` applies. Neither word is in the grammar, so programs can use both as
 That release also did not narrow the type of a `var` after a none check, so its programs may handle none where
 none is impossible. If those are the only errors in a source, it is checked by the old rule and they become
 warnings.
+
+The meaning hash is the hash of a compiled program without its debug information. A rewrite must preserve it, because
+the code of a deployed version cannot change.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ def make_parseable(source: Source) -> Source:
 
 
 def _never_spans(text: str) -> Iterator[Span]:
+    """Yield the span of each `never` that is a retry count, after `retry` or `policy name =`."""
     if "never" not in text:
         return
     masked = STRING_OR_COMMENT.sub(
@@ -94,6 +98,7 @@ def redundant_none_checks(diagnostics: Iterable[Diagnostic]) -> list[Diagnostic]
 
 
 def _contains_warning(call: ast.Call, parent: object, text: str) -> Diagnostic:
+    """Return the warning for a `contains` call, with a rewrite to `in` if that preserves the meaning hash."""
     message, advice = "`contains(xs, x)` is deprecated", "write `x in xs`"
     container, item = (arg.value for arg in call.args)
     pieces = _split_arguments(text[call.callee.span.end : call.span.end])
@@ -148,7 +153,10 @@ def _operand(node: ast.Expr, text: str) -> str:
 
 
 def _numbered_kinds(node: ast.Expr) -> set[type]:
-    """Return the node types in an expression that the IR numbers in source order."""
+    """Return the kinds of node in an expression that the compiler numbers in source order.
+
+    These are function calls and comprehensions. Swapping two operands that share a kind could renumber them.
+    """
     node_types: set[type] = set()
     for part, _ in _walk(node):
         match part:

@@ -1,6 +1,9 @@
 """Compares the interfaces of two workflow versions: inputs, result, signals, updates, queries and their types.
 
 A change is breaking if something that a caller could do with the old version no longer works.
+
+A `Unit` is a compiled workflow. Its tables are lists of rows: ``[name, fields]`` for signals and records, ``[name,
+fields, result type]`` for updates, ``[name, type, ...]`` for queries and ``[name, cases]`` for enums.
 """
 
 from __future__ import annotations

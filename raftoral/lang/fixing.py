@@ -31,13 +31,17 @@ def apply_fixes(text: str, fixes: Iterable[Fix]) -> tuple[str, int]:
 
 
 def _overlap(edit: tuple[int, int, str], other: tuple[int, int, str]) -> bool:
+    """Return whether two (start, end, text) edits overlap or start at the same offset."""
     return (edit[0] < other[1] and other[0] < edit[1]) or edit[0] == other[0]
 
 
 def apply_safe_fixes(
     source: Source, check: Callable[[Source], Iterable[Diagnostic]]
 ) -> tuple[Source, list[Diagnostic]]:
-    """Apply all safe fixes. Returns the new source and the diagnostics that were fixed."""
+    """Apply all safe fixes. Returns the new source and the diagnostics that were fixed.
+
+    A fix is safe if it is the only plausible correction. ``check`` returns the diagnostics of a source.
+    """
     fixed: list[Diagnostic] = []
     for _ in range(ROUNDS_MAX):
         fixable = [

@@ -8,6 +8,10 @@ other token is printed exactly once.
 The style is 100 columns, 2-space indents, one statement per line and at most one blank line in a row. The clauses
 of a step go on separate lines if there are several or the line would be too long. A block stays on one line only
 if it is the sole block of its statement, ends that statement, and contains one simple statement.
+
+A document (`Doc`) is the input of the pretty printer in `layout`. A `Group` is printed on one line if it fits;
+otherwise each `Line` in it becomes a line break. `Hard` always breaks. A `Tok` is a token with the comments before
+it (``lead``) and after it (``trail``).
 """
 
 from __future__ import annotations
@@ -79,6 +83,7 @@ _SIMPLE_STATEMENTS: Final = frozenset(
 _PRECEDENCE: Final = {"+": "sum", "-": "sum", "*": "product", "/": "product", "//": "product",
                     "%": "product", "or": "or", "and": "and", "??": "coalesce"}  # fmt: skip
 _CHAINS: Final = frozenset({"binary", "or_", "and_", "coalesce", "in_", "not_in"})
+# Rules whose tokens are printed without spaces between them, except after a comma.
 _TIGHT: Final = frozenset({"named_type", "neg", "index", "slice", "slice item", "pattern_literal"})
 _NO_SPACE_BEFORE: Final = frozenset({",", ")", "]", ".", "?.", ":", "?", ".."})
 _NO_SPACE_AFTER: Final = frozenset({"(", "[", ".", "?.", "..", "..."})
@@ -109,7 +114,7 @@ def format_source(source: Source, diagnostics: Diagnostics) -> str | None:
 
 
 def modernize(source: Source) -> Source:
-    """Replace the deprecated syntax in a clean source. The meaning hash does not change."""
+    """Replace the deprecated syntax in a clean source. The program's meaning does not change."""
 
     def warnings(candidate: Source) -> Iterable[Diagnostic]:
         diagnostics = Diagnostics()
@@ -179,7 +184,11 @@ class _Block:
 
 @dataclass(slots=True, eq=False)
 class _Piece:
-    """A laid-out rule: its document, and the details that the enclosing rule needs."""
+    """A laid-out rule: its document, and the details that the enclosing rule needs.
+
+    ``first`` and ``last`` are its outer tokens, ``items`` its arguments or parameters if it is such a list, and
+    ``blocks`` the statement blocks in it.
+    """
 
     rule: str
     first: Tok
@@ -292,6 +301,7 @@ class _Layout:
     def _bracket(
         self, rule: str, opening: Tok, inner: list[_Child], close: Tok, blocks: list[_Block]
     ) -> Doc:
+        """Lay out a pair of brackets and its contents. Statement blocks inside it are appended to ``blocks``."""
         if opening.text == "{" and rule not in LISTS:
             return self._braces(rule, opening, inner, close, blocks)
         if len(inner) == 1 and isinstance(inner[0], _Piece) and inner[0].items:
@@ -352,7 +362,11 @@ class _Layout:
     def _members(
         self, members: Sequence[_Child], space: Callable[[bool], Doc], close: Tok, *, fold: bool
     ) -> Doc:
-        """Lay out members with the comments and blank lines between them, and the comments before ``close``."""
+        """Lay out members with the comments and blank lines between them, and the comments before ``close``.
+
+        ``space`` builds the separator, given whether the source has a blank line there. With ``fold``, a member's
+        block may be printed on one line.
+        """
         parts: list[Doc] = []
         for member in members:
             first = _first(member)
@@ -392,6 +406,7 @@ def _with_clauses(rule: str, parts: list[Doc], tail: list[Doc], clauses: int) ->
 
 
 def _is_leaf(member: _Piece) -> bool:
+    """Return whether a statement is simple enough for a one-line block."""
     return not member.blocks and (
         member.first.text in _SIMPLE_STATEMENTS or member.rule in _SIMPLE_STATEMENTS
     )
@@ -425,6 +440,7 @@ def _end_of_bracket(children: list[_Child], number: int) -> int:
 
 
 def _space(rule: str, before: Tok | None, after: Tok) -> str:
+    """Return the separator between two adjacent tokens: a space or nothing."""
     if before is None or after.text in _NO_SPACE_BEFORE or before.text in _NO_SPACE_AFTER:
         return ""
     if rule in _TIGHT and before.text != ",":

@@ -53,7 +53,10 @@ def grammar_text() -> str:
 
 
 def keep_tables(store: tables.Store) -> None:
-    """Cache the parser tables in ``store``, so that this process can skip building them."""
+    """Register ``store`` as the cache for the parser tables.
+
+    The first parser that is built loads its tables from there, or builds them and writes them there.
+    """
     _stores.append(store)
 
 

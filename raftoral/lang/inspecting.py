@@ -1,6 +1,10 @@
 """Debugger support: evaluates expressions at a statement of a workflow, and formats values as literals.
 
 Expressions go through the regular checker and evaluator, so they behave exactly as they do in a program.
+
+A frame is the list that holds a body's variables, indexed by slot. Slot 0 holds a `Meter`, which limits evaluation
+steps (fuel) and tracks the current statement. ``at`` is a statement's number in its body, in source order. A unit is
+one compiled workflow, and IR is its code as nested lists.
 """
 
 from __future__ import annotations
@@ -125,6 +129,7 @@ class Inspector:
         return [Meter(self.unit.fuel, Shared({}))]
 
     def _locate(self, scope: Frame | InFunction) -> tuple[Frame, Body, int]:
+        """Return the frame of a scope, the checked body that it runs, and its current statement number."""
         if isinstance(scope, InFunction):
             return scope.frame, scope.function.checked, scope.at
         return scope, self.workflow, scope[0].at
@@ -178,7 +183,10 @@ class Inspector:
     def _compile(
         self, text: str, body: Body, at: int, wanted: Type | None, present: tuple[bool, ...]
     ) -> tuple[Pure, Type, int] | str:
-        """Compile an expression to its closure, type and slot count, or return its first error message."""
+        """Compile an expression to its closure, type and slot count, or return its first error message.
+
+        ``present`` tells, for each variable in scope, whether to treat it as not none.
+        """
         diagnostics = body.definitions.diagnostics = Diagnostics()
         checker = Expressions(body.definitions, diagnostics, Scope(diagnostics, "this frame"))
         checker.shapes, checker.self_fields = self.workflow.shapes, self.workflow.self_fields

@@ -1,4 +1,4 @@
-"""The IR: a checked program as plain lists, which the registry stores and every node runs.
+"""The IR (intermediate representation): a checked program as plain lists, which the cluster stores and runs.
 
 `IR_VERSION` freezes the format. Changing the meaning of an operation requires a new version. So does changing a
 limit (fuel, string and list sizes), because all nodes must stop at the same step. Debug information (line
@@ -59,6 +59,10 @@ class Unit:
     - ``functions``: ``[parameters, slots, block]``
     - ``spans``: the line and column of each statement, in source order
     - ``places``: ``[name, file, statement lines]`` for each function; empty in formats before 3
+
+    ``slots`` is the number of variables in the frame of ``body``, ``fuel`` is the program's `FUEL` limit, and
+    ``search`` names the checkpoints by which runs can be filtered. The fields from ``path`` on are the side table. A
+    row of ``variables`` is ``[name, slot, is checkpoint, first statement, last statement]``.
     """
 
     name: str
@@ -172,7 +176,7 @@ def pairs_of(pairs: Any) -> list[tuple[str, Any]]:
 
 
 def query_slots(cells: Node, expr: Any) -> int:
-    """Return the frame size of a query: its checkpoints plus the variables of its comprehensions."""
+    """Return the frame size of a query: its checkpoints (``cells``) plus the variables of its comprehensions."""
     most = len(cells)
     todo = [expr]
     while todo:

@@ -62,7 +62,10 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line break if the enclosing group is broken, and the text ``flat`` otherwise."""
+    """A line break if the enclosing group is broken, and the text ``flat`` otherwise.
+
+    ``blank`` adds a blank line to the break.
+    """
 
     flat: str = " "
     blank: bool = False
@@ -163,6 +166,7 @@ class Printer:
         self._line += text
 
     def _end_line(self, depth: int, *, blank: bool = False) -> None:
+        """Finish the current line with its deferred comments, and start one that is indented by ``depth``."""
         margin = " " * (len(self._line) - len(self._line.lstrip()))
         for number, comment in enumerate(self._deferred):
             self.comments.append(comment)

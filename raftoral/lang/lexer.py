@@ -81,6 +81,7 @@ class RwfLexer(RegexLexer):
             (r'[^"\\{\n]+', t.String),
         ],
         "long": [(r'"""', t.String, "#pop"), include("inside"), (r'[^"\\{]+|"', t.String)],
+        # Escapes and interpolations, in both kinds of string. "hole" is the code in an interpolation's braces.
         "inside": [
             (r"\\u\{[0-9A-Fa-f]+\}|\\.", t.String.Escape),
             (r'\{(?=(?:[^{}\n"]|"[^{}\n"]*")*+\})', t.String.Interpol, "hole"),
@@ -112,7 +113,10 @@ _EDITOR_TYPES: Final[tuple[tuple[Any, str, tuple[str, ...]], ...]] = (
 
 
 def pieces(text: str, *, python: bool = False) -> Iterator[tuple[int, str, str, tuple[str, ...]]]:
-    """Yield the offset, text, type and modifiers of each token to highlight. Punctuation is skipped."""
+    """Yield the offset, text, type and modifiers of each token to highlight. Punctuation is skipped.
+
+    The text is `.rwf`, or Python if ``python`` is set.
+    """
     for start, token, value in (
         get_lexer_by_name("python") if python else RwfLexer()
     ).get_tokens_unprocessed(text):

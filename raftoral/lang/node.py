@@ -35,6 +35,7 @@ def copy_with(original: T, **fields: Any) -> T:
 
 
 def _init(self: Any, *values: Any, **named: Any) -> None:
+    """Set the fields from positional arguments, then from keyword arguments and defaults."""
     if len(values) < len(self.put):
         named = {**self.defaults, **named}
         values += tuple(named[name] for name in self.__match_args__[len(values) :])

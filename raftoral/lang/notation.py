@@ -2,6 +2,9 @@
 
 A history stores an enum case as a string or a list, and a record as a map. The declared types in the workflow's
 source restore their names.
+
+A value's ``role`` says what it is in the run, such as an input, a signal or a checkpoint. With its ``name``, the
+role determines the declared type. ``columns`` is the width available for the text; 0 means the default width.
 """
 
 from __future__ import annotations
@@ -79,6 +82,7 @@ class RwfNotation(Notation):
         return self._inspector.literal(Typed(value, kind), for_display=True)
 
     def _format_named(self, values: dict[str, Any], fields: Mapping[str, Field]) -> Iterator[str]:
+        """Yield ``(name: value, ...)`` in fragments, with the declared fields first."""
         yield "("
         for at, name in enumerate(key for key in {**fields, **values} if key in values):
             yield f"{', ' * bool(at)}{name}: "

@@ -123,6 +123,7 @@ def sarif(
 
 
 def _result(diagnostic: Diagnostic, source: Source, used: list[str]) -> dict[str, Any]:
+    """Return the SARIF result for a diagnostic. ``used`` lists the codes in the order of the log's rules."""
     result: dict[str, Any] = {
         "ruleId": diagnostic.code,
         "ruleIndex": used.index(diagnostic.code),

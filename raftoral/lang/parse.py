@@ -69,6 +69,10 @@ def parse_expression(source: Source, diagnostics: Diagnostics) -> ast.Expr | Non
 
 
 def _parse_rule(source: Source, diagnostics: Diagnostics, rule: str) -> object:
+    """Parse a source from the grammar's start symbol ``rule``.
+
+    Returns None on a syntax error. For a whole file, the caller diagnoses that error.
+    """
     if not check_limits(source, diagnostics):
         return None
     controls = list(_BIDI_CONTROL.finditer(source.text))

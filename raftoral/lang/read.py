@@ -35,6 +35,8 @@ class Read:
 
     ``sources`` holds the imported files by path, relative to the source's directory. ``types`` holds the type of
     each variable, keyed by the span of its declaration. ``file`` is None if the source does not parse.
+
+    A unit is one compiled workflow. ``mentions`` are the checker's lookups of fields and enum cases, for editors.
     """
 
     units: tuple[Unit, ...]
@@ -47,7 +49,7 @@ class Read:
 
 
 def read(source: Source, load: Callable[[str], Source | None] | None = None) -> Read:
-    """Parse and check a clean source, with error recovery. ``load`` reads imported files by path."""
+    """Parse and check a source (after `Source.clean`), with error recovery. ``load`` reads imports by path."""
     result = parse_and_check(source, load)
     if (result.file is not None and not result.diagnostics.has_errors) or not check_limits(
         source, Diagnostics()
@@ -95,6 +97,7 @@ class _ErrorRecovery:
         return None if result is None else result.diagnostics.all()
 
     def _error_lines(self, text: str) -> set[int] | None:
+        """Return the lines with errors other than unreachable code (RWF0232), or None if ``text`` was not checked."""
         if (reports := self._diagnostics_of(text)) is None:
             return None
         errors = (
@@ -105,6 +108,7 @@ class _ErrorRecovery:
         return {text.count("\n", 0, diagnostic.span.start) + 1 for diagnostic in errors}
 
     def _improve(self, source: Source, result: Read) -> list[Diagnostic]:
+        """Return the diagnostics of ``result`` with their fixes tested, and errors with a common fix merged."""
         from raftoral.lang.recovery.meaning import improve_diagnostics
         from raftoral.lang.symbols import Index
 

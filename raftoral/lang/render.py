@@ -21,6 +21,7 @@ _LINES_MAX = 6
 
 def render(diagnostic: Diagnostic, source: Source) -> str:
     """Format a diagnostic, without a final newline."""
+    # By line number: the (column, length, marker character, label text) of each underline.
     marks: dict[int, list[tuple[int, int, str, str]]] = {}
     for label, marker in [
         (Label(diagnostic.span, diagnostic.label), "^"),

@@ -41,6 +41,8 @@ class StateLexer(ContextualLexer):
 
 
 class _Lexers(dict[int, "_Lexer"]):
+    """The lexers by parser state, each created on its first lookup."""
+
     def __init__(self, shared: _Shared, states: Mapping[int, Collection[str]]) -> None:
         self._shared = shared
         self._states = states
@@ -89,6 +91,7 @@ class _Lexer(BasicLexer):
         self.terminals = [terminal for name, terminal in shared.terminals.items() if name in names]
         self.callback = shared.conf.callbacks
         self._words = {word: name for word, name in shared.words.items() if name in names}
+        # The token type of a word that is not an accepted keyword, or None if no name is allowed here.
         self._other = _NAME if _NAME in names else None
         hidden = self._words.values() if self._other else ()
         self.allowed_types = names.difference(hidden)

@@ -1,4 +1,7 @@
-"""Tracks the variables in scope, block by block, while a body is checked."""
+"""Tracks the variables in scope, block by block, while a body is checked.
+
+A body is a workflow or a function. At run time its variables are in a list, the frame; a slot is an index in it.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,12 @@ class Variable:
 
 @dataclass(slots=True)
 class Scope:
-    """The variables in scope, innermost block last. Slots are never reused."""
+    """The variables in scope, innermost block last. Slots are never reused.
+
+    ``where`` names the body in diagnostics, such as "fn twice". ``branch`` numbers the current concurrent branch; it
+    is 0 outside any. ``declared_later`` holds the names that each open block declares, to diagnose a use before the
+    declaration. ``variables`` lists all variables so far, in slot order.
+    """
 
     diagnostics: Diagnostics
     where: str
@@ -107,7 +115,10 @@ class Scope:
         return [name for block in self.blocks for name in block]
 
     def report_unknown(self, name: str, span: Span, more: Iterable[str] = ()) -> None:
-        """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended."""
+        """Report a name that is not in scope: undefined, declared later, or declared in a block that has ended.
+
+        ``more`` adds candidates for the "did you mean" suggestion.
+        """
         if any(name in names for names in self.declared_later):
             message = f"`{name}` is used before it is declared"
             self.diagnostics.error("RWF0202", message, span, "declared further down")

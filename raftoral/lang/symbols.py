@@ -134,14 +134,17 @@ class Index:
             self._globals.setdefault((kind, name.text), symbol)
 
     def _arguments(self, kind: Kind, owner: str, args: tuple[ast.Arg, ...]) -> None:
+        """Index the arguments of a call of ``owner``. Their names are linked to its parameters at the end."""
         self._named_arguments += [(kind, owner, arg.name) for arg in args if arg.name is not None]
         self._walk(args)
 
     def _declare(self, kind: Kind, name: ast.Ident | None, node: Any, scope: Span) -> None:
+        """Add a local symbol to the innermost block."""
         if name is not None and name.text != "_" and self._blocks:
             self._blocks[-1][name.text] = self._add_symbol(kind, name, node, scope)
 
     def _use(self, name: str, span: Span) -> bool:
+        """Record a use of a local name. Returns False if it is not in scope."""
         for block in reversed(self._blocks):
             if name in block:
                 block[name].uses.append(span)
@@ -149,6 +152,7 @@ class Index:
         return False
 
     def _refer(self, name: str, span: Span, *kinds: Kind) -> None:
+        """Record a use of a top-level definition of the first of ``kinds`` that has one, or of an import alias."""
         for kind in kinds:
             symbol = self._globals.get((kind, name))
             if symbol is not None:
@@ -184,6 +188,7 @@ class Index:
                 self._children(item)
 
     def _body(self, item: Any, params: tuple[ast.Param, ...], block: ast.Block | None) -> None:
+        """Index the parameters and the block of a workflow or a function."""
         whole = Span(item.span.start, item.span.end if block is None else block.span.end)
         self._blocks.append({})
         for param in params:
@@ -197,12 +202,14 @@ class Index:
         self._blocks.pop()
 
     def _use_checkpoint(self, block: ast.Block, name: ast.Ident) -> None:
+        """Record a name in a `search` clause as a use of the workflow's checkpoints of that name."""
         for symbol in self.symbols:
             inside = symbol.scope and block.span.start <= symbol.scope.start <= block.span.end
             if inside and symbol.kind == "checkpoint" and symbol.name == name.text:
                 symbol.uses.append(name.span)
 
     def _block(self, block: ast.Block, *declared: tuple[Kind, ast.Ident | None, Any]) -> None:
+        """Index a block in a new scope, which starts with the (kind, name, node) entries of ``declared``."""
         self._blocks.append({})
         for kind, name, node in declared:
             self._declare(kind, name, node, block.span)
@@ -435,6 +442,7 @@ class Index:
 
 
 def _dotted(node: ast.Expr) -> str:
+    """Return an expression as a dotted name, or "" if it is neither a name nor a member access."""
     match node:
         case ast.Name(_, name):
             return name
@@ -445,6 +453,7 @@ def _dotted(node: ast.Expr) -> str:
 
 
 def _head(name: ast.Ident) -> Span:
+    """Return the span of a dotted name's first part."""
     return Span(name.span.start, name.span.start + len(name.text.split(".")[0]))
 
 

@@ -40,7 +40,10 @@ class Store(Protocol):
 
 
 def tables(grammar: str, starts: list[str], store: Store | None) -> Tables:
-    """Load the tables of a grammar from ``store``, or build them and write them to it."""
+    """Load the tables of a grammar from ``store``, or build them and write them to it.
+
+    ``starts`` are the grammar's start symbols.
+    """
     key = sha256(f"{_FORMAT}\0{lark.__version__}\0{starts}\0{grammar}".encode()).hexdigest()
     name = f"rwf-{key[:16]}.json"
     cached = None if store is None else store.read(name)
@@ -58,6 +61,7 @@ def _build(grammar: str, starts: list[str]) -> Tables:
     parser = Lark(grammar, parser="lalr", lexer="contextual", start=starts, maybe_placeholders=True)
     data, memo = parser.memo_serialize([TerminalDef, Rule])
     table = data["parser"]["parser"]
+    # Action 0 is a shift to a state. Action 1 is a reduction, whose rule lark refers to as {"@": number}.
     rows = [
         [
             number

@@ -1,7 +1,7 @@
 """The types of the language, with assignability, common supertypes and formatting.
 
-Lists and maps are compared structurally, records and errors by name. The IR stores types as plain lists
-(`to_ir`), which `boundary` reads.
+Lists and maps are compared structurally, records and errors by name. A compiled program (the IR) stores types as
+plain lists (`to_ir`), which `boundary` reads.
 """
 
 from __future__ import annotations
@@ -98,6 +98,7 @@ DECIMAL: Final = Simple("decimal")
 DURATION: Final = Simple("duration")
 TIMESTAMP: Final = Simple("timestamp")
 JSON: Final = Simple("json")
+# The type of the literal `none`, and the result type of anything that returns no value.
 NOTHING: Final = Simple("none")
 UNKNOWN: Final = Simple("?")
 """The type of an invalid expression. It is compatible with every type, to avoid follow-on errors."""

@@ -2,6 +2,11 @@
 
 The bytes are untrusted, and anything malformed raises `CorruptionError`. The tables list the operands of each
 operation. Each kind of operand is checked by the `_Reader` method of the same name.
+
+A unit is one compiled workflow. Its expressions and statements are lists, ``[operation, operand, ...]``. An operand
+kind that ends in ``?`` may be None. A slot is the index of a variable in its frame, a cell is a checkpoint, and a
+primitive is a built-in operation of the evaluator. A format is the cluster-wide number that limits what nodes may
+write; the "new forms" are the constructs that need a format above 1.
 """
 
 from __future__ import annotations
@@ -148,6 +153,7 @@ class _Reader:
 
     def __init__(self, unit: Unit) -> None:
         self.unit = unit
+        # What the code being checked may use: its frame size, the number of callable functions, and effects.
         self.slots = 0
         self.functions = 0
         self.effects = False
@@ -206,6 +212,7 @@ class _Reader:
                     raise corruption_error("the table of functions")
 
     def side_table(self) -> None:
+        """Check the debug information: statement positions and variable names."""
         unit = self.unit
         self.each(self.count, list(unit.spans))
         if len(unit.spans) != 2 * self.statements:
@@ -230,6 +237,7 @@ class _Reader:
                     raise corruption_error("a field")
 
     def shape(self, shape: Any) -> None:
+        """Check the ``[name, fields]`` of a record, an error, a signal or an enum case."""
         match shape:
             case [str(), fields]:
                 self.fields(fields)
@@ -261,6 +269,7 @@ class _Reader:
                 raise corruption_error("a child")
 
     def update_of(self, update: Any) -> None:
+        """Check the declaration of an update."""
         match update:
             case [str(), fields, result]:
                 self.fields(fields)
@@ -319,6 +328,7 @@ class _Reader:
         _expect(value, bool)
 
     def count(self, value: Any) -> int:
+        """Check and return a non-negative integer."""
         if _expect(value, int) < 0:
             raise corruption_error("a number")
         return int(value)
@@ -426,10 +436,12 @@ class _Reader:
                     raise corruption_error("a catch")
 
     def own(self, name: Any) -> None:
+        """Check the name of a field of `self`."""
         if name not in ("id", "version", "started", "parent", "generation"):
             raise corruption_error("a field of `self`")
 
     def options(self, options: Any) -> None:
+        """Check the clauses of a `compute` or a compensation."""
         match options:
             case [policy, timeout, deadline, heartbeat, key, bool(), *queue]:
                 self.policy(policy)
@@ -473,6 +485,7 @@ class _Reader:
             raise corruption_error(f"activity {name!r:.30}")
 
     def undo(self, undo: Any) -> None:
+        """Check a compensation."""
         match undo:
             case [name, args, options]:
                 self.activity_name(name)
@@ -482,6 +495,7 @@ class _Reader:
                 raise corruption_error("a compensation")
 
     def source(self, source: Any) -> None:
+        """Check what an `await` or an `on` arm waits for: a signal, an update or a callback."""
         match source:
             case ["signal", str(), None]:
                 pass
@@ -503,6 +517,7 @@ class _Reader:
                 raise corruption_error("the source of a wait")
 
     def limits(self, limits: Any) -> None:
+        """Check the `limit`, `min`, `tolerate` and `outcomes` options of a parallel statement."""
         match limits:
             case [limit, least, None | ["share", int()]] | [
                 limit,
@@ -533,6 +548,7 @@ class _Reader:
                     raise corruption_error("a branch")
 
     def ways(self, ways: Any) -> None:
+        """Check the arms of a `race`."""
         for arm in _expect(ways, list):
             match arm:
                 case ["branch", str(), block]:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @node
 class CheckpointStmt:
-    """``checkpoint x = e``."""
+    """``checkpoint x = e``: declares a variable whose values are recorded in the run's history."""
 
     span: Span
     name: Ident
@@ -35,7 +35,10 @@ class Backoff:
 
 @node
 class Retry:
-    """``retry 5 ...``, or the body of a policy. ``attempts`` includes the first attempt."""
+    """``retry 5 ...``, or the body of a policy. ``attempts`` includes the first attempt.
+
+    ``only`` lists the errors to retry (written after `on`), and ``never`` those not to retry.
+    """
 
     span: Span
     attempts: int
@@ -87,7 +90,7 @@ class Key:
 
 @node
 class AtMostOnce:
-    """``at_most_once``."""
+    """``at_most_once``: an interrupted attempt is not repeated automatically."""
 
     span: Span
 
@@ -131,7 +134,11 @@ class ComputeStmt:
 
 @node
 class ChildStmt:
-    """``call x = workflow version n (args)``, or ``start x = ...``, which does not wait."""
+    """``call x = workflow version n (args)``, or ``start x = ...``, which does not wait.
+
+    ``detached`` is true for `start`. ``close`` says what happens to such a child when its parent ends: abandon,
+    cancel or terminate.
+    """
 
     span: Span
     detached: bool
@@ -189,7 +196,10 @@ class Log:
 
 @node
 class Restart:
-    """``restart with (args)``, or ``... on newest``."""
+    """``restart with (args)``: starts the run again with an empty history.
+
+    ``version`` is the word after `on` in ``restart with (args) on newest``.
+    """
 
     span: Span
     args: tuple[Arg, ...]
@@ -198,7 +208,7 @@ class Restart:
 
 @node
 class Undo:
-    """``undo``."""
+    """``undo``: runs the compensations of the enclosing saga."""
 
     span: Span
 

@@ -81,7 +81,7 @@ class Fail:
 
 @node
 class Give:
-    """``give e``."""
+    """``give e``: ends a concurrent branch with a result."""
 
     span: Span
     value: Expr
@@ -157,7 +157,11 @@ class Share:
 
 @node
 class Fan:
-    """``parallel limit n min n tolerate n outcomes collect xs``, after the header of a ``for``."""
+    """``parallel limit n min n tolerate n outcomes collect xs``, after the header of a ``for``.
+
+    ``limit`` bounds the concurrency, ``least`` is the `min` number of successes, and ``tolerate`` the number of
+    failures allowed. ``outcomes`` is the span of that keyword, if present. ``collect`` names the list of results.
+    """
 
     span: Span
     limit: Expr | None
@@ -202,7 +206,7 @@ class Try:
 
 @node
 class Saga:
-    """``saga { }``."""
+    """``saga { }``: a block whose completed steps are compensated, newest first, if it fails."""
 
     span: Span
     block: Block
@@ -219,7 +223,7 @@ class Branch:
 
 @node
 class Parallel:
-    """``parallel limit n min n tolerate n outcomes as name { branch ... }``."""
+    """``parallel limit n min n tolerate n outcomes as name { branch ... }``; the options are as in `Fan`."""
 
     span: Span
     limit: Expr | None
@@ -232,7 +236,7 @@ class Parallel:
 
 @node
 class OnArm:
-    """``on source as v answer e { }`` of a ``race``; ``source`` as for `Await`."""
+    """``on source as v answer e { }`` of a ``race``; ``source`` is a signal, an update or a callback."""
 
     span: Span
     source: Ident

@@ -71,7 +71,7 @@ class CompleteCallback:
 
 @node
 class Happen:
-    """``crash`` (the owner is lost) or ``cancel``."""
+    """``crash`` (the node that owns the run is lost) or ``cancel``; ``what`` is the keyword."""
 
     span: Span
     what: str

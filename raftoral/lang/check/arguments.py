@@ -1,4 +1,7 @@
-"""Matches positional and named arguments to parameters or fields."""
+"""Matches positional and named arguments to parameters or fields.
+
+The result is IR: the intermediate representation, nested lists that the evaluator runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Checks the statements of a workflow or a function, and generates their IR."""
+"""Checks the statements of a workflow or a function, and generates their IR.
+
+A step is an operation that is recorded in a run's history under a path, such as ``pages[7]/fetch``. Each loop
+iteration and concurrent branch is a path scope, within which step names must be unique. A slot is a variable's index
+in the frame. Narrowing treats an optional value as not none after a check; `narrowed` holds those values as strings,
+each a slot followed by any field names.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +86,7 @@ class Body(Expressions):
         self, definitions: Definitions, diagnostics: Diagnostics, scope: Scope, *, pure: str = ""
     ) -> None:
         super().__init__(definitions, diagnostics, scope, pure=pure)
+        # The span of the function's name, if this body is a function.
         self.pure_at: Span | None = None
         self.output: Type = NOTHING
         self.inputs: dict[str, Field] = {}
@@ -101,14 +108,18 @@ class Body(Expressions):
         self.in_saga = False
         self.in_branch = False
         """Whether the current statement is inside a branch, which no jump may leave."""
+        # Collects the types of the `give` statements that produce the current branch's result.
         self.give_target: GiveTarget | None = None
+        # The number of concurrent branches so far, which gives each its id.
         self.branches = 0
         # The step names in the current path scope, and the number of loops of each name in it.
         self.steps: dict[str, Ident] = {}
         self.loop_counts: dict[str, int] = {}
+        # The number of effect statements so far.
         self.effects = 0
         self.cells: dict[str, Variable] = {}
         """The checkpoints outside loops and branches. Only these are visible to queries and `search`."""
+        # The number of enclosing loops and concurrent branches.
         self.path_depth = 0
         self.awaited: set[str] = set()
         self.activities: dict[str, Activity] = {}
@@ -118,7 +129,10 @@ class Body(Expressions):
 
     # -------------------------------------------------------------- blocks
     def block(self, block: ast.Block, *, new: bool = True) -> tuple[Node, bool]:
-        """Return the IR of a block, and whether it always exits before reaching its end."""
+        """Return the IR of a block, and whether it always exits before reaching its end.
+
+        The block gets its own variable scope unless ``new`` is false.
+        """
         self.block_depth += 1
         self.block_depth_seen = max(self.block_depth, self.block_depth_seen)
         if self.block_depth > BLOCK_DEPTH_MAX:
@@ -183,7 +197,10 @@ class Body(Expressions):
         return variable
 
     def branch(self, block: ast.Block, before: dict[str, Ident], after: dict[str, Ident]) -> Any:
-        """Check one of several mutually exclusive blocks, and add its step names to ``after``."""
+        """Check one of several mutually exclusive blocks, and add its step names to ``after``.
+
+        ``before`` holds the step names in use before any of them. Returns the same as `block`.
+        """
         self.steps = dict(before)
         result = self.block(block)
         after |= self.steps
@@ -417,7 +434,10 @@ class Body(Expressions):
     def check_initializer(
         self, node: ast.Let | ast.CheckpointStmt, subject: str, *, changes: bool
     ) -> Any:
-        """Return the type and IR of a declaration's initial value."""
+        """Return the type and IR of a declaration's initial value.
+
+        ``subject`` names the variable in diagnostics. ``changes`` is true if it can be assigned to later.
+        """
         if node.type is not None:
             kind = self.type_of(node.type)
             return kind, self.value(node.value, kind, subject, node.type.span)
@@ -530,6 +550,7 @@ def _declared_names(block: ast.Block) -> Iterable[str]:
 
 
 def _assigned_names(node: object) -> Iterator[str]:
+    """Yield the target of each assignment in a node, including those in nested blocks."""
     todo = [node]
     while todo:
         match todo.pop():

@@ -60,7 +60,10 @@ def entry_type(node: ast.Fan | ast.Parallel, kind: Type) -> Type:
 def report_unused_results(
     checker: Body, node: ast.Fan | ast.Parallel, targets: Iterable[GiveTarget], word: str
 ) -> None:
-    """Report branch results and outcomes that are discarded because the group has no name."""
+    """Report branch results and outcomes that are discarded because the group has no name.
+
+    ``word`` is the keyword that would name it: `as` or `collect`.
+    """
     if node.outcomes is not None:
         checker.error(
             "RWF0321",
@@ -85,6 +88,7 @@ def _check_unique(checker: Body, names: list[Ident], subject: str) -> None:
 
 
 def _check_branch(checker: Body, node: ast.Branch, *, races: bool) -> tuple[Node, Type, GiveTarget]:
+    """Return a branch's IR, result type and `give` statements. ``races`` is true for an arm of a `race`."""
     with checker.concurrent_branch() as target:
         checker.in_saga = checker.in_saga or races  # a losing branch can be compensated
         body, exits = checker.block(node.block)
@@ -180,6 +184,11 @@ def _check_arm(
     after: dict[str, Ident],
     race_target: GiveTarget | None,
 ) -> tuple[Node, bool]:
+    """Return the IR of a `race` arm, and whether its block always exits.
+
+    ``before`` holds the step names in use before the race; those of an `on` or `after` arm are added to ``after``.
+    ``race_target`` collects the result types, and is None if the race has no name.
+    """
     match arm:
         case ast.Branch():
             ir, kind, target = _check_branch(checker, arm, races=True)

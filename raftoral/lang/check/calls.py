@@ -1,4 +1,8 @@
-"""Checks call expressions: functions, built-ins, and the construction of records and errors."""
+"""Checks call expressions: functions, built-ins, and the construction of records and errors.
+
+The checks return a type and IR, the intermediate representation: nested lists such as ``["call", function, args]``.
+`const` builds the IR of a constant, and `do` that of a built-in operation (a primitive).
+"""
 
 from __future__ import annotations
 
@@ -217,7 +221,10 @@ def sort(checker: Expressions, node: ast.Call) -> Typed:
 
 
 def construct(checker: Expressions, node: ast.Call, origin: Definitions, name: str) -> Typed:
-    """Return the type and IR of an expression that constructs a record or an error."""
+    """Return the type and IR of an expression that constructs a record or an error.
+
+    ``origin`` holds the definitions of the file in which ``name`` is looked up.
+    """
     if name in origin.records:
         fields = origin.records[name].fields
         given = check_arguments(checker, node.args, fields, f"record {name}", node.span, named=True)
@@ -245,6 +252,7 @@ def construct(checker: Expressions, node: ast.Call, origin: Definitions, name: s
     return ErrorType(name), ["error", name, message_ir, pairs]
 
 
+# Advice for functions that other languages have, by name.
 _HINTS: Final = {
     "format": 'use string interpolation: `"order {id}"`',
     "map": "write `[f(x) for x in xs]`",

@@ -1,6 +1,9 @@
 """Warns about operations that always fail because of their literal operands.
 
 These are not errors, because the code may be unreachable or may fail on purpose.
+
+The checks match on IR, the compiled form of an expression: ``["const", value]`` is a constant, and ``["do", name,
+operands]`` applies a built-in operation.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def warn_if_always_fails(checker: Expressions, node: ast.Expr, ir: Node) -> None
 
 
 def _warn_if_fails(checker: Expressions, node: ast.Expr, ir: Node) -> None:
+    """Evaluate constant IR, and warn at ``node`` if that fails."""
     from raftoral.lang.evaluate.expressions import (
         constant_value,
     )  # lazy: most checks do not need it
@@ -93,6 +97,7 @@ def check_iteration_key_literal(checker: Expressions, node: ast.Expr) -> None:
 
 
 def _shortest_value(node: ast.Expr) -> str:
+    """Return a sample value of a string expression: its literal text, or "x" in place of unknown text."""
     match node:
         case ast.Literal(_, str(text)):
             return text

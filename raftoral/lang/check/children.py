@@ -1,4 +1,8 @@
-"""Checks the statements that start a child or a new generation: `call`, `start` and `restart`."""
+"""Checks `call` and `start`, which start a child workflow, and `restart`, which continues a run as new.
+
+`call` waits for the child's result; `start` (``detached``) does not. The checks return IR, the intermediate
+representation: a list ``[operation, operands...]``, in which a slot is the index of the result's variable.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +69,7 @@ def check_child(checker: Body, node: ast.ChildStmt) -> Node | None:
 
 
 def _close_policy(checker: Body, node: ast.ChildStmt) -> str:
+    """Return what happens to a started child when its parent ends. The default is to abandon it."""
     if node.close is None:
         return "abandon"
     if node.close.text not in CLOSE_POLICIES:

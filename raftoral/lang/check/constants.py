@@ -2,6 +2,9 @@
 
 Constants are inlined at each use, so both the size of a constant and the total inlined in a program are limited.
 This rejects a chain of constants that each double the previous one before it exhausts memory.
+
+``origin`` holds the definitions of the file in which an expression is written, ``target`` is the required type, and
+``subject`` names the expression in diagnostics. IR is the compiled form of an expression, as nested lists.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
     from raftoral.lang.types import Type
     from raftoral.values import Value
 
+# The size limits for one constant and for all inlined constants, as `count_elements` measures them.
 PARTS_MAX: Final = 1_000
 INLINED_MAX: Final = 100_000
 
@@ -116,6 +120,7 @@ def evaluate(
 
 
 def _value_of(ir: Node, slots: int) -> Value:
+    """Evaluate the IR of a constant expression that needs a frame of ``slots`` variables."""
     if ir[0] == "const":
         return decode_value(ir[1])
     from raftoral.lang.evaluate.expressions import constant_value  # lazy: literals do not need it

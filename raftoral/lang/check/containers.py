@@ -1,4 +1,8 @@
-"""Checks lists, maps, slices, comprehensions and ``{...base, field: value}`` copies."""
+"""Checks lists, maps, slices, comprehensions and ``{...base, field: value}`` copies.
+
+The checks return a type and IR, the intermediate representation: nested lists such as ``["list", items]``.
+``wanted`` is the type that the context expects, if known. `NEVER` is the item type of an empty collection.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,10 @@ def map_of(checker: Expressions, entries: Sequence[ast.Entry], wanted: Type | No
 
 
 def _with_entry(checker: Expressions, result: Node, entry: ast.Entry, value: Node) -> Node:
-    """Return the IR of a map with one more entry."""
+    """Return the IR of a map with one more entry.
+
+    Fixed keys are appended to the literal's pairs. From the first computed key on, each entry is a ``put`` call.
+    """
     if isinstance(entry.key, ast.Text):
         _, key = checker.expr(entry.key)
         return do("put", result, key, value)
@@ -180,7 +187,10 @@ def check_comprehension(checker: Expressions, node: ast.Comprehension) -> Typed:
 def check_iterable(
     checker: Expressions, index: ast.Ident | None, node: ast.Expr
 ) -> tuple[Type, Type, Node]:
-    """Return the index type, the item type and the IR of the collection that a `for` iterates over."""
+    """Return the index type, the item type and the IR of the collection that a `for` iterates over.
+
+    ``index`` is the loop's index or key variable, if it has one.
+    """
     kind, ir = checker.expr(node)
     kind = checker.assume_present(node, kind)
     if isinstance(kind, ListType):

@@ -1,4 +1,10 @@
-"""Checks control flow: `if`, `match`, `try`, `return`, `give`, `break` and `continue`."""
+"""Checks control flow: `if`, `match`, `try`, `return`, `give`, `break` and `continue`.
+
+The checks return IR, the intermediate representation (nested lists); `Checked` pairs it with whether the statement
+always exits. ``checker.steps`` holds the step names in use, which mutually exclusive blocks may share.
+``checker.narrowed`` holds the variables and fields known not to be none. For a `match`, ``rows`` holds the sets of
+values (spaces) that the earlier unguarded cases match.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +68,7 @@ def _report_jump_in_finally(checker: Body, span: Span, word: str) -> None:
 def if_statement(checker: Body, node: ast.If) -> Checked:
     """Return the IR of an `if`."""
     before, after = checker.steps, dict(checker.steps)
+    # What is known not to be none at the end of each path that continues after the `if`.
     ends: list[frozenset[str]] = []
     arms: Node = []
     all_exit = True
@@ -131,6 +138,11 @@ def match(checker: Body, node: ast.Match) -> Checked:
 def _bind(
     checker: Body, cover: Coverage | None, checked: CheckedPattern, rows: list[Row], kind: Type
 ) -> None:
+    """Declare the variables that a pattern binds, and fill their slots into its IR.
+
+    A name for the whole subject loses its optional type if earlier cases match none. ``cover`` is None after an
+    error.
+    """
     for name, bound, ir in checked.bound:
         if (
             ir is checked.ir

@@ -4,6 +4,9 @@ A space is the set of values that a pattern matches: all values (`WILD`), one co
 field (`Constructor`), or a union (a tuple). The analysis is exponential in the worst case, so it has a step limit.
 
 Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
+
+A row has one space for each column, and ``kinds`` holds the type of each column. Specializing a row for a
+constructor replaces its first column with that constructor's fields.
 """
 
 from __future__ import annotations
@@ -83,6 +86,7 @@ class Coverage:
         constructors: dict[str, tuple[str, list[Type]]],
         rest: Sequence[Type],
     ) -> list[str] | None:
+        """Like `find_unmatched`, for rows whose first column mentions every constructor of its type."""
         for name, (template, parts) in constructors.items():
             inner = [special for row in rows if (special := _specialize(row, name, len(parts)))]
             example = self.find_unmatched([row_list[0] for row_list in inner], [*parts, *rest])
@@ -121,6 +125,7 @@ class Coverage:
     def _is_useful_for(
         self, rows: Sequence[Row], new: Row, name: str, parts: list[Type], rest: Sequence[Type]
     ) -> bool:
+        """Like `is_useful`, for values whose first column is the constructor ``name`` with field types ``parts``."""
         inner = [special[0] for row in rows if (special := _specialize(row, name, len(parts)))]
         specialized = _specialize(new, name, len(parts))
         return bool(specialized) and self.is_useful(inner, specialized[0], [*parts, *rest])
@@ -158,6 +163,7 @@ class Coverage:
                 return None
 
     def _example(self, kind: Type, constructors: Constructors, heads: set[str]) -> str:
+        """Return a pattern for a constructor that is not in ``heads``, or ``_`` if there is none to name."""
         if constructors is None or not heads:
             return "_"
         name = next(candidate for candidate in constructors if candidate not in heads)

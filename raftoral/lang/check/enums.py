@@ -1,6 +1,8 @@
 """Checks expressions that construct enum cases.
 
 A case without fields is stored as its name, and a case with fields as ``[name, fields]``.
+
+`outcome` is the built-in enum that describes how a parallel branch ended. IR is the compiled form of an expression.
 """
 
 from __future__ import annotations

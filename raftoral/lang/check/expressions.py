@@ -2,6 +2,10 @@
 
 The grammar guarantees that expressions are pure, so there are no statements or effects here. Most methods return
 the type and IR of one node. After an error the type is `UNKNOWN`, which is compatible with every type.
+
+IR is the intermediate representation: nested lists such as ``["field", base, name]``. `const` builds the IR of a
+constant, and `do` that of a built-in operation. ``subject`` names a value in diagnostics, and ``declared`` is the
+span at which its required type was declared.
 """
 
 from __future__ import annotations
@@ -79,8 +83,10 @@ class Expressions:
         self.pure = pure
         self.shapes: dict[str, Shape] = {}
         """Record-like types that no file defines: the payloads of signals and updates, and `parallel` results."""
+        # The IR and the callee of each function call, for numbering the functions later.
         self.calls: list[tuple[Node, Function]] = []
         self.narrowed: frozenset[str] = frozenset()
+        # The current expression nesting, and the deepest so far.
         self.depth = 0
         self.depth_seen = 0
         self.is_constant = False
@@ -207,7 +213,7 @@ class Expressions:
 
     @contextmanager
     def narrowing(self, facts: frozenset[str]) -> Iterator[None]:
-        """Treat the paths in ``non_none_paths`` as not none inside the `with` block."""
+        """Treat the paths in ``facts`` as not none inside the `with` block."""
         before = self.narrowed
         self.narrowed = before | facts
         try:
@@ -374,6 +380,7 @@ class Expressions:
         return self.definitions.imports[alias]
 
     def _constant_name(self, node: ast.TypeName | ast.Member) -> Typed:
+        """Return the type and inlined value of a capitalized name, and report one that is not a constant."""
         path = self.type_path(node)
         assert path is not None
         origin, name = path
@@ -492,6 +499,7 @@ class Expressions:
         return self.error("RWF0203", f"{show(kind)} has no field `{name}`", node.name.span)
 
     def _error_field(self, node: ast.Member, kind: ErrorType, base: Node) -> Typed:
+        """Return the type and IR of an error's field. Every error that the value may be must have that field."""
         name = node.name.text
         shapes = map(self.definitions.known.errors.get, kind.among or [kind.name or ""])
         first, *others = [{} if member is None else member.fields for member in shapes]
@@ -549,6 +557,7 @@ class Expressions:
         return BOOL, ["not", test] if negated else test
 
     def _choice(self, node: ast.Choice, wanted: Type | None) -> Typed:
+        """Return the type and IR of ``if c then a else b``."""
         condition = self.value(node.condition, BOOL, "a condition")
         yes, no = self.non_none_paths(node.condition)
         with self.narrowing(yes):

@@ -1,4 +1,7 @@
-"""Checks functions, which must be pure, non-recursive and of bounded depth, and generates their IR."""
+"""Checks functions, which must be pure, non-recursive and of bounded depth, and generates their IR.
+
+IR is the intermediate representation, nested lists that the evaluator runs. A function's key is (file, name).
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,11 @@ STACK_MAX: Final = 250
 
 @node
 class Compiled:
-    """A checked function: its IR, the functions that it calls, and its nesting depth."""
+    """A checked function: its IR, the functions that it calls, and its nesting depth.
+
+    ``parameters`` and ``slots`` count its parameters and all its variables. ``decoded`` lists the types that it
+    passes to `decode`. ``height`` is the nesting depth without its callees, which counts towards `STACK_MAX`.
+    """
 
     function: Function
     parameters: int

@@ -1,4 +1,7 @@
-"""Collects the `give` statements of a branch, to infer its result type."""
+"""Collects the `give` statements of a branch, to infer its result type.
+
+``give e`` ends a concurrent branch with the result ``e``, as `return` ends a function.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Checks loops: `while`, and sequential and parallel `for`."""
+"""Checks loops: `while`, and sequential and parallel `for`.
+
+The checks return IR, the intermediate representation: a list ``[operation, operands...]``. A loop's name is that of
+its variable, or ``while``. It becomes part of the paths that identify the loop's steps in a run's history, so loops
+of the same name in one scope are numbered.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def loop_body(checker: Body, block: ast.Block, key: str) -> tuple[Node, int]:
-    """Return the IR of a loop's body, and the loop's number among the loops of the same name."""
+    """Return the IR of a loop's body, and the loop's number among the loops named ``key``."""
     steps, loop_counts, effects = checker.steps, checker.loop_counts, checker.effects
     checker.steps, checker.loop_counts = {}, {}
     checker.loop_depth += 1
@@ -80,6 +85,7 @@ def loop_for(checker: Body, node: ast.For) -> Node:
 
 
 def _check_key(checker: Body, node: ast.Expr) -> Node:
+    """Return the IR of a loop's `by` expression, whose value identifies an iteration."""
     kind, ir = checker.expr(node)
     if kind not in (INT, STRING, UNKNOWN):
         message = f"an iteration key must be a string or an int, not {show(kind)}"
@@ -91,6 +97,10 @@ def _check_key(checker: Body, node: ast.Expr) -> Node:
 
 
 def _check_parallel_for(checker: Body, node: ast.For, fan: ast.Fan, head: list[Any]) -> Node:
+    """Return the IR of a parallel `for`, and close the scope that `loop_for` opened.
+
+    ``fan`` holds the options after `parallel`. ``head`` is ``[index slot, variable slot, collection, key]``.
+    """
     limits = branches.check_limits(checker, fan)
     with checker.concurrent_branch() as target:
         body, exits = checker.block(node.block)

@@ -1,4 +1,7 @@
-"""Helpers for building IR nodes, and the return types of the checker's methods."""
+"""Helpers for building IR nodes, and the return types of the checker's methods.
+
+IR is the intermediate representation that is stored and run. A node is a list ``[operation, operands...]``.
+"""
 
 from __future__ import annotations
 
@@ -35,5 +38,5 @@ def const(value: Value) -> Node:
 
 
 def do(primitive: str, *args: Node) -> Node:
-    """Return the node that applies a primitive."""
+    """Return the node that applies a primitive: a built-in operation such as ``"add.int"``."""
     return ["do", primitive, list(args)]

@@ -1,4 +1,9 @@
-"""Checks unary and binary operators, and selects the primitive for their operand types."""
+"""Checks unary and binary operators, and selects the primitive for their operand types.
+
+A primitive is an operation of the evaluator, such as ``"add.int"``; `do` builds the IR (intermediate representation)
+that applies one. In the checks, ``left`` and ``right`` are the operands' types, and ``a`` and ``b`` their IR.
+`UNKNOWN` is the type of an expression that already has an error, and `NOTHING` is the type of none.
+"""
 
 from __future__ import annotations
 

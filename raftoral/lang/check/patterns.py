@@ -4,6 +4,9 @@ The cases of a `match` form the rows of a pattern matrix. `coverage` specializes
 a time, to find unmatched values and unreachable cases.
 
 Source: Luc Maranget, "Warnings for pattern matching", Journal of Functional Programming 17 (2007).
+
+A space is the set of values that a pattern matches: all values (`WILD`), a `Constructor`, or a tuple of
+alternatives. IR is the pattern's compiled form, as nested lists. A shape pattern matches a record or an enum case.
 """
 
 from __future__ import annotations
@@ -205,6 +208,7 @@ def _check_shape(
 def _check_type(
     checker: Expressions, node: ast.ShapePattern, kind: Type, pattern_type: Type
 ) -> None:
+    """Report a record or enum pattern whose type differs from ``kind``, the type of the matched value."""
     if required(kind) not in (pattern_type, UNKNOWN, JSON):
         checker.error(
             "RWF0210",
@@ -248,6 +252,7 @@ def _check_failed_outcome(
 def _check_fields(
     checker: Expressions, node: ast.ShapePattern, shape: Shape, depth: int
 ) -> tuple[Node, tuple[Space, ...], Bound]:
+    """Check a pattern's fields. Returns their IR, a space for each field of ``shape``, and the names bound."""
     fields: Node = []
     spaces: dict[str, Space] = dict.fromkeys(shape.fields, WILD)
     bound: Bound = []

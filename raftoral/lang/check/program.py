@@ -2,6 +2,8 @@
 
 This covers where effects are allowed, unique step names per scope, a return value on every path, defined errors
 and bounded loops. All diagnostics go to one collection, and no units are built if there is an error.
+
+A unit is the compiled, self-contained form of one workflow.
 """
 
 from __future__ import annotations
@@ -33,7 +35,11 @@ if TYPE_CHECKING:
 
 
 class Program:
-    """A file and its imports. ``load`` reads a source by its path relative to the main file's directory."""
+    """A file and its imports. ``load`` reads a source by its path relative to the main file's directory.
+
+    Without ``narrows_variables``, a none check does not narrow the type of a `var` or checkpoint, which programs
+    that use deprecated none handling need.
+    """
 
     def __init__(
         self, load: Callable[[str], Source | None], *, narrows_variables: bool = True
@@ -100,6 +106,10 @@ class Program:
     def _check_file(
         self, tree: ast.File, path: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
+        """Check a file and its imports, except for workflow bodies and tests. Returns None if an import failed.
+
+        ``chain`` holds the paths from the main file down to this one, to detect circular imports.
+        """
         imports = {}
         statements = _imports(tree)
         for alias, item in statements.items():
@@ -136,6 +146,7 @@ class Program:
     def _read(
         self, item: ast.Import, path: str, diagnostics: Diagnostics, chain: tuple[str, ...]
     ) -> Definitions | None:
+        """Load, parse and check an imported file. On failure, reports one error at the import and returns None."""
         source = None if posixpath.isabs(path) else self._load(path)
         if source is None:
             message = f"cannot find file `{path}`" if item.path else "the import path is empty"
@@ -175,7 +186,10 @@ def _imports(tree: ast.File) -> dict[str, ast.Import]:
 
 
 def _check_defaults(probe: Expressions, definitions: Definitions) -> None:
-    """Check the defaults of all fields and parameters at their declarations, even if they are unused."""
+    """Check the defaults of all fields and parameters at their declarations, even if they are unused.
+
+    ``probe`` is a checker with no variables in scope.
+    """
     shapes = [*definitions.records.values(), *definitions.errors.values()]
     shapes += [case for enum in definitions.enums.values() for case in enum.cases.values()]
     fields = [f for shape in shapes for f in shape.fields.values()]

@@ -6,6 +6,8 @@ whose number is a power of two.
 
 Not counted are external requests (cancel, pause), values that an activity remembers, signals that `where`
 discards, and the repeated attempts of a compensation that is retried until it succeeds.
+
+The IR (intermediate representation) of a block is a list of statements, each ``[operation, operands...]``.
 """
 
 from __future__ import annotations
@@ -165,6 +167,7 @@ def _statement_size(node: Node, lines: Iterator[int]) -> Size:
 
 
 def _race_size(arms: Node, lines: Iterator[int]) -> Size:
+    """Return the size of a race's arms: all branches and waits, plus the largest `on` or `after` block."""
     concurrent, winner = Size(), Size()
     for arm in arms:
         if arm[0] == "branch":
@@ -180,6 +183,7 @@ def _wait_size(source: Node) -> Size:
 
 
 def _compute_size(clauses: list[Any]) -> Size:
+    """Return the size of one activity call: its result, failed attempts, `at_most_once` events and deadline."""
     policy, _, deadline, *_, once = clauses
     attempts = 1 if policy is None else int(policy[0])
     failures = attempts - 1

@@ -195,7 +195,8 @@ def check_clauses(
 ) -> list[Any]:
     """Return ``[policy, timeout, deadline, heartbeat, key, once]``. Absent clauses are None, or False for ``once``.
 
-    With a `check_time_limit` clause, ``[queue, by]`` is appended.
+    With a `limit` clause, ``[queue, by]`` is appended. ``subject`` names the statement in diagnostics, and
+    ``allowed`` holds the keywords of the clauses that it supports.
     """
     by_keyword: dict[str, Any] = {}
     for clause in clauses:
@@ -249,7 +250,10 @@ def _named_policy(checker: Body, name: ast.Ident) -> Node | None:
 
 
 def policy_of(checker: Any, origin: Definitions, policy: ast.PolicyDef) -> Node | None:
-    """Return the IR of a named policy, whose delays must be constant."""
+    """Return the IR of a named policy, whose delays must be constant.
+
+    ``origin`` holds the definitions of the file that defines the policy.
+    """
     retry_ = policy.retry
     delays: list[Node | None] = [None, None]
     if retry_.backoff is not None:

@@ -2,6 +2,9 @@
 
 A `CheckedTest` holds plain IR for the test runner to execute on a virtual clock. Tests are not
 part of any stored unit.
+
+IR (`Node`) is the compiled form of an expression, as nested lists. It reads variables from a frame, a list indexed
+by slot.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ class CallCount:
 
 @dataclass(frozen=True, slots=True)
 class TestEvent:
-    """An event at time ``when``. ``subject`` is signal, update, callback, crash or cancel.
+    """An event at time ``when``. ``what`` is signal, update, callback, crash or cancel.
 
     ``given`` holds the fields of a signal or update, or the single value that completes a callback; with
     ``fails``, that value is an error. ``child`` is the receiving workflow, if it is not the one under test.
@@ -103,9 +106,12 @@ class Expectation:
 class CheckedTest:
     """A checked test for one version of a workflow.
 
-    Expectations are evaluated in a frame that holds the meter, ``result``, ``failure`` (a string or none),
-    ``elapsed`` and the checkpoints in ``cells``, in that order. The IR refers to functions by key, and
+    Expectations are evaluated in a frame that holds the evaluator's own state, ``result``, ``failure`` (a string or
+    none), ``elapsed`` and the checkpoints in ``cells``, in that order. The IR refers to functions by key, and
     ``numbers`` maps each key to an index in ``functions``.
+
+    ``given`` is the run's input. ``takes`` holds the mocked durations, as (name, duration, arguments to match).
+    ``slots`` is the frame size, and ``called`` lists the function calls until `link_test` resolves them.
     """
 
     title: str
@@ -155,6 +161,8 @@ def check_test(
 
 
 class _TestChecker(Expressions):
+    """Checks the steps of one test block, and collects them into a `CheckedTest`."""
+
     def __init__(
         self,
         test: ast.TestDef,
@@ -300,6 +308,7 @@ class _TestChecker(Expressions):
         )
 
     def answer(self, node: ast.Answer, kind: Type) -> tuple[bool, Node]:
+        """Check a `returns` or `fails` clause for the result type ``kind``. Returns whether it fails, and its IR."""
         if not node.fails:
             if kind == NOTHING:
                 actual, ir = self.expr(node.value)
@@ -371,6 +380,7 @@ class _TestChecker(Expressions):
         self.error("RWF0203", f"the workflow has no {word} `{name.text}`", name.span, label)
 
     def callback(self, name: ast.Ident, receiver: Workflow) -> Type:
+        """Return the value type of the receiver's callback ``name``, or report that there is none."""
         for variable in receiver.scope.variables:
             if variable.name.text == name.text and isinstance(variable.type, CallbackType):
                 return variable.type.item
@@ -420,6 +430,7 @@ class _ExpectationChecker(Expressions):
                 return super()._expr(node, wanted)
 
     def check_call_count(self, span: Span, args: tuple[ast.Arg, ...]) -> Node:
+        """Return the IR of ``calls(...)``, which reads the count from a new slot."""
         called = args[0].value if len(args) == 1 else None
         given: tuple[ast.Arg, ...] = ()
         if isinstance(called, ast.Call):

@@ -1,4 +1,8 @@
-"""Builds the self-contained `Unit` that is stored for a checked workflow."""
+"""Builds the self-contained `Unit` that is stored for a checked workflow.
+
+A unit holds the workflow's code and every type, function and signature that it uses, as IR (intermediate
+representation): plain nested lists. `raftoral.lang.ir.Unit` documents the rows of each table.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,8 @@ def types_of(workflow: Workflow, kinds: list[Type]) -> tuple[Node, Node]:
 
 
 class _UnitBuilder:
+    """Encodes a workflow's tables, and collects in ``kinds`` the types whose definitions the unit must include."""
+
     def __init__(self, workflow: Workflow, functions: Functions) -> None:
         self.workflow = workflow
         self.functions = functions
@@ -89,6 +95,7 @@ class _UnitBuilder:
             self.kinds += self.functions[key].decoded
         records, enums = self.types()
         assert node.version is not None
+        # Debug information for each function: its name, its file and the line of each statement.
         places = []
         for path, name in numbers:
             text, spans = imported.get(path, source), self.functions[path, name].checked.spans
@@ -137,6 +144,7 @@ class _UnitBuilder:
         return [encode_value(constants.evaluate_default(self.workflow, field))]
 
     def mailboxes(self, word: str) -> list[Node]:
+        """Return ``[name, fields]`` for each signal or each update. ``word`` is ``"signal "`` or ``"update "``."""
         return [
             [name.removeprefix(word), self.fields(shape.fields)]
             for name, shape in sorted(self.workflow.shapes.items())

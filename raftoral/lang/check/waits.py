@@ -1,4 +1,8 @@
-"""Checks the statements that wait for signals, updates and callbacks."""
+"""Checks the statements that wait for signals, updates and callbacks.
+
+The checks return IR, the intermediate representation: a list ``[operation, operands...]``. A slot is the index of a
+variable in the frame.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ def callback(checker: Body, node: ast.CallbackStmt) -> Node:
     checker.step(node.name)
     variable = checker.declare(node.name, CallbackType(kind), "callback")
     plain = to_ir(kind) if is_storable(kind) else ["none"]
+    # Options 1 and 3 are the timeout and the heartbeat.
     return ["callback", variable.slot, node.name.text, plain, options[1], options[3]]
 
 
@@ -69,8 +74,11 @@ def wait(checker: Body, node: ast.Await) -> Node:
 def check_source(checker: Body, node: ast.Await | ast.OnArm, *, may_time_out: bool = False) -> Node:
     """Return the IR of what an `await` or `on` waits for, with the slot that receives its value.
 
-    The IR is ``["signal", name, slot]``, ``["update", name, slot, answer]`` or ``["callback", place, slot]``. The
+    The IR is ``["signal", name, slot]``, ``["update", name, slot, answer]`` or ``["callback", handle, slot]``. The
     `where` condition of a signal, if any, follows its slot.
+
+    ``handle`` is the slot of the callback's own variable. With ``may_time_out``, the run can continue without a
+    signal, so the bound variable is optional.
     """
     name = node.source
     variable = checker.scope.find(name.text)
@@ -105,6 +113,7 @@ def _reject_where(checker: Body, node: ast.Await | ast.OnArm) -> None:
 
 
 def _declare(checker: Body, node: ast.Await | ast.OnArm, kind: Type) -> int | None:
+    """Declare the variable after `as` and return its slot, or return None if there is no `as`."""
     if node.name is None:
         return None
     if kind == NOTHING:
@@ -123,6 +132,7 @@ def _reject_answer(checker: Body, node: ast.Await | ast.OnArm) -> None:
 
 
 def _check_update(checker: Body, node: ast.Await | ast.OnArm) -> Node:
+    """Return the IR of a wait for an update, and check its `answer` against the declared result type."""
     name = node.source.text
     checker.awaited.add(f"update {name}")
     kind = RecordType(f"update {name}")

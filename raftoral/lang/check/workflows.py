@@ -1,4 +1,8 @@
-"""Checks a workflow: its signature, its signals, updates and queries, and its body."""
+"""Checks a workflow: its signature, its signals, updates and queries, and its body.
+
+IR is the intermediate representation that the checker generates, as nested lists. ``cells`` holds the checkpoints
+outside loops and branches. ``shapes`` holds the fields of signals and updates, under keys such as "signal approve".
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ SELF: Final[dict[str, Type]] = {
 
 
 class Workflow(Body):
-    """Checks one workflow. `units.unit_of` builds the stored unit from the result."""
+    """Checks one workflow on construction. `units.unit_of` builds its stored form from the result."""
 
     def __init__(
         self, node: ast.WorkflowDef, definitions: Definitions, diagnostics: Diagnostics
@@ -134,6 +138,7 @@ class Workflow(Body):
                 )
             seen.setdefault(name.text, name)
             kind = self.type_of(query.type)
+            # Check twice: first to learn which names the query reads, then in a frame of only those.
             used: list[str] = []
             with suppress(TooManyErrors):  # the second pass reports the errors
                 used, _ = self.check_query(
@@ -148,7 +153,10 @@ class Workflow(Body):
     def check_query(
         self, query: ast.QueryDef, kind: Type, names: list[str], diagnostics: Diagnostics
     ) -> tuple[list[str], Node]:
-        """Check a query in a frame of ``names``. Returns the names that it reads, and its IR."""
+        """Check a query in a frame of ``names``. Returns the names that it reads, and its IR.
+
+        ``names`` are checkpoints, and inputs with the prefix `INPUT`. ``kind`` is the query's result type.
+        """
         subject = f"query {query.name.text}"
         hint = "a query can read only the input, and checkpoints outside loops and branches"
         scope = Scope(diagnostics, subject, hint)

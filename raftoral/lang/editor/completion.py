@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from raftoral.lang.read import Read
 
+# Hover text about the history events that a symbol causes: by symbol kind, and in `_STEPS` by statement type.
 _EVENTS: Final = {
     "checkpoint": "each value is one event: `CellSet`",
     "result": "recorded once; all nodes read the recorded value",
@@ -52,7 +53,11 @@ class Completion:
 
 
 class Document:
-    """A file that is open in an editor, parsed and checked as far as its errors allow."""
+    """A file that is open in an editor, parsed and checked as far as its errors allow.
+
+    ``load`` reads imported files by path. ``read`` is the checker's result, and ``index`` is the symbol index, or
+    None if the text does not parse.
+    """
 
     def __init__(self, path: str, text: str, load: Callable[[str], Source | None]) -> None:
         self.source = Source(path, text).clean()
@@ -136,7 +141,10 @@ class Document:
 
     # -------------------------------------------------------------- completion
     def completions(self, offset: int, known: Document | None = None) -> list[Completion]:
-        """Return the completions at ``offset``. If this text does not parse, names come from ``known``."""
+        """Return the completions at ``offset``. If this text does not parse, names come from ``known``.
+
+        ``known`` is an earlier version of the document that did parse.
+        """
         if not self.readable:
             return []
         known = self if self.index is not None or known is None else known
@@ -177,7 +185,10 @@ class Document:
                 )
 
     def members(self, start: int, end: int) -> list[Completion]:
-        """Return the completions after a dot, by inserting a probe name and seeing where the checker looks it up."""
+        """Return the completions after a dot, by inserting a probe name and seeing where the checker looks it up.
+
+        ``start`` and ``end`` delimit the partly typed name.
+        """
         head, tail = self.source.text[:start], re.sub(r"\A\w+", "", self.source.text[end:])
         line = head.rfind("\n") + 1
         rest = tail[tail.find("\n") :] if "\n" in tail else ""
@@ -206,6 +217,7 @@ _KEYWORDS: Final = (*EFFECTS, *CONTROL, *CLAUSES, *DEFINITIONS)
 
 
 def _member_completion(name: str, definition: Any) -> Completion:
+    """Return the completion for a field, an enum case or an imported name, from what the checker found for it."""
     if definition is None or isinstance(definition, Shape):
         return Completion(name, "case" if definition else "value", name)
     return Completion(

@@ -33,6 +33,7 @@ class SemanticToken(NamedTuple):
     marks: tuple[str, ...] = ()
 
 
+# The token kind and modifiers for each kind of symbol.
 _SYMBOLS: Final[dict[str, tuple[str, tuple[str, ...]]]] = {
     "activity": ("function", ("async",)),
     "branch": ("property", ()),
@@ -80,6 +81,7 @@ def classify_tokens(text: str, index: Index | None) -> list[SemanticToken]:
 
 
 def _symbol_tokens(index: Index) -> Iterator[tuple[int, SemanticToken]]:
+    """Yield the start offset and token of each declaration and use of a symbol."""
     for symbol in index.symbols:
         kind, marks = _SYMBOLS[symbol.kind]
         for use in symbol.uses:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
     from raftoral.lang.editor.completion import Document
 
+# In order: the callee before a parenthesis, the keyword of a definition, a test's signal or update, a test's header,
+# a workflow's header, and the name of a named argument. They match text without strings and comments.
 _CALLEE: Final = re.compile(r"([A-Za-z_][\w.]*)(?:\s+version\s+(\d+))?\s*\Z")
 _DEFINED: Final = re.compile(r"\b(?:fn|activity|workflow)\s+\Z")
 _SENT: Final = re.compile(r"\bat\b[^\n{}]*\b(?:signal|update)\s+\Z")
@@ -126,6 +128,7 @@ def _callee_signatures(
 def _workflow_signatures(
     name: str, version: str, known: Document
 ) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
+    """Yield the signature of one version of a workflow, or of all versions if ``version`` is empty."""
     file = known.read.file
     for item in () if file is None else file.items:
         if not isinstance(item, ast.WorkflowDef) or item.name.text != name:
@@ -137,6 +140,7 @@ def _workflow_signatures(
 def _message_signatures(
     name: str, known: Document
 ) -> Iterator[tuple[str, Sequence[ast.Param], str]]:
+    """Yield the signature of each signal or update called ``name``."""
     assert known.index is not None
     for symbol in known.index.symbols:
         if symbol.kind in ("signal", "update") and symbol.name == name:

@@ -2,6 +2,8 @@
 
 They serve two purposes. A repair that does not type-check is withdrawn, and name and type errors are mapped back
 to the original source, so that they appear together with the syntax errors. Repairs preserve line numbers.
+
+``written`` is the original source, and ``guesses`` holds the repairs that were chosen for it, by line number.
 """
 
 from __future__ import annotations
@@ -43,8 +45,8 @@ def refuted_lines(
 ) -> set[int]:
     """Return the lines whose repair does not type-check.
 
-    A repair of syntax from another language may leave a second error, if that error has its own fix. A token
-    that merely makes the source parse may not. A safe repair is unambiguous, so it is kept whatever else is wrong
+    A rewrite of another language's syntax is kept if the errors in its line have fixes of their own. A blind
+    repair, which only makes the source parse, must leave no error. An unambiguous (safe) repair is kept despite errors
     in its line.
     """
     lines = set()
@@ -77,6 +79,7 @@ def independent_errors(
     before, after = written.text.split("\n"), repaired.text.split("\n")
     if len(before) != len(after):
         return
+    # For each line, the zero-based line on which its top-level definition starts.
     definition_starts, start = [], 0
     for number, text in enumerate(before):
         start = number if _DEFINITION.match(text) else start
@@ -133,6 +136,7 @@ def _map_to_original(error: Diagnostic, written: Source, repaired: Source) -> It
 
 
 def _original_offset(offset: int, written: Source, repaired: Source) -> int | None:
+    """Map an offset in ``repaired`` to ``written`` by diffing its line. Returns None if it has no counterpart."""
     number, column = repaired.place(offset)
     old, new, start = written.line(number), repaired.line(number), written.starts[number - 1]
     if old == new:

@@ -63,7 +63,10 @@ _FIRST: Final = re.compile(r"(?:^|[{}] *)(?:else +)?(\w+)\b(?! *[:=.])")
 
 
 def example_at(masked: str, offset: int) -> str:
-    """Return help with an example of the clause, statement or definition at an offset, or "" if there is none."""
+    """Return help with an example of the clause, statement or definition at an offset, or "" if there is none.
+
+    ``masked`` is the source with its comments and string contents blanked out.
+    """
     start, _ = line_at(masked, offset)
     head = masked[max(start, offset - 300) : offset]
     words = [*_CLAUSE.findall(head), *reversed(_FIRST.findall(head))]

@@ -1,4 +1,9 @@
-"""Generates candidate repairs for a syntax error, most likely first. `syntax` tests them and picks one."""
+"""Generates candidate repairs for a syntax error, most likely first. `syntax` tests them and picks one.
+
+A habit is syntax carried over from another language. ``masked`` is the source with comments and string contents
+blanked out, at unchanged offsets. ``accepted`` is the set of tokens that the parser allows at a position. `CLOSE`
+stands for an inserted ``}`` that belongs on a line of its own, so that line numbers do not change.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +69,7 @@ _BLOCK_HEADER: Final = re.compile(
     r"(\} *)?(if|else|for|while|try|catch|finally|match|case|saga|race|parallel|branch|on|after"
     r"|fn|workflow|record|enum|error|test|await)\b"
 )
+# Where keywords belong, keyed by space-separated keywords.
 _CONTEXTS: Final = {
     "else": "must follow an `if`, or an `await` with a timeout; handle errors with `try` and `catch`",
     "catch finally": "must follow the block of a `try`",
@@ -75,6 +81,7 @@ _CONTEXTS: Final = {
     "retry backoff jitter deadline compensate at_most_once": "is a clause of `compute`",
     "collect tolerate": "must follow `for ... parallel`",
 }
+# The message and help for a statement in a block that allows none, keyed by a keyword that the block accepts.
 _CONTENTS: Final = {
     "after": (
         "a `race` can contain only arms",
@@ -96,6 +103,8 @@ _CONTENTS: Final = {
 class Guess(NamedTuple):
     """A diagnosis of a syntax error, with the edits that would repair it, if any.
 
+    - ``other``: a second location to show.
+    - ``safe``: the edits are the only plausible fix.
     - ``is_confident``: it is trusted even if the program has other errors.
     - ``is_complete``: the edited line is the complete fix.
     - ``is_unlikely``: it makes the source parse, but is unlikely to be what was meant. It only lets parsing continue.
@@ -145,6 +154,7 @@ class UnexpectedToken:
             for span, previous in zip(spans, reversed(tokens), strict=False)
         ]
         """The bad token and those before it, each as (span, text, previous token, tokens accepted there)."""
+        # The offsets of the brackets that are still open.
         self._open: list[int] = []
         for token in tokens:
             if token.kind in ("LPAR", "LSQB", "LBRACE"):
@@ -298,6 +308,7 @@ class UnexpectedToken:
         )
 
     def _guess_misplaced(self) -> Iterator[Guess]:
+        """Yield guesses for a keyword that is assigned to, or used where its construct is not allowed."""
         for span, word, _, accepted in self._recent[:2]:
             rest = self.masked[span.end : span.end + 80]
             if (
@@ -449,6 +460,7 @@ class UnexpectedToken:
             end = current.end
 
     def _closed(self, opening: int, end: int) -> Guess:
+        """Return the repair that closes, at offset ``end``, the bracket at offset ``opening``."""
         symbol = self.masked[opening]
         message, span, close = (
             f"this `{symbol}` is never closed",
@@ -465,6 +477,7 @@ class UnexpectedToken:
         return Guess("RWF0004", message, span, edits, "opened here", other=other, is_confident=True)
 
     def _unclosed(self) -> Iterator[Guess]:
+        """Yield repairs for the innermost open bracket: correct a wrong closing bracket, or insert a missing one."""
         if not self._open:
             return
         opening, word = self._open[-1], self._recent[0][1]
@@ -536,6 +549,7 @@ class UnexpectedToken:
             )
 
     def _guess_insertions(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
+        """Yield a repair for each accepted symbol or keyword, inserted between ``previous`` and ``span``."""
         for new in _choices(accepted):
             if new.isalpha() and self._starts_line(span.start):
                 at, text = span.start, f"{new} "
@@ -561,6 +575,7 @@ class UnexpectedToken:
             )
 
     def _guess_replacements(self, span: Span, word: str, accepted: set[str]) -> Iterator[Guess]:
+        """Yield repairs that delete the token ``word``, or replace it with an accepted symbol or keyword."""
         if not word or "\n" in word or not word.isascii():
             return
         message = f"unmatched `{word}`" if word in ")]}" else f"`{word:.30}` is not allowed here"
@@ -681,6 +696,7 @@ def _choices(accepted: set[str]) -> list[str]:
 
 
 def _expected(accepted: set[str]) -> str:
+    """Summarize the accepted tokens as a label, such as "expected a value"."""
     for needed, what in (
         ({"NAME", "STRING", "INT"}, "a value"),
         ({"let", "if"}, "a statement"),

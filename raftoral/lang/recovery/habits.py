@@ -3,6 +3,9 @@
 A pattern is searched for in one line, without its indentation and comment, and with the contents of strings
 replaced by ``_``. Patterns may be broad, because a rewrite is suggested only if it improves the source. ``…`` in
 a rewrite is a placeholder for a value that the author must supply.
+
+Such a pattern is called a habit. `SYNTAX` holds those that are tried at a syntax error, and `MEANING` those that are
+tried at a name or type error.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ def _expand_groups(template: str, groups: list[str]) -> str:
 
 
 def _word(foreign: str, native: str, *, safe: bool = False) -> Habit:
+    """Return the habit that replaces a word matching the pattern ``foreign`` with ``native``."""
     return Habit(rf"(?<![\w.])(?:{foreign})\b", rf"`\0` is written `{native}`", native, safe=safe)
 
 
@@ -94,23 +98,28 @@ def _operator(foreign: str, native: str) -> Habit:
 
 
 def _advice(pattern: str, message: str, help_: str) -> Habit:
+    """Return a habit that has help text but no rewrite."""
     return Habit(pattern, message, None, help_)
 
 
 def _string(inside: str) -> str:
+    """Return a double-quoted string with these contents, with ``${x}`` rewritten to ``{x}``."""
     return '"{}"'.format(inside.replace("${", "{").replace('"', r"\""))
 
 
 def _unit(number: str, word: str) -> str:
+    """Return a duration literal, such as ``5m`` for "5" and "minutes"."""
     return number + ("ms" if word.lower().startswith(("milli", "ms")) else word[0].lower())
 
 
 def _interpolate(text: str, values: str) -> str:
+    """Replace the placeholders of a format string with interpolations of the comma-separated ``values``."""
     rest = iter(values.strip("()").split(","))
     return re.sub(r"%[sdv]|\{\}", lambda _: f"{{{next(rest, '').strip()}}}", text)
 
 
 def _with_entry(name: str, fixed: str, computed: str, value: str) -> str:
+    """Rewrite ``name[key] = value`` as a copy. The key is a string literal (``fixed``) or ``computed``."""
     key = fixed or f'"{{{computed}}}"'
     return f"{name} = {{...{name}, {key}: {value}}}"
 
@@ -123,6 +132,8 @@ LINE_MAX: Final = 200
 _S: Final = r"(?:^|(?<=\{ ))"
 _E: Final = r"(?= *;?(?: *\}(?: +\})*)?$)"
 """Patterns for the start and the end of a statement."""
+# Fragments that match, in order: a dotted name, balanced arguments, the start of an assignment, the position at
+# which a value starts, and a type.
 _PATH: Final = r"(?<![\w.])([A-Za-z_][\w.]*)"
 _ARGS: Final = r"((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)"
 _BIND: Final = _S + r"(?:(?:let|var|const) +)?(\w+) *:?= *"
@@ -704,6 +715,7 @@ SYNTAX: Final = (
     _word("null|nil|undefined", "none"),
 )
 
+# Each built-in function, and below each type, with a pattern for its names in other languages.
 _FUNCTIONS: Final = {
     "len": "length|size|count",
     "text": "str|string|String|toString|to_string|format_duration",

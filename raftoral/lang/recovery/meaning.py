@@ -1,4 +1,9 @@
-"""Improves the checker's diagnostics by testing fixes: drops those that fail, and merges errors with one fix."""
+"""Improves the checker's diagnostics by testing fixes: drops those that fail, and merges errors with one fix.
+
+A fix is tested by applying it and checking the source again. An error's key is its line number and message. A
+`Habit` is a pattern for syntax from another language, with its rewrite. ``masked`` is the source with comments and
+string contents blanked out.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,9 @@ if TYPE_CHECKING:
     from raftoral.lang.diagnostics import Diagnostic
     from raftoral.lang.symbols import Symbol
 
+# The codes of errors about undefined names.
 _UNKNOWN: Final = ("RWF0201", "RWF0203")
+# The most unused declarations to try as the misspelled counterpart of an undefined name.
 RENAMED_MAX: Final = 6
 STEPS_MAX: Final = 3
 """The most fixes that are chained in one line for one diagnostic."""
@@ -69,7 +76,10 @@ def _is_blocking(diagnostic: Diagnostic) -> bool:
 
 @node
 class _FixTester:
-    """Tests fixes on a source. ``known`` holds the keys of its existing errors."""
+    """Tests fixes on a source. ``known`` holds the keys of its existing errors.
+
+    ``reports_of`` checks a candidate text, and returns None if it cannot.
+    """
 
     source: Source
     known: set[object]
@@ -84,6 +94,7 @@ class _FixTester:
             else diagnostic
         )
         resolved: set[object] = set()
+        # Fixes that resolve this error but uncover new ones, which further fixes may resolve.
         partial = []
         for improved, fix in _candidate_fixes(self.source, masked, diagnostic, self.symbols):
             if (after := self._errors_after(fix)) is None or _key(self.source, diagnostic) in after:
@@ -120,7 +131,10 @@ class _FixTester:
         return found
 
     def _complete_fix(self, diagnostic: Diagnostic, fix: Fix, steps: int) -> Fix | None:
-        """Combine a fix with fixes for the errors that it uncovers in its line. Returns None if any remain."""
+        """Combine a fix with fixes for the errors that it uncovers in its line. Returns None if any remain.
+
+        ``steps`` is the most fixes to add.
+        """
         after = self._errors_after(fix)
         if after is None or _key(self.source, diagnostic) in after:
             return None

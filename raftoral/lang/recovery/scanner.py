@@ -24,6 +24,7 @@ Stack: TypeAlias = "tuple[int, Any]"
 CLOSE: Final = "\ue000"
 """Placeholder for an inserted ``}`` that belongs on its own line, so that line numbers do not change."""
 
+# The keywords that start a top-level definition.
 ITEMS: Final = (
     "import",
     "const",
@@ -40,6 +41,7 @@ STATEMENTS: Final = (
     *EFFECTS, "let", "var", "require", "return", "fail", "give", "break", "continue", "signal", "query", "update",
     "if", "match", "while", "for", "try",
 )  # fmt: skip
+# The keywords that start a part of a `match`, a `parallel`, a `race` or a test.
 MEMBERS: Final = ("case", "branch", "on", "after", "given", "mock", "at", "expect")
 STATEMENT_START: Final = re.compile(
     rf'({"|".join(ITEMS + STATEMENTS + MEMBERS)}) +(?!(and|or|in|is|if|for|then|else) )[\w"]'
@@ -48,7 +50,10 @@ _BLANK: Final = re.compile(r"(?:[ \t\r\n]+|#[^\n]*)*+")
 
 
 class Token(NamedTuple):
-    """A token, with the parser's stack after it."""
+    """A token, with the parser's stack after it.
+
+    ``kind`` is the name of its terminal in the grammar.
+    """
 
     start: int
     end: int

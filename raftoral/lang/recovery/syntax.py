@@ -4,6 +4,9 @@ At each error it tries the repairs from `guesses` and continues with the repaire
 as the author intended. No repair adds or removes a line. If none works, the statement is skipped.
 
 Source: Burke and Fisher, "A practical method for LR and LL syntactic error diagnosis and recovery", 1987.
+
+A guess is a diagnosis with an optional repair. A habit is a guess that recognizes syntax from another language. A
+cut is an edit that blanks out a statement.
 """
 
 from __future__ import annotations
@@ -26,12 +29,16 @@ if TYPE_CHECKING:
 ERRORS_MAX: Final = 60
 WORK_MAX: Final = 150_000
 """The most tokens to scan while testing repairs. After that, the current error is reported without one."""
+# The most repairs of one error that are passed to ``judge``.
 JUDGED_MAX: Final = 8
 
 
 @dataclass(slots=True)
 class _LineErrors:
-    """The syntax errors in one line: the span of the first in the original source, and the guess for each."""
+    """The syntax errors in one line: the span of the first in the original source, and the guess for each.
+
+    ``other`` is the secondary location of the first error, if it has one.
+    """
 
     line: int
     span: Span
@@ -118,6 +125,7 @@ class Explanation:
     def _best(self, error: UnexpectedToken) -> Guess:
         """Choose the best guess. A habit must let parsing get past the error, any other guess past its line."""
         size, habits = len(self._text), [*error.habits()]
+        # Pairs of (characters left after the next error, guess). Fewer is better; -1 means that the text parses.
         known = [
             (left, guess)
             for guess in habits
@@ -164,6 +172,7 @@ class Explanation:
         return fallback._replace(edits=clean.edits, other=other, is_unlikely=True)
 
     def _is_refuted(self, guess: Guess) -> bool:
+        """Return whether a repair in this guess's line failed to type-check in an earlier pass."""
         return (
             bool(self._refuted) and self._text.count("\n", 0, guess.span.start) + 1 in self._refuted
         )
@@ -186,6 +195,7 @@ class Explanation:
 
     # -------------------------------------------------------------- reporting
     def _record(self, guess: Guess) -> None:
+        """Add a guess to the errors of its line, or to the previous line's if it is a follow-on error."""
         current = Source("", self._text)
 
         def in_original(span: Span) -> Span:

@@ -1,4 +1,9 @@
-"""Reductions of definitions, types and tests."""
+"""Parser callbacks that build the syntax nodes of definitions, types and tests.
+
+Lark calls the method named after a rule of ``grammar/rwf.lark`` when it reduces that rule. ``children`` holds the
+rule's tokens and nodes in grammar order, with None for an absent optional part. `at` returns the span of one token,
+and `span` the range from one child to another.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +104,8 @@ class Definitions(Statements):
             idempotent,
         )
 
+    # The three kinds of activity option each return (last token or node, value). The value is a tuple of errors for
+    # `raises`, None for `idempotent`, and an expression for `timeout`.
     def activity_option(self, children: list[Any]) -> tuple[Any, Any]:
         return children[0][-1], children[0]
 
@@ -162,6 +169,7 @@ class Definitions(Statements):
         )
 
     def search(self, children: list[Any]) -> list[Ident]:
+        """Return the names of a `search` clause as a list, which `workflow_def` tells from the `raises` tuple."""
         return [*map(ident, children[1::2])]
 
     # types

@@ -1,4 +1,9 @@
-"""Reductions of expressions and patterns."""
+"""Parser callbacks that build the syntax nodes of expressions and patterns.
+
+Lark calls the method named after a rule of ``grammar/rwf.lark`` when it reduces that rule. ``children`` holds the
+rule's tokens and nodes in grammar order, with None for an absent optional part. `at` returns the span of one token,
+and `span` the range from one child to another.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +103,7 @@ class Expressions(Transformer[Any, Any]):
         return ast.Arg(span(name or children[1], children[1]), name, children[1])
 
     def comp_arg(self, children: list[Any]) -> ast.Arg:
+        """Build a comprehension without brackets that is a call's argument, as in ``sum(x for x in xs)``."""
         comprehension = self._each(children[0], children[1], children[0], last(children[1]))
         return ast.Arg(comprehension.span, None, comprehension)
 
@@ -126,6 +132,7 @@ class Expressions(Transformer[Any, Any]):
         return children
 
     def _each(self, item: Any, clause: list[Any], first: Any, end: Any) -> ast.Comprehension:
+        """Build a comprehension from its item and its `for` clause, spanning from ``first`` to ``end``."""
         (index, variable), source, condition = clause
         return ast.Comprehension(span(first, end), item, index, variable, source, condition)
 

@@ -59,7 +59,10 @@ def plain(span: Span, start: int, end: int) -> str:
 
 
 def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
-    """Parse the string contents between two source offsets, resolving escapes and interpolations."""
+    """Parse the string contents between two source offsets, resolving escapes and interpolations.
+
+    ``span`` covers the whole literal; ``start`` and ``end`` exclude its quotes.
+    """
     raw = reading.get().text[start:end]
     if not raw.isascii() and not unicodedata.is_normalized("NFC", raw):
         message = "this string is not in Unicode normal form NFC"
@@ -93,6 +96,7 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
 
 
 def _join_parts(span: Span, parts: list[str | ast.Expr]) -> ast.Literal | ast.Text:
+    """Merge adjacent text parts, and return a plain literal if there is no interpolation."""
     merged: list[str | ast.Expr] = []
     for part in parts:
         if isinstance(part, str) and merged and isinstance(merged[-1], str):
@@ -119,6 +123,7 @@ def _escape(escape: str, here: Span) -> str:
 
 
 def _interpolation(inner: str, start: int, end: int) -> ast.Expr:
+    """Parse the expression ``inner``, which is between the source offsets ``start`` and ``end``."""
     if _SIMPLE_INTERPOLATION.match(inner) and inner not in _NOT_VALUES:
         return _path(inner, start)
     return reading.get().parse_interpolation(start, end)

@@ -1,4 +1,9 @@
-"""Reductions of statements."""
+"""Parser callbacks that build the syntax nodes of statements.
+
+Lark calls the method named after a rule of ``grammar/rwf.lark`` when it reduces that rule. ``children`` holds the
+rule's tokens and nodes in grammar order, with None for an absent optional part. `at` returns the span of one token,
+`span` the range from one child to another, and `last` the last child that is present.
+"""
 
 from __future__ import annotations
 
@@ -247,6 +252,7 @@ class Statements(Expressions):
         )
 
     def fan(self, children: list[Any]) -> list[Any]:
+        """Return the `parallel` keyword of a `for` and its options, which `for_stmt` interprets."""
         return children
 
     def percent(self, children: list[Any]) -> ast.Share:
@@ -317,6 +323,7 @@ def _add_option(found: dict[str, Any], word: str, where: Span, value: object) ->
 
 
 def _bounds(get: Any) -> tuple[Any, Any, Any, Any]:
+    """Return the options that `parallel` and a parallel `for` share. ``get`` looks one up by keyword."""
     return get("limit"), get("min"), get("tolerate"), get("outcomes")
 
 

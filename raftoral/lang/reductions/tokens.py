@@ -1,4 +1,7 @@
-"""Helpers for the reductions: spans and identifiers from tokens, and error reporting."""
+"""Helpers for the reductions: spans and identifiers from tokens, and error reporting.
+
+A reduction is a parser callback that builds the syntax node of one grammar rule.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ if TYPE_CHECKING:
 
 @node
 class Reading:
-    """The context that reductions need besides their tokens."""
+    """The context that reductions need besides their tokens.
+
+    ``text`` is the whole source. ``parse_interpolation`` parses the expression between two offsets in it.
+    """
 
     text: str
     diagnostics: Diagnostics
