@@ -166,12 +166,12 @@ def _location(span: Span, source: Source) -> dict[str, Any]:
 
 
 def _region(span: Span, source: Source) -> dict[str, int]:
-    at = span_position(span, source)
+    position = span_position(span, source)
     return {
-        "startLine": at["line"],
-        "startColumn": at["column"],
-        "endLine": at["end_line"],
-        "endColumn": at["end_column"],
+        "startLine": position["line"],
+        "startColumn": position["column"],
+        "endLine": position["end_line"],
+        "endColumn": position["end_column"],
     }
 
 

@@ -424,11 +424,11 @@ class Index:
         if block is None:
             return {}
         return {
-            found.name: found
-            for found in self.symbols
-            if found.kind in ("checkpoint", "signal", "update", "callback", "query")
-            and found.scope is not None
-            and block.span.start <= found.scope.start <= block.span.end
+            member.name: member
+            for member in self.symbols
+            if member.kind in ("checkpoint", "signal", "update", "callback", "query")
+            and member.scope is not None
+            and block.span.start <= member.scope.start <= block.span.end
         }
 
     def _comprehension(self, node: ast.Comprehension) -> None:

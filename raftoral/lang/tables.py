@@ -47,9 +47,9 @@ def tables(grammar: str, starts: list[str], store: Store | None) -> Tables:
     key = sha256(f"{_FORMAT}\0{lark.__version__}\0{starts}\0{grammar}".encode()).hexdigest()
     name = f"rwf-{key[:16]}.json"
     cached = None if store is None else store.read(name)
-    found = None if cached is None else decode(cached, key)
-    if found is not None:
-        return found
+    loaded = None if cached is None else decode(cached, key)
+    if loaded is not None:
+        return loaded
     built = _build(grammar, starts)
     if store is not None:
         store.write(name, encode(built, key))

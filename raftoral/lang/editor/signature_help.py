@@ -60,20 +60,20 @@ def _find_open_call(masked: str) -> tuple[int, list[str]] | None:
     """Return the offset of the innermost unclosed parenthesis, and the arguments after it."""
     closed = 0
     ends = [len(masked)]
-    for at in range(len(masked) - 1, -1, -1):
-        match masked[at]:
+    for position in range(len(masked) - 1, -1, -1):
+        match masked[position]:
             case ")" | "]" | "}":
                 closed += 1
             case "(" | "[" | "{" if closed:
                 closed -= 1
             case "(":
-                ends.append(at)
+                ends.append(position)
                 pairs = zip(ends[1:], ends, strict=False)
-                return at, [masked[start + 1 : end] for start, end in pairs][::-1]
+                return position, [masked[start + 1 : end] for start, end in pairs][::-1]
             case "[" | "{":
                 del ends[1:]  # everything seen so far is one unfinished argument
             case "," if not closed:
-                ends.append(at)
+                ends.append(position)
             case _:
                 pass
     return None

@@ -68,8 +68,8 @@ def find_habits(
     """Yield the matches of ``habits``, in order, in the line at ``offset``. ``masked`` is from `mask_strings`."""
     start, end = line_at(masked, offset)
     for habit in habits if end - start <= LINE_MAX else ():
-        for found in re.finditer(habit.pattern, masked[start:end]):
-            groups = [text[start + a : start + b] for a, b in found.regs]
+        for occurrence in re.finditer(habit.pattern, masked[start:end]):
+            groups = [text[start + a : start + b] for a, b in occurrence.regs]
             new = (
                 habit.rewrite(*groups[1:])
                 if callable(habit.rewrite)
@@ -80,7 +80,12 @@ def find_habits(
                 _expand_groups(habit.help, groups),
             )
             yield HabitMatch(
-                start + found.start(), start + found.end(), message, new, help_, habit.safe
+                start + occurrence.start(),
+                start + occurrence.end(),
+                message,
+                new,
+                help_,
+                habit.safe,
             )
 
 

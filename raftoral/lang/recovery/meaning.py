@@ -122,13 +122,13 @@ class _FixTester:
             return None
         first = self.source.place(fix.edits[0].span.start)[0]
         added = len(other.starts) - len(self.source.starts)
-        found: dict[object, Diagnostic] = {}
+        errors: dict[object, Diagnostic] = {}
         for remaining in filter(_is_blocking, diagnostics):
             line = other.place(remaining.span.start)[0]
-            found[line if line <= first else max(first, line - added), remaining.message] = (
+            errors[line if line <= first else max(first, line - added), remaining.message] = (
                 remaining
             )
-        return found
+        return errors
 
     def _complete_fix(self, diagnostic: Diagnostic, fix: Fix, steps: int) -> Fix | None:
         """Combine a fix with fixes for the errors that it uncovers in its line. Returns None if any remain.
@@ -166,13 +166,17 @@ def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     value = source.text[slice(*diagnostic.span)]
     if diagnostic.code != "RWF0210" or types is None or value.count("(") != value.count(")"):
         return
-    wanted, found = types.groups()
-    is_read = wanted.startswith(("timestamp", "duration", "money", "decimal"))
+    wanted, actual = types.groups()
+    is_parseable = wanted.startswith(("timestamp", "duration", "money", "decimal"))
     for before, after, applies in (
-        (f"decode({wanted}, ", ")", found == "json" or (found == "string" and is_read)),
-        ("whole(", ")", (wanted, found) == ("int", "decimal")),
-        ("text(", ")", wanted == "string" and found in ("int", "decimal", "duration", "timestamp")),
-        ("[", "]", wanted == f"list<{found}>"),
+        (f"decode({wanted}, ", ")", actual == "json" or (actual == "string" and is_parseable)),
+        ("whole(", ")", (wanted, actual) == ("int", "decimal")),
+        (
+            "text(",
+            ")",
+            wanted == "string" and actual in ("int", "decimal", "duration", "timestamp"),
+        ),
+        ("[", "]", wanted == f"list<{actual}>"),
     ):
         if applies:
             edits = (

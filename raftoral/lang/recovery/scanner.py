@@ -99,17 +99,17 @@ class Scanner:
             at = _BLANK.match(text, end).end()  # type: ignore[union-attr]
             if at == len(text):
                 return None if self.shift(stack, "$END") else at
-            found = (
+            lexeme = (
                 (CLOSE, "RBRACE")
                 if text[at] == CLOSE
                 else self._lexers[stack[0]].match(text_slice, at)
             )
-            if found is None or (shifted := self.shift(stack, found[1])) is None:
+            if lexeme is None or (shifted := self.shift(stack, lexeme[1])) is None:
                 return at
-            if found[1] == "NAME" and "\n" in text[end:at] and STATEMENT_START.match(text, at):
+            if lexeme[1] == "NAME" and "\n" in text[end:at] and STATEMENT_START.match(text, at):
                 return at
-            stack, end = shifted, at + len(found[0])
-            tokens.append(Token(at, end, found[1], stack))
+            stack, end = shifted, at + len(lexeme[0])
+            tokens.append(Token(at, end, lexeme[1], stack))
 
 
 def before(tokens: list[Token], offset: int) -> int:

@@ -126,7 +126,7 @@ class Explanation:
         """Choose the best guess. A habit must let parsing get past the error, any other guess past its line."""
         size, habits = len(self._text), [*error.habits()]
         # Pairs of (characters left after the next error, guess). Fewer is better; -1 means that the text parses.
-        known = [
+        habit_repairs = [
             (left, guess)
             for guess in habits
             if guess.edits
@@ -140,7 +140,7 @@ class Explanation:
             for left, guess in tried
             if guess.code != "RWF0001" or not self._is_refuted(guess)
         ]
-        tried = [pair for pair in known + tried if pair[0] < rest]
+        tried = [pair for pair in habit_repairs + tried if pair[0] < rest]
         advice = next((guess for guess in habits if not guess.edits), None)
         # Deleting a word often yields a valid program, but not the intended one.
         parsing = [
@@ -150,8 +150,8 @@ class Explanation:
         clean = self._first_clean(parsing)
         if clean is not None and not clean.is_unlikely:
             return clean
-        if known:
-            left, best = min(known, key=lambda pair: pair[0])
+        if habit_repairs:
+            left, best = min(habit_repairs, key=lambda pair: pair[0])
             # If the repaired text parses, the checker must have rejected this line.
             doubted = (
                 best._replace(is_complete=False)
@@ -179,7 +179,7 @@ class Explanation:
 
     def _first_clean(self, guesses: list[Guess]) -> Guess | None:
         """Return the first guess that leaves no errors, or else the best that leaves none in its own line."""
-        fair: list[tuple[int, Guess]] = []
+        clean_in_line: list[tuple[int, Guess]] = []
         for guess in guesses[:JUDGED_MAX]:
             text = _apply_edits(self._text, guess.edits).replace(CLOSE, "}")
             if (error_lines := self._judge(text) if self._judge else set()) is None:
@@ -187,11 +187,11 @@ class Explanation:
             error_lines -= {
                 number for number, line in enumerate(text.split("\n"), 1) if PLACEHOLDER in line
             }
-            if not error_lines and not (guess.is_unlikely and fair):
+            if not error_lines and not (guess.is_unlikely and clean_in_line):
                 return guess
             if text.count("\n", 0, guess.span.start) + 1 not in error_lines:
-                fair.append((len(error_lines), guess))
-        return min(fair, key=lambda pair: pair[0])[1] if fair else None
+                clean_in_line.append((len(error_lines), guess))
+        return min(clean_in_line, key=lambda pair: pair[0])[1] if clean_in_line else None
 
     # -------------------------------------------------------------- reporting
     def _record(self, guess: Guess) -> None:

@@ -71,11 +71,11 @@ def text(span: Span, start: int, end: int) -> ast.Literal | ast.Text:
         return ast.Literal(span, raw)
     parts: list[str | ast.Expr] = []
     done = 0
-    for found in _SPECIAL.finditer(raw):
-        parts.append(raw[done : found.start()])
-        done = found.end()
-        here = Span(start + found.start(), start + found.end())
-        escape, inner, brace = found.groups()
+    for special in _SPECIAL.finditer(raw):
+        parts.append(raw[done : special.start()])
+        done = special.end()
+        here = Span(start + special.start(), start + special.end())
+        escape, inner, brace = special.groups()
         if escape is not None:
             parts.append(_escape(escape, here))
         elif brace is not None:

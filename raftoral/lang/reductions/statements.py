@@ -309,11 +309,11 @@ class Statements(Expressions):
 
 def _options(children: list[Any]) -> dict[str, Any]:
     """Return the value after each keyword in a list of options, which may be in any order."""
-    found: dict[str, Any] = {}
+    options: dict[str, Any] = {}
     rest = iter(children)
     for word in rest:
-        _add_option(found, word.value, at(word), at(word) if word == "outcomes" else next(rest))
-    return found
+        _add_option(options, word.value, at(word), at(word) if word == "outcomes" else next(rest))
+    return options
 
 
 def _add_option(found: dict[str, Any], word: str, where: Span, value: object) -> None:
@@ -330,33 +330,33 @@ def _bounds(get: Any) -> tuple[Any, Any, Any, Any]:
 def _clauses(children: list[Any]) -> tuple[ast.Clause, ...]:
     """Return the clauses of a step, with all retry options merged into its `retry`."""
     apart = [part for part in children if type(part) is _Part and part.word != "retry"]
-    found = tuple(
+    clauses = tuple(
         retry_of(part, apart) if type(part) is _Part else part
         for part in children
         if part not in apart
     )
-    if apart and not any(type(part) is ast.Retry for part in found):
+    if apart and not any(type(part) is ast.Retry for part in clauses):
         message = f"`{apart[0].word}` needs `retry` with a number of attempts"
         report("RWF0220", message, apart[0].span, "add `retry 3`")
-    return found
+    return clauses
 
 
 def retry_of(retry: _Part, apart: list[_Part]) -> ast.Retry:
     """Build a retry from the options that follow it, and from those written elsewhere (``apart``)."""
     attempts, parts = retry.value
-    found: dict[str, Any] = {}
+    options: dict[str, Any] = {}
     for part in (*parts, *apart):
-        _add_option(found, part.word, part.span, part.value)
-    backoff = found.get("backoff")
-    if "factor" in found and (backoff is None or backoff.first is backoff.longest):
+        _add_option(options, part.word, part.span, part.value)
+    backoff = options.get("backoff")
+    if "factor" in options and (backoff is None or backoff.first is backoff.longest):
         report("RWF0220", "`factor` needs a `backoff` range", retry.span, "write `backoff 1s..1m`")
-    elif "factor" in found:
-        backoff = copy_with(backoff, factor_percent=found["factor"])
+    elif "factor" in options:
+        backoff = copy_with(backoff, factor_percent=options["factor"])
     return ast.Retry(
         retry.span,
         attempts,
         backoff,
-        found.get("jitter", 0),
-        found.get("on", ()),
-        found.get("never", ()),
+        options.get("jitter", 0),
+        options.get("on", ()),
+        options.get("never", ()),
     )
