@@ -80,6 +80,7 @@ def _exit_if_threads_remain(code: int) -> None:
 
 
 def _run(argv: Sequence[str] | None, defaults: Mapping[str, object] | None) -> int:
+    """Dispatch the command line, and convert exceptions to exit codes."""
     from raftoral.cli.root import app_for
     from raftoral.errors import RaftoralError
 

@@ -1,4 +1,8 @@
-"""The `amend` command: replace the code of a deployed version after replaying its live runs."""
+"""The `amend` command: replace the code of a deployed version after replaying its live runs.
+
+``meaning_hash`` identifies a version's code. A *shape* is a group of runs with the same sequence of steps, together
+with their replay result.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,7 @@ def amend(
         deployed = {(view.name, view.version): view.meaning_hash for view in http.definitions()}
         changed = []
         for code, local in pairs:
+            # Convert the definition to the cluster's storage format, which may be older during an upgrade.
             definition = local.in_format(http.status().format) if local.reach else local
             deployed_hash = deployed.get((definition.name, definition.version))
             if deployed_hash is None:
@@ -56,7 +61,7 @@ def amend(
                 continue
             count = _count_compatible(http, code, definition, other_undo=other_undo)
             changed.append((definition, deployed_hash, count))
-        # Only now, so that a refusal of one workflow leaves all of them unchanged.
+        # Amend only after all checks, so that one incompatible workflow leaves all of them unchanged.
         for definition, deployed_hash, count in changed:
             http.amend(definition, deployed_hash, signature=signature_of(sign, [definition]))
             condition = (
@@ -88,6 +93,8 @@ def _count_compatible(http: Client, code: Any, definition: Definition, *, other_
     """Replay the live runs on ``code`` and return how many are compatible.
 
     Exits with 1 if a run is incompatible and cannot keep its old code.
+
+    With ``other_undo``, code that would compensate completed steps differently counts as compatible.
     """
     from raftoral.cli.compatibility import live_histories, replay_by_shape
 

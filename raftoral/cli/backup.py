@@ -1,4 +1,8 @@
-"""The `backup`, `restore` and `recover` commands, for disaster recovery."""
+"""The `backup`, `restore` and `recover` commands, for disaster recovery.
+
+A *group* is a Raft group: group 0 holds the workflow definitions and other metadata, and the others hold runs. A
+*parked* run is suspended until an operator resumes it.
+"""
 
 from __future__ import annotations
 

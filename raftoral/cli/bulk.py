@@ -87,7 +87,8 @@ def cancel(
     """Cancel live runs. Safe to repeat."""
 
     def action(http: Client, run: RunView) -> None:
-        digest = sha256(reason.encode()).hexdigest()[:16]  # An id is refused for another reason.
+        # Include the reason in the request id: reusing an id with a different reason is rejected.
+        digest = sha256(reason.encode()).hexdigest()[:16]
         http.cancel(run.id, reason=reason, request=f"bulk-cancel-{run.generation}-{digest}")
 
     _apply_to_matching("cancel", where, LIVE_STATUSES, yes, dry_run, node, action)
@@ -156,6 +157,8 @@ def _apply_to_matching(
     """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
 
     Exits with 1 if the action fails for any run.
+
+    ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview.
     """
     from concurrent.futures import ThreadPoolExecutor
 

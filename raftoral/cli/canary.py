@@ -1,4 +1,8 @@
-"""The options for canary deploys, and the `versions compare` command."""
+"""The options for canary deploys, and the `versions compare` command.
+
+A *canary* is a version that takes only a share of the new runs; the *baseline* is the version that it is compared
+with.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ if TYPE_CHECKING:
 
     from raftoral.runtime.canary_views import ComparisonView, VersionRuns
 
+# The exit code for each verdict of a comparison; any other verdict exits with 0.
 EXIT_CODES: Final = {"beyond": 1, "outage": 1, "too_early": 5}
 
 
@@ -115,6 +120,7 @@ def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
 
 
 def _failure_lines(view: ComparisonView) -> Iterator[str]:
+    """Yield up to ten kinds of failure that occur only in the canary, each with a command to debug an example."""
     from shlex import quote
 
     from raftoral.runtime.explanations import plural

@@ -32,7 +32,10 @@ class Format(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of checking one file."""
+    """The result of checking one file.
+
+    ``units`` are its compiled workflows, and ``fixed`` is the number of fixes applied.
+    """
 
     source: Source
     diagnostics: tuple[Diagnostic, ...]
@@ -85,6 +88,7 @@ def _load_registry(app: str | None) -> Registry | None:
 
 
 def _check_file(source: Source, registry: Registry | None, *, fix: bool) -> CheckResult:
+    """Check a file, first rewriting it if ``fix``. With a ``registry``, also check its activity declarations."""
     from raftoral.lang.read import read
     from raftoral.registry.files import import_loader
 

@@ -1,4 +1,9 @@
-"""The cluster commands: `status`, `doctor`, `groups`, `replicas`, `upgrade` and `version`."""
+"""The cluster commands: `status`, `doctor`, `groups`, `replicas`, `upgrade` and `version`.
+
+A *group* is a Raft group. Group 0 holds the cluster's metadata, and the others hold runs. A group's ``members`` are
+its current voters, and ``meant`` lists its planned voters. A ``term`` of 0 means that the responding node does not
+know the group's state.
+"""
 
 from __future__ import annotations
 

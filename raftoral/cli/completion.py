@@ -155,6 +155,7 @@ def candidates(words: Sequence[str]) -> Candidates:
 
 
 def _complete_value(line: Line, param: Any, current: str) -> Candidates:
+    """Return the candidates for a parameter's value: its fixed choices, or else names fetched from the node."""
     if choices := getattr(param.type, "choices", None):
         return {str(each): "" for each in choices}
     name = param.opts[0]
@@ -199,6 +200,7 @@ def _complete_runs(client: Client, _: Line, current: str) -> Candidates:
 
 
 def _complete_runs_or_files(client: Client, line: Line, current: str) -> Candidates:
+    """Complete run ids, but offer none for an empty word, so that the shell completes file names."""
     return _complete_runs(client, line, current) if current else {}
 
 
@@ -211,6 +213,7 @@ def _complete_versions(client: Client, *_: object) -> Candidates:
 
 
 def _complete_messages(client: Client, line: Line, _: str) -> Candidates:
+    """Return the signal or update names of the run on the command line."""
     run = client.show(line.given["run_id"][0])
     return dict.fromkeys(client.describe(run.name, run.version).schemas[f"{line.name}s"], "")
 

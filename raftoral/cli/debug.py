@@ -147,6 +147,7 @@ def debug(
 
 
 def _report(script: str, results: list[CommandResult], output: Format) -> None:
+    """Print a script's results. TAP and JUnit include only `expect` commands and failures."""
     from raftoral.cli import render, test_reports
     from raftoral.cli.testing import CaseResult, FileResult
     from raftoral_repl.words import sanitize_lines

@@ -1,4 +1,10 @@
-"""The `deploy` command: check workflows against their callers, nodes and runs, then deploy all or none."""
+"""The `deploy` command: check workflows against their callers, nodes and runs, then deploy all or none.
+
+A *candidate* is a workflow version loaded from the given files. A *shape* is a group of runs with the same sequence
+of steps, together with their replay result. A *model* is a Python class whose instances are stored in histories.
+``meaning_hash`` identifies a version's code, and the cluster's *format* number limits which features nodes may use
+during an upgrade.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +59,9 @@ class Report:
 
     ``takes_over_from`` is the version that new runs currently use, or 0. ``wrong`` lists the reasons to refuse
     the deploy. The field names are keys of the ``--json`` output.
+
+    ``callers`` describes the interface changes. ``nodes`` maps each node to the reason why it cannot run the
+    version, or to an empty string. ``shapes`` and ``ended`` are the replay results of live and finished runs.
     """
 
     name: str
@@ -65,9 +74,10 @@ class Report:
     ended: list[Shape] = field(default_factory=list)
 
     def stored(self, *, as_fields: bool) -> str:
-        """Return the replay results to store in the cluster: as fields, or as text until its upgrade is finished.
+        """Serialize the replay results for storage in the cluster.
 
-        The reason for an encrypted run is omitted, because it may quote values.
+        They are structured if ``as_fields``, and plain text for a cluster that does not support that yet. The
+        divergence reason of an encrypted run is omitted, because it may quote values.
         """
         views = [
             replace(
@@ -219,6 +229,11 @@ def _send_deploy(
     reports: Sequence[Report],
     canary: Mapping[str, Any],
 ) -> Sequence[DefinitionView]:
+    """Deploy all candidates in one request. Exits with 1 if it is refused, or 5 if the outcome is unknown.
+
+    ``against`` holds, for each candidate, the code hash of the version that it was checked against, or an empty
+    string. ``canary`` holds the traffic share and rollback options.
+    """
     from raftoral.errors import DefinitionRefused, Unavailable
 
     definitions = [each.definition for each in candidates]
@@ -321,6 +336,7 @@ def _model_changes(
 
 
 def _model_lines(models: Sequence[_ChangedModel], *, breaking: bool) -> Iterator[str]:
+    """Yield the report lines for changed models. With ``breaking``, unsafe changes are not refused."""
     for workflow, group in groupby(models, lambda model: model.workflow):
         yield f"{workflow}: its models have changed"
         refused = False
@@ -335,6 +351,7 @@ def _model_lines(models: Sequence[_ChangedModel], *, breaking: bool) -> Iterator
 
 
 def _current_version(views: Iterable[DefinitionView], name: str) -> DefinitionView | None:
+    """Return the newest active version with a share of new runs, else the oldest active one, else None."""
     active = [each for each in views if each.name == name and each.state == "active"]
     return max(
         active, key=lambda view: view.version if view.percent else -view.version, default=None
@@ -352,7 +369,11 @@ def _check_version(
     all_runs: bool,
     sample: bool,
 ) -> Report:
-    """Check a new version against the current version, the nodes and the live runs."""
+    """Check a new version against the current version, the nodes and the live runs.
+
+    ``missing`` maps each node to the reason why it cannot run the version, or to an empty string. ``breaking``,
+    ``all_runs`` and ``sample`` correspond to --breaking, --require all and --sample.
+    """
     from raftoral.cli.compatibility import ended_histories, live_histories, replay_by_shape
     from raftoral.registry.contracts import is_mismatch
 

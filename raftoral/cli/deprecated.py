@@ -55,11 +55,13 @@ def _parse(words: Sequence[str], *options: str) -> tuple[Namespace, list[str]]:
 
 
 def _warn(old: str, words: list[str], suffix: str = "") -> list[str]:
+    """Print that ``old`` is deprecated in favour of the command line ``words``, and return ``words``."""
     print_error(f"warning: `{old}` is deprecated; use `raftoral {shlex.join(words)}`{suffix}")
     return words
 
 
 def _rewrite_dev(words: list[str], old: str) -> list[str]:
+    """Return the replacement for a `dev` command line. ``old`` is the deprecated usage, such as ``dev --app``."""
     if old == "dev --app":
         parsed, rest = _parse(words, "app")
         return _warn(old, ["dev", parsed.app, *rest])
@@ -70,6 +72,7 @@ def _rewrite_dev(words: list[str], old: str) -> list[str]:
 
 
 def _rewrite_repl(words: list[str], old: str) -> list[str]:
+    """Return the replacement for a `repl` command line. With --script, run the script and exit instead."""
     parsed, rest = _parse(words, "history", "script", "on", "app", "node", "generation")
     targets = [word for word in rest if not word.startswith("-")]
     if len(targets) != 1:
@@ -90,6 +93,7 @@ def _rewrite_repl(words: list[str], old: str) -> list[str]:
 
 
 def _run_script(target: str, parsed: Namespace) -> int:
+    """Run a debugger script in the deprecated syntax on ``target``, and return the exit code."""
     from raftoral.errors import RaftoralError
     from raftoral_repl.deprecated import run_script
     from raftoral_repl.opening import Cluster, Sources

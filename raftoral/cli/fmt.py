@@ -72,7 +72,10 @@ def fmt(
 
 
 def _format_summary(count: int, changed: int, error_count: int, *, dry: bool) -> str:
-    """Return a line such as ``3 files: 1 changed, 2 unchanged``."""
+    """Return a line such as ``3 files: 1 changed, 2 unchanged``.
+
+    ``count`` is the total number of files. ``dry`` means that nothing was written.
+    """
     verb = "would be changed" if dry else "changed"
     words = [f"{changed} {verb}", f"{count - changed - error_count} unchanged"]
     if error_count:

@@ -85,6 +85,7 @@ def _parse_workflows(source: Source) -> list[ast.WorkflowDef]:
 def _choose_workflow(
     workflows: Sequence[ast.WorkflowDef], name: str | None, file: str
 ) -> ast.WorkflowDef:
+    """Return the newest version of workflow ``name``, or the only workflow if no name is given. Else exit with 2."""
     if name is not None:
         matches = [workflow for workflow in workflows if workflow.name.text == name]
         if not matches:

@@ -131,7 +131,7 @@ def retry(
             view = None
         ended = None if view is None else view.generation
         generation = http.retry(run_id, generation=ended, new_keys=new_key)
-    # A run that was cancelled or terminated, or that failed outside a step, has no failed step.
+    # A run that was cancelled or terminated, or that failed outside a step, has no failed step (`standing`).
     start = f" from step `{visible(view.standing[0].path)}`" if view and view.standing else ""
     report_success(
         f"retrying {run_id}{start} (generation {generation})", as_json, {"generation": generation}

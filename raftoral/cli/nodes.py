@@ -1,4 +1,7 @@
-"""The `nodes` commands: list the nodes of the cluster, or remove one."""
+"""The `nodes` commands: list the nodes of the cluster, or remove one.
+
+A *group* is a Raft group that replicates a share of the runs. A node *owns* the runs that it executes.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +114,10 @@ def _await_removal(
     no_wait: bool,
     timeout: float | None,
 ) -> None:
-    """Wait until a node has left the cluster, printing its progress."""
+    """Wait until a node has left the cluster, printing its progress.
+
+    ``views`` lists all nodes before the removal. With ``no_wait``, only print how to follow the progress.
+    """
     from raftoral.errors import Unauthenticated
 
     label = f"node {leaving.id} ({leaving.name})"
@@ -137,6 +143,10 @@ def _await_removal(
 
 
 def _poll_until_removed(url: str, http: Client, leaving: NodeView, timeout: float | None) -> None:
+    """Poll until ``leaving`` is no longer listed, printing its progress. Exits with 1 after ``timeout`` seconds.
+
+    While the node still owns runs, the cluster's plan (its next placement moves, as text) is polled for the reason.
+    """
     deadline = None if timeout is None else time.monotonic() + timeout
     reported = ""
     next_plan_poll = time.monotonic() + PLAN_POLL_INTERVAL_S

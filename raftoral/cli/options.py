@@ -111,7 +111,10 @@ def has_subcommand(context: typer.Context) -> bool:
 
 
 def notation_for(http: Client, name: str, version: int) -> Notation:
-    """Return the notation for the runs of a workflow version; Python's if its definition is unavailable."""
+    """Fetch a workflow version and return its `Notation`, which formats values in the workflow's language.
+
+    Falls back to Python's notation if the definition is unavailable.
+    """
     from raftoral.errors import RaftoralError
     from raftoral.registry.notation import notation_of
     from raftoral.replay.notation import PYTHON
@@ -119,12 +122,12 @@ def notation_for(http: Client, name: str, version: int) -> Notation:
     try:
         definition = http.definition(name, version)
     except RaftoralError:
-        return PYTHON  # A run that can be read is shown, even if its version was removed.
+        return PYTHON  # Still show a run whose version was removed.
     return notation_of(definition.kind, definition.source, name, version)
 
 
 def notations_for(http: Client, runs: Iterable[RunView]) -> dict[tuple[str, int], Notation]:
-    """Return the notation of each workflow version that these runs have."""
+    """Fetch the notation of each run's workflow, keyed by (name, version)."""
     return {key: notation_for(http, *key) for key in {(run.name, run.version) for run in runs}}
 
 
@@ -149,7 +152,7 @@ def failover_client(url: str) -> Client:
     with client(url) as http:
         others = [each.http for each in http.nodes() if each.alive and each.http and not each.this]
     if url.startswith("unix:"):
-        others = []  # They would require a token, and perhaps TLS.
+        others = []  # Unlike the socket, other nodes would require a token, and perhaps TLS.
     return Client(
         [url, *(f"{url.partition(':')[0]}://{each}" for each in others)], patience=RETRY_TIMEOUT_S
     )
@@ -170,7 +173,7 @@ def signature_of(key: Path | None, definitions: Sequence[Definition]) -> bytes:
 
 @contextmanager
 def after_change() -> Iterator[None]:
-    """Read what a command reports after its change. The change was made, so a missing scope is only a warning."""
+    """Wrap the reads that follow a successful change, so that a permission error only prints a warning."""
     from raftoral.errors import Forbidden
 
     try:

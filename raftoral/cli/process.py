@@ -37,7 +37,10 @@ def run_until_signal(app: str | None, options: dict[str, Any], *, shared: bool =
 
 
 async def until_signal(work: Coroutine[Any, Any, None], grace_s: float) -> None:
-    """Await ``work``, a coroutine that runs a node, and cancel it on SIGINT or SIGTERM."""
+    """Await ``work``, a coroutine that runs a node, and cancel it on SIGINT or SIGTERM.
+
+    If it has not finished `GRACE_S` after the grace period of ``grace_s`` seconds, the process exits.
+    """
     serving = asyncio.create_task(work)
     loop = asyncio.get_running_loop()
 
@@ -83,6 +86,7 @@ def _exit_now(problem: BaseException | None) -> NoReturn:
 
 
 async def _serve(app: str | None, options: dict[str, Any], shared: bool) -> None:
+    """Run a node until it is cancelled, fails or leaves the cluster. See `run_until_signal` for ``shared``."""
     raise_limit()
     registry = load_app(app) if app else None
     node = Node(registry, **options)

@@ -176,7 +176,10 @@ def watch(screens: Iterable[Sequence[tuple[str, Sequence[str], Sequence[Sequence
 
 # ------------------------------------------------------------------ the demo
 class DemoScreen:
-    """The demo's progress display: live on a terminal, otherwise one line per second."""
+    """The demo's progress display: live on a terminal, otherwise one line per second.
+
+    ``runs`` is the total number of runs that the demo starts.
+    """
 
     def __init__(self, runs: int) -> None:
         self._runs = runs
@@ -232,6 +235,7 @@ class DemoScreen:
 def _demo_display(
     nodes: Sequence[NodeProcess], runs: Sequence[RunView], count: int
 ) -> RenderableType:
+    """Build a table of the runs that each node owns, above a progress bar for all ``count`` runs."""
     from rich.box import SIMPLE_HEAD
     from rich.console import Group
     from rich.progress_bar import ProgressBar

@@ -1,4 +1,8 @@
-"""The `replay` and `replay-check` commands: replay exported histories on new code before deploying it."""
+"""The `replay` and `replay-check` commands: replay exported histories on new code before deploying it.
+
+A history *diverges* if the code requests different steps than were recorded. A *shape* is a group of runs whose
+histories have the same sequence of steps.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +80,7 @@ def _select_code(view: HistoryView, registry: Any, on: Path | None) -> Code:
 
 
 def _replay_with_other_seeds(files: list[Path], app: str | None) -> str:
+    """Replay in subprocesses with other hash seeds. Return a report of the problems; empty if there are none."""
     from raftoral.testing.hash_seeds import replay_in_subprocesses
     from raftoral.testing.replay_process import CodeLocation
 
@@ -183,7 +188,7 @@ def replay_check(
 
 
 def _fetch(node: str, names: set[str], folder: Path) -> None:
-    """Save the history of one live run of each shape."""
+    """Save a sample of the live runs' histories: one for each point that runs have reached."""
     from raftoral.cli.compatibility import live_histories
     from raftoral.runtime.history.rhx import write_rhx
 

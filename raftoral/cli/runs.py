@@ -1,4 +1,9 @@
-"""The commands that start and inspect runs: `run`, `list`, `show` and `history`."""
+"""The commands that start and inspect runs: `run`, `list`, `show` and `history`.
+
+A run is *parked* if it cannot continue until its code is corrected or a node can run it. Its *owner* is the node
+that executes it. A *generation* is the part of a run between two restarts (continue-as-new or retry). A `Notation`
+formats values in the workflow's language. `refuse` exits with 2, and `fail` with 1.
+"""
 
 from __future__ import annotations
 
@@ -168,6 +173,7 @@ def _print_result(http: Client, view: RunView, as_json: bool, timeout: float | N
 
 
 def _error_line(view: RunView, fields: str = "") -> str:
+    """Format a run's error as its name, message, formatted ``fields`` and location."""
     if view.error is None:
         return "unknown error"
     where = f" at {view.error.where}" if view.error.where else ""
@@ -503,7 +509,10 @@ def history(
 
 
 def _event_text(event: dict[str, Any], notation: Notation) -> str:
-    """Describe an event of a history's JSON. Without the scope values, only the node's redacted text is there."""
+    """Describe one event from a history's JSON.
+
+    If the token lacks the `values` scope, the event has no bytes, so the node's redacted text is used.
+    """
     from raftoral.replay.history import decode
 
     return (
@@ -514,7 +523,7 @@ def _event_text(event: dict[str, Any], notation: Notation) -> str:
 
 
 def _follow(node: str, run_id: str, as_json: bool) -> None:
-    """Print each event as it is settled, as a line of text or JSON."""
+    """Print each event as it is recorded, as a line of text or JSON."""
     from raftoral.cli import render
     from raftoral.client.clients import follow_json
     from raftoral.convert import to_json

@@ -1,4 +1,7 @@
-"""The `start` command, which runs a node until it receives a signal, and `config`, which shows its settings."""
+"""The `start` command, which runs a node until it receives a signal, and `config`, which shows its settings.
+
+Both commands receive ``found``: every node setting with its resolved value and the source of that value.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +41,7 @@ _ALIASES: Final = {"join": ("--peers", "-p"), "listen": ("-l",), "advertise": ("
 
 
 def _apply_project_settings(settings: list[ResolvedSetting]) -> list[ResolvedSetting]:
+    """Override settings with the Django project's values, except those given on the command line."""
     project_settings = project.get() or {}
     return [
         ResolvedSetting(each.setting, _plain(project_settings[each.setting.name]), "the project")

@@ -1,4 +1,7 @@
-"""The `test` command: run the test blocks of `.rwf` files, optionally with injected crashes and faults."""
+"""The `test` command: run the test blocks of `.rwf` files, optionally with injected crashes and faults.
+
+A *trial* is a compiled test block, and a `Verdict` is the result of running it once.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +58,8 @@ class CaseResult:
 
     ``failures`` holds (location, observed behaviour) for each failed expectation. ``crashes`` and ``faults`` count
     the repetitions with an injected crash or fault.
+
+    ``place`` is the source location of the test.
     """
 
     title: str
@@ -160,6 +165,7 @@ def _test_file(source: Source, injection: Injection) -> FileResult:
 def _test_case(
     verdict: Verdict, compiled: Compiled, injection: Injection, coverage: Coverage | None
 ) -> CaseResult:
+    """Build a test's result from its first run. If that passed, repeat the test with the requested injections."""
     from raftoral.cli import render
     from raftoral.lang.render import sanitize
     from raftoral.testing import crash_trial, fault_trial

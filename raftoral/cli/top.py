@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from raftoral.client.clients import Client
     from raftoral.runtime.views import AttentionView
 
+# (title, column names, rows)
 Table: TypeAlias = tuple[str, tuple[str, ...], list[tuple[str, ...]]]
 
 
@@ -69,6 +70,7 @@ def _poll_screens(http: Client, where: str, every: float) -> Iterator[list[Table
 
 
 def _build_screen(http: Client, where: str) -> list[Table]:
+    """Fetch the tables of one screen: cluster warnings, causes of problems, and runs that match ``where``."""
     cluster, runs = http.status(), http.list(limit=50, where=where)
     notations = notations_for(http, runs)
     totals = ", ".join(f"{each.runs:,} {each.status}" for each in http.count("status"))
@@ -96,6 +98,7 @@ def _build_screen(http: Client, where: str) -> list[Table]:
 
 
 def _causes_table(report: AttentionView, limit: int) -> Table:
+    """Return a table of the first ``limit`` causes for which runs need attention."""
     rows: list[tuple[str, ...]] = [
         (
             f"{c.runs:,}",

@@ -1,4 +1,8 @@
-"""The `versions` and `migrate` commands: inspect, activate and retire versions, and move runs between them."""
+"""The `versions` and `migrate` commands: inspect, activate and retire versions, and move runs between them.
+
+A version's *share* is the percentage of new runs that start on it. A *pinned* caller or schedule names a specific
+version. ``meaning_hash`` is the hash that identifies a version's code.
+"""
 
 from __future__ import annotations
 

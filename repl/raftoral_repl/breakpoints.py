@@ -1,4 +1,8 @@
-"""Breakpoints, watchpoints and catchpoints. Each resolves to a set of stops, so it works in both directions."""
+"""Breakpoints, watchpoints and catchpoints. Each resolves to a set of stops, so it works in both directions.
+
+A *stop* is a point where the debugger can pause, identified by its index in `Trace.stops`. A step's *path* is its
+full name within the run, such as ``pages[7]/fetch``, and its *key* is the last segment.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,11 @@ EVENT_KINDS = sorted(f"event:{kind.__name__}" for kind in get_args(Event))
 
 @dataclass(eq=False)
 class Breakpoint:
-    """Stops a move at a location (see `stops_at`), when an expression changes, or when an error is raised."""
+    """Stops a move at a location (see `stops_at`), when an expression changes, or when an error is raised.
+
+    ``what`` is the location, the expression or the error name, depending on ``kind``. With ``once``, the breakpoint
+    is removed after its first hit.
+    """
 
     kind: Literal["break", "watch", "catch"]
     what: str

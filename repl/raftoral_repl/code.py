@@ -1,4 +1,8 @@
-"""The debugger's language-independent interface to workflow code, implemented by `rwf` and `python`."""
+"""The debugger's language-independent interface to workflow code, implemented by `rwf` and `python`.
+
+A *stop* is a point where the debugger can pause. A ``wait`` is a pending step. A value's *stored form* is its
+representation in a history, and `Typed` pairs a value with its type.
+"""
 
 from __future__ import annotations
 
@@ -175,7 +179,10 @@ class Code(ABC):
 
     @abstractmethod
     def payload(self, name: str, arguments: str, scope: Any, noun: str = "signal") -> Value:
-        """Return the stored payload of the signal or update ``name(arguments)``."""
+        """Return the stored payload of the signal or update ``name(arguments)``.
+
+        ``noun`` is "signal" or "update".
+        """
 
     @abstractmethod
     def names(self) -> list[str]:

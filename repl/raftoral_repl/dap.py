@@ -3,6 +3,8 @@
 Branches appear as threads. The editor's debug console also accepts the debugger's commands.
 
 Source: https://microsoft.github.io/debug-adapter-protocol/specification
+
+A *stop* is a point in the run where the debugger can pause. Stop indexes serve as DAP frame ids.
 """
 
 from __future__ import annotations
@@ -154,6 +156,7 @@ class _Adapter:
 
     # -------------------------------------------------------------- breakpoint requests
     def _replace_breakpoints(self, group: str, new: list[Breakpoint]) -> Json:
+        """Replace the breakpoints of ``group`` (a file or request kind), and report which of them can hit."""
         session, results = self._session, list[Json]()
         for number in self._breakpoint_sets.pop(group, ()):
             session.breakpoints.pop(number, None)
@@ -212,6 +215,7 @@ class _Adapter:
         return {"allThreadsContinued": True}
 
     def _send_stopped(self, reason: str) -> None:
+        """Queue the `stopped` event, and invalidate all variable references."""
         session, self._references = self._session, []
         stop, thread = session.stop, next(iter(self._innermost_stops()))
         for line in words.describe_ending(session.run.current) if stop.kind == "end" else ():
@@ -269,6 +273,7 @@ class _Adapter:
         return {"content": "\n".join(code.lines(code.file))}
 
     def _add_reference(self, reference: Reference) -> int:
+        """Store an expandable value and return its ``variablesReference``, which counts from 1."""
         self._references.append(reference)
         return len(self._references)
 
@@ -302,6 +307,7 @@ class _Adapter:
         return {"variables": self._session.trace.with_scope(at, list_parts)}
 
     def on_evaluate(self, arguments: Json) -> Json:
+        """Evaluate an expression or, in the debug console, run a debugger command."""
         session, text = self._session, arguments["expression"]
         at, code = arguments.get("frameId", session.at), session.trace.code
         if arguments.get("context") != "repl" or text in session.trace.stops[at].variables:

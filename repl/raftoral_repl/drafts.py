@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class Draft:
-    """A `.rwf` or `.py` file. If loading fails, ``problem`` is the error and the last valid code stays in use."""
+    """A `.rwf` or `.py` file. If loading fails, ``problem`` is the error and the last valid code stays in use.
+
+    ``codes`` holds one `Code` per workflow version in the file. ``registry`` is set only for Python.
+    """
 
     def __init__(self, spec: str) -> None:
         self.spec = spec
@@ -79,6 +82,7 @@ class Draft:
             self.problem = ""
 
     def _load_rwf(self) -> None:
+        """Compile the file, and watch each file that it imports."""
         read = import_loader(Path(self.path))
 
         def read_and_watch(path: str) -> Source | None:
@@ -93,6 +97,7 @@ class Draft:
         self.has_tests = inspector.has_tests
 
     def _load_python(self) -> None:
+        """Import the file and the user's modules afresh. On failure, restore the previous modules."""
         for name in self._modules:
             sys.modules.pop(name, None)
         importlib.invalidate_caches()

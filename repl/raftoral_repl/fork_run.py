@@ -1,6 +1,8 @@
-"""Simulates one run of a fork from its replay, its recorded results and the owner's decision rules.
+"""Simulates one run of a fork, an in-memory copy of a history with a change applied.
 
-`forks` drives a tree of these runs.
+Each pending step (a ``wait``) either reuses a recorded event or follows a *decision*: the action that the run's
+owner, the node executing it, would take (`decide`). `Begin` starts an attempt, `Settle` records an event, and
+`SetAside` rejects a signal's payload. `forks` drives a tree of these runs.
 """
 
 from __future__ import annotations
@@ -48,7 +50,11 @@ RUNS_MAX: Final = 2_000
 
 @dataclass
 class SharedState:
-    """State shared by all runs of one fork."""
+    """State shared by all runs of one fork.
+
+    ``sequence`` numbers the events across runs, and ``runs`` counts the runs. ``is_local`` means that the top-level
+    run was started in the debugger.
+    """
 
     clock: int
     sequence: int
@@ -108,6 +114,7 @@ class ForkRun:
         self._code, self._last = base.trace.code, base.trace.events[cut - 1]
         self._events, self._times = [*base.trace.history[:cut]], [*base.times[:cut]]
         self._sequence = [*(base.sequence or range(cut))[:cut]]
+        # Recorded events after the cut, keyed by step path, by `_mailbox_key`, or by "" if no step waits for them.
         self._recorded: defaultdict[str, deque[RecordedEvent]] = defaultdict(deque)
         for entry in base.external_events(cut):
             is_message = isinstance(entry.event, h.MailReceived)
@@ -118,8 +125,11 @@ class ForkRun:
                 if is_message
                 else entry.wait.path
             ].append(entry)
+        # The errors to repeat on each retry, by step path.
         self._failing: dict[str, BaseException] = {}
+        # (path, attempt) of the at-most-once attempts lost in a simulated crash.
         self._lost: set[tuple[str, int]] = set()
+        # The id and payload of the recorded update that `reapply` is delivering.
         self._replayed_update: tuple[str, Value] | None = None
         self.signals, self.updates = [*base.signals], [*base.updates]
         self._child_requests = {
@@ -264,6 +274,7 @@ class ForkRun:
         return recorded_next, decisions
 
     def _recorded_messages(self, wait: Wait) -> deque[RecordedEvent] | None:
+        """Return the recorded messages in a step's mailbox, or None if the code cannot accept the next one."""
         queue = self._recorded.get(_mailbox_key(wait))
         return queue if queue and self._code.accepts(wait, queue[0].event) else None
 
@@ -357,6 +368,7 @@ class ForkRun:
                     self._restart(event)
 
     def _feed(self, data: bytes) -> None:
+        """Feed an encoded event to the replay and append it, unless it is of a kind stored outside the history."""
         self.replay.feed(data)
         if not h.is_beside(data):
             self._shared.sequence += 1
@@ -392,6 +404,7 @@ class ForkRun:
         )
 
     def _restart(self, event: h.ContinuedAsNew) -> None:
+        """Start the next generation after continue-as-new, except for a recorded top-level run."""
         started = self._base.started
         if self._shared.is_local or self._depth:
             next_start = start_event(
@@ -400,6 +413,7 @@ class ForkRun:
             self._start(NEXT, self._code, self._base.trace.run_id, next_start)
 
     def _start(self, path: str, code: Code, run_id: str, started: h.RunStarted) -> None:
+        """Start a child or the next generation under ``path``, unless a size limit has been reached."""
         if self._depth >= DEPTH_MAX or self._shared.runs >= RUNS_MAX:
             return
         base = initial_history(code, run_id, started, self._unused_children.pop(path, None))
@@ -413,10 +427,12 @@ class ForkRun:
         child.add_yielded()
 
     def _close_child(self, path: str) -> None:
+        """Apply a child's close policy, because its parent no longer waits for it."""
         if path in self.children and self._child_requests[path].close != "abandon":
             self.children[path]._newest._stop(self._child_requests[path].close)  # noqa: SLF001
 
     def _stop(self, policy: str) -> None:
+        """Cancel this run if ``policy`` is "cancel"; otherwise terminate it."""
         if not self.has_ended and not self._closed:
             self._closed, reason = True, "its parent no longer waits for it"
             self._recorded.pop("", None)
@@ -438,18 +454,21 @@ class ForkRun:
         return f"token of {path} in a fork"
 
     def signal(self, name: str) -> tuple[str, Value] | None:
+        """Return the id and payload of the oldest unreceived signal with this name, or None."""
         return next((("debugger", payload) for each, payload in self.signals if each == name), None)
 
     def request(self, name: str) -> tuple[str, Value] | None:
+        """Return the id and payload of the next update with this name, or None."""
         sent = (("debugger", payload) for each, payload in self.updates if each == name)
         return self._replayed_update or next(sent, None)
 
     def is_marked_abandoned(self, path: str) -> bool:
-        """A fork has no group to propose the mark to, so it applies immediately."""
+        """Return whether a callback is abandoned. In a fork this takes effect without a Raft proposal."""
         wait = self.replay.waits.get(path)
         return isinstance(wait, CallbackWait) and wait.abandoned
 
     def last_beat(self, path: str) -> Millis:
+        """Return a callback's last heartbeat: when it was opened for a local run, otherwise the current time."""
         opened = (
             time
             for data, time in zip(reversed(self._events), reversed(self._times), strict=True)
@@ -458,18 +477,21 @@ class ForkRun:
         return Millis(next(opened)) if self._shared.is_local else self.now()
 
     def reused_answer(self, path: str, call: bytes) -> None:
+        # A fork has no results from before a retry of the run.
         return None
 
     def is_in_flight(self, path: str) -> bool:
         return False
 
     def is_limited(self, wait: ComputeWait) -> bool:
+        """Return False: a fork ignores queue limits."""
         return False
 
     def is_permitted(self, path: str) -> bool:
         return True
 
     def claimed_here(self, path: str) -> bool:
+        """Return whether this owner holds the step's attempt, which is true unless `crash` lost it."""
         return (path, getattr(self.replay.waits[path], "attempt", 0)) not in self._lost
 
 

@@ -1,11 +1,14 @@
 """Forks a history: truncates it, applies a change, and continues the run in memory.
 
-Timers, retries, signals and updates follow the rules of a real owner (`raftoral.owner.decisions`). A recorded
+Timers, retries, signals and updates follow the same rules as on a node (`raftoral.owner.decisions`). A recorded
 result is reused, in its original order and at its original time, if the code makes the same request. Any other
 step stays pending until the user supplies a result. Children run on the same clock. A new run is a fork of a
 history with one event.
 
 This module never modifies an existing history and never contacts a cluster.
+
+A *decision* is the next action that those rules prescribe for a pending step, such as `Later` (wait). A *route* is
+the sequence of step paths from the top-level run to a child run.
 """
 
 from __future__ import annotations
@@ -81,13 +84,17 @@ class ForkBuilder:
             pass
 
     def finish(self, name: str, change: str) -> History:
-        """Continue as far as possible, and return the new history."""
+        """Continue as far as possible, and return the new history.
+
+        ``name`` is the fork's name, and ``change`` the command that created it.
+        """
         self.run_until_blocked()
         return replace(self._top.history(), name=name, parent=self._base, change=change)
 
     def _candidates(
         self, *, recorded: bool
     ) -> tuple[list[Candidate], list[tuple[ForkRun, Wait, object]]]:
+        """Return the recorded events that can come next (if ``recorded``), and the other steps' decisions."""
         recorded_next, decisions = [], []
         for run in self._top.tree():
             if not run.has_ended:
@@ -97,7 +104,10 @@ class ForkBuilder:
         return recorded_next, decisions
 
     def _step(self, until: int | None) -> bool:
-        """Add the next event or advance the clock to it, at most to ``until``. Return whether it progressed."""
+        """Add the next event or advance the clock to it, at most to ``until``. Return whether it progressed.
+
+        If ``until`` is None, there is no time limit and recorded events are reused.
+        """
         recorded_next, decisions = self._candidates(recorded=until is None)
         first = min(recorded_next, key=_recorded_order, default=None)
         # Recorded events that are due take priority over new decisions, except for a signal from the user and the
@@ -124,6 +134,7 @@ class ForkBuilder:
 
 
 def _due_times(decisions: list[tuple[ForkRun, Wait, object]]) -> list[int]:
+    """Return the wake-up times of the decisions that have one."""
     return [
         at
         for *_, each in decisions

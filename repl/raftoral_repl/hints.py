@@ -1,4 +1,8 @@
-"""Lists the pending steps of a tree of runs, and suggests commands that complete them."""
+"""Lists the pending steps of a tree of runs, and suggests commands that complete them.
+
+`answer`, `mock`, `real`, `signal`, `update` and `advance` are debugger commands. A *route* is the sequence of step
+paths from the top-level run to a child run.
+"""
 
 from __future__ import annotations
 
@@ -54,9 +58,10 @@ def pending_steps(history: History, route: Route = ()) -> Iterator[PendingStep]:
 
 
 def suggest_commands(step: PendingStep, *, is_first: bool) -> str:
-    """Return the commands to suggest for a step. ``is_first``: `answer` selects this step without a key.
+    """Return a hint that lists the commands for completing a step; empty if there are none.
 
-    Each command works as printed. If there is no valid sample value, its type is shown in angle brackets.
+    ``is_first`` means that `answer` selects this step by default, so the hint need not name it. Each command works
+    as printed. If there is no valid sample value, its type is shown in angle brackets.
     """
     wait, code = step.wait, step.history.trace.code
     if isinstance(wait, SignalWait | UpdateWait):
@@ -80,6 +85,7 @@ def suggest_commands(step: PendingStep, *, is_first: bool) -> str:
 
 
 def _result_commands(step: PendingStep, key: str) -> list[str]:
+    """Return the commands that supply a step's result. ``key`` names the step; it is empty for the default step."""
     wait, code = step.wait, step.history.trace.code
     value, selector = code.example(wait) or f"<{code.result_text(wait)}>", key and f" {key}"
     commands = [f"`answer{selector} result = {value}`", f'`answer{selector} fails "reason"`']

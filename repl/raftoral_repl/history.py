@@ -1,4 +1,8 @@
-"""A tree of runs: a history with its timestamps, its origin and the histories of its children."""
+"""A tree of runs: a history with its timestamps, its origin and the histories of its children.
+
+A *fork* is an in-memory copy of a history with a change applied. A *local run* is one started in the debugger. A
+*generation* is the part of a run between two continue-as-new restarts. A step's *path* is its name within the run.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,10 @@ CANCEL_REASON: Final = "cancelled in the debugger"
 
 
 class RecordedEvent(NamedTuple):
-    """An event that originated outside the code, with the step that was waiting for it."""
+    """An event that originated outside the code, with the step that was waiting for it.
+
+    ``number`` orders events that have the same ``time``.
+    """
 
     time: int
     number: int

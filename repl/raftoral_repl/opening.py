@@ -1,6 +1,8 @@
 """Finds a history and its code in files, in the application, or on a cluster.
 
 Python code is loaded only from the application that the user names, never by a name found in a history.
+
+An *export* is a history saved as an `.rhx` file. The *draft* is the source file that the user is editing.
 """
 
 from __future__ import annotations
@@ -130,6 +132,7 @@ class Sources:
         return _load_workflows(self.app or "")
 
     def _matching_draft(self, on: str | None) -> Draft | None:
+        """Return the draft if it is the file named by ``on`` and loads without errors."""
         draft = self.draft
         return draft if draft and not draft.problem and draft.spec == on else None
 
@@ -187,6 +190,7 @@ def _load_workflows(spec: str) -> list[Workflow[Any, Any]]:
 def _python_code(
     workflows: list[Workflow[Any, Any]], name: str, version: int, *, exact: bool
 ) -> Code:
+    """Return the code of a workflow version. Unless ``exact``, fall back to the newest version."""
     matches = [
         workflow
         for workflow in workflows

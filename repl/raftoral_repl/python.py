@@ -1,4 +1,7 @@
-"""`Code` for Python workflows: `sys.settrace` reports each statement, and a scope is an interpreter frame.
+"""The debugger's `Code` implementation for Python workflows, which reports statements through `sys.settrace`.
+
+A *scope*, in which expressions are evaluated, is an interpreter frame. A ``wait`` is a pending step, and a value's
+*stored form* is its representation in a history.
 
 This is the only module that evaluates Python source, namely what the user types into a local session.
 """
@@ -319,6 +322,7 @@ def define_workflow(text: str, name: str) -> Workflow[Any, Any]:
 
 
 def _result_type(wait: Wait) -> Any:
+    """Return the declared type of a step's result, or `Any` if it is unknown."""
     if isinstance(wait, ComputeWait) and wait.effect.call.function is not None:
         return hints_of(wait.effect.call.function).get("return", Any)
     if isinstance(wait, ChildWait) and wait.effect.target is not None:
@@ -331,7 +335,10 @@ def _empty_workflow() -> Flow[None]:
 
 
 class _CallTracer:
-    """The trace function of one call. It reports a multi-line statement only once."""
+    """The trace function of one call. It reports a multi-line statement only once.
+
+    ``starts`` maps each line of the file to the first line of its statement.
+    """
 
     def __init__(self, frame: Frame, listener: Listener, starts: dict[int, int], line: int) -> None:
         self._frame = frame
@@ -374,6 +381,7 @@ class _CallTracer:
 
 
 def _statement_starts(source: str) -> dict[int, int]:
+    """Map each line of ``source`` to the first line of the innermost statement that contains it."""
     starts: dict[int, int] = {}
     with suppress(SyntaxError):  # The file was edited after it was loaded.
         for node in ast.walk(ast.parse(source)):  # Inner statements come later and win.
@@ -408,6 +416,7 @@ def _parts(value: Any) -> Iterable[tuple[str, object]] | None:
 
 
 def _fragments(value: Any, depth: int) -> Iterator[str]:
+    """Yield the text of a value piece by piece, descending at most ``depth`` levels."""
     kind = type(value)
     if (
         kind is list

@@ -47,6 +47,7 @@ def redact_run(trace: Trace, names: set[str]) -> tuple[RunId, list[bytes]]:
 
     Raises `UsageError` if a name does not occur, or if the code diverges on the dummy values.
     """
+    # The first pass collects the secrets; the second also replaces them inside other strings.
     masker = _Masker(names)
     for event in trace.events:
         if not isinstance(event, h.Yielded):
@@ -85,6 +86,7 @@ def _regenerate(event: h.Event, replay: Replay) -> bytes:
 
 
 def _kind(event: h.Event) -> object:
+    """Return the key that matches a recorded event with its regenerated counterpart."""
     return type(event), path_of(event), getattr(event, "status", "")
 
 
@@ -105,6 +107,7 @@ class _Masker:
         self._substrings = re.compile("|".join(map(re.escape, long))) if long else None
 
     def event(self, event: Any) -> h.Event:
+        """Return a copy of an event with its secrets masked."""
         new = {
             name: self.value(getattr(event, name)) for name in _VALUE_FIELDS if hasattr(event, name)
         }
@@ -115,10 +118,12 @@ class _Masker:
         return masked
 
     def _is_secret(self, name: str) -> bool:
+        """Return whether ``name`` is to be redacted, and record that it occurs."""
         self.seen_names.add(name)
         return name in self._names
 
     def value(self, value: Any, *, secret: bool = False) -> Any:
+        """Mask a value recursively. ``secret`` means that it lies within a redacted field or step."""
         match value:
             case dict():
                 return {

@@ -1,4 +1,8 @@
-"""Reruns the open history on edited code, and maps the user's position and breakpoints onto the result."""
+"""Reruns the open history on edited code, and maps the user's position and breakpoints onto the result.
+
+The *draft* is the source file being edited. A *stop* is a point where the debugger can pause; a position is a
+*route* (the step paths from the top-level run to a child run) and a stop index ``at``.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,8 @@ def reload(session: Session) -> Iterator[Line | str]:
     if difference is not None:
         old_event = old.at(difference[0]).trace.describe(difference[1])
         summary = f"the new code diverges at event {difference[1]}, which was {old_event:.80}"
+    # Keep a recorded history intact: if the rerun differs, it becomes a fork. Otherwise replace the old history,
+    # and keep a backup if they diverge.
     if old.parent is None and not old.is_local and (difference or len(new.times) != len(old.times)):
         new.name, new.parent, new.change = run.next_name, old, "reload"
     else:
@@ -80,6 +86,7 @@ def reload(session: Session) -> Iterator[Line | str]:
 
 
 def _rerun(old: History, code: Code) -> History:
+    """Run ``code`` on the input of ``old``, reusing its recorded results where they still apply."""
     started = old.started._replace(input=code.validate_start_input(old.started))
     with closing(ForkBuilder(initial_history(code, old.trace.run_id, started, old), 1)) as builder:
         new = builder.finish("", "")
@@ -111,6 +118,7 @@ def _first_difference(old: History, new: History) -> tuple[Route, int] | None:
 
 
 def _stop_at_difference(new: History, difference: tuple[Route, int] | None) -> tuple[Route, int]:
+    """Return the position of the first differing event, or the end of the run if there is none."""
     route, number = difference or ((), len(new.times))
     trace = new.at(route).trace
     return route, [*trace.event_stops, len(trace.stops) - 1][min(number, len(trace.event_stops))]
@@ -189,6 +197,7 @@ def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:
 
 
 def _move_breakpoints(session: Session, old: History, map_line: Callable[[str, int], int]) -> None:
+    """Update the line breakpoints to their line numbers in the edited source."""
     files = {old.trace.code.file} | {s.file for _, each in old.tree() for s in each.trace.stops}
     for each in session.breakpoints.values():
         if each.kind == "break" and (place := parse_line(each.what)):

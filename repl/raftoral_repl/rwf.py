@@ -1,4 +1,9 @@
-"""`Code` for `.rwf` workflows: the evaluator reports each statement, and a scope is an evaluator frame."""
+"""The debugger's `Code` implementation for workflows in the `.rwf` language.
+
+The evaluator reports each statement to a `Listener`. A *scope*, in which expressions are evaluated, is an evaluator
+frame. A ``wait`` is a pending step, and a value's *stored form* is its representation in a history. `Inspector`
+gives access to the compiled workflow and its types.
+"""
 
 from __future__ import annotations
 
@@ -283,7 +288,9 @@ def _split_arguments(arguments: str) -> Iterator[str]:
 
 
 class _StatementReporter(Notes):
-    counts_ways = False
+    """Uses the evaluator's coverage hooks (`Notes`) to report statements and errors to a listener."""
+
+    counts_ways = False  # Do not record branch coverage of loops.
 
     def __init__(self, code: RwfCode, listener: Listener) -> None:
         super().__init__()
@@ -291,6 +298,7 @@ class _StatementReporter(Notes):
         self._listener = listener
 
     def statement(self, number: int, run: Any, accept: Any) -> tuple[Any, Any]:
+        """Wrap the compiled closures of statement ``number``: ``run`` reports the statement, and both report errors."""
         listener, file, line = (
             self._listener,
             self._code.file,
@@ -313,6 +321,8 @@ class _StatementReporter(Notes):
         return _FunctionReporter(function, source, self._code.file_of(source), self._listener)
 
     def _guarded(self, run: Any) -> Any:
+        """Wrap a closure so that workflow errors are reported before they propagate."""
+
         def guarded(*args: Any) -> Any:
             try:
                 return run(*args)
@@ -326,7 +336,7 @@ class _StatementReporter(Notes):
 class _FunctionReporter(Notes):
     """Reports the statements of one `fn`. Recursion is forbidden, so at most one call is active."""
 
-    counts_ways = False
+    counts_ways = False  # Do not record branch coverage of loops.
 
     def __init__(self, function: Compiled, source: Source, file: str, listener: Listener) -> None:
         super().__init__()
@@ -334,6 +344,7 @@ class _FunctionReporter(Notes):
         self._frame: Frame | None = None
 
     def called(self, body: Any) -> Any:
+        """Wrap the function's body so that each traced call gets its own frame."""
         listener, name = self._listener, f"{self._function.function.name.text}()"
 
         def call(values: Any) -> Any:

@@ -72,6 +72,7 @@ class DeployedVersion:
         return f"The workflow's file has changed: {changed}" if changed else code
 
     def _import_module(self) -> Any:
+        """Import the module that defines the workflow. A script is loaded only if it has a main guard."""
         if not self.module or "<" in self.qualname:
             raise UsageError("this node does not define it at the top level of a module")
         django_support.set_up()
@@ -109,13 +110,18 @@ class DeployedVersion:
 
 @dataclass
 class _Run:
+    """A cached history, with its timeline once that has been built."""
+
     events: list[bytes] = field(default_factory=list)
     times: list[int] = field(default_factory=list)
     timeline: Timeline | None = None
 
 
 class Server:
-    """Handles each message with the method of the same name. A result other than None is the response."""
+    """Handles each message with the method of the same name. A result other than None is the response.
+
+    The node selects a run with `open`, sends the missing events with `extend`, and then requests `stops`.
+    """
 
     def __init__(self) -> None:
         self._deployed: dict[str, DeployedVersion] = {}
@@ -123,27 +129,39 @@ class Server:
         """LRU cache of runs. The last entry is the open run."""
 
     def path(self, folders: list[str]) -> None:
+        """Adopt the node's import path."""
         sys.path[:] = folders
 
     def define(self, data: bytes, *more: Any) -> None:
+        """Register an encoded definition. ``more`` holds the remaining fields of `DeployedVersion`."""
         definition = Definition.decode(data)
         self._deployed[str(definition)] = DeployedVersion(definition, *more)
 
     def describe(self, name: str) -> Any:
+        """Return the source and diagram of a registered version."""
         return asdict(self._deployed[name].view)
 
     def open(self, *key: Any) -> Any:
+        """Select a run, and return how many of its events are cached.
+
+        ``key`` is (version name, run id, generation, start time).
+        """
         self._runs[key] = self._runs.pop(key, _Run())
         if len(self._runs) > CACHED_RUNS_MAX:
             self._runs.popitem(last=False)
         return len(self._runs[key].events)
 
     def extend(self, events: list[bytes], times: list[int]) -> Any:
+        """Append events to the open run, discard its timeline, and return the new event count."""
         key, run = self._runs.popitem()
         self._runs[key] = _Run(run.events + events, run.times + times)
         return len(self._runs[key].events)
 
     def stops(self, first: int, last: int, whole: bool) -> Any:
+        """Return the open run's state after each of ``first`` to ``last`` events.
+
+        With ``whole``, the first state has full variable values.
+        """
         (name, run_id, generation, _), run = next(reversed(self._runs.items()))
         if run.timeline is None:
             deployed = self._deployed[name]

@@ -2,6 +2,10 @@
 
 A session is independent of any terminal: the commands, the full-screen UI and the debug adapter all drive it. An
 operation that fails or is interrupted leaves the session unchanged.
+
+A *stop* is a point where the debugger can pause, and a *trace* lists all stops of one history. A *fork* is an
+in-memory copy of a history with a change applied. A *route* is the sequence of step paths from the top-level run to
+a child run. The *draft* is the source file that the user is editing.
 """
 
 from __future__ import annotations
@@ -44,6 +48,9 @@ class Run:
 
     ``attached`` is true if the run was read from the cluster. The current history is the descendant of ``root``
     at ``route``.
+
+    ``view`` is the history as it was loaded; its ``below``, if present, holds exported descendants. ``marks`` maps
+    each name set by `mark` to (root, route, stop index).
     """
 
     view: HistoryView
@@ -71,6 +78,8 @@ class Session:
 
     ``at`` is the index of the current stop, and ``focus`` that of the selected frame's stop. ``hit`` lists the
     breakpoints that ended the last move.
+
+    ``displays`` holds the expressions shown after each move, and ``last_new`` the arguments of the last `new`.
     """
 
     def __init__(self, sources: Sources) -> None:
@@ -151,6 +160,9 @@ class Session:
 
         A file without tests opens without a run. A file with errors raises its diagnostics; it is still watched
         for changes, unless a run is already open.
+
+        ``on`` names other code to replay on (a file, or a version such as ``v2``). ``generation`` selects an
+        earlier generation of a run that continued as new.
         """
         sources, before = self.sources, self.sources.draft
         is_source = _is_source(target)
@@ -188,6 +200,7 @@ class Session:
     def _build_tree(
         self, view: HistoryView, code: Code, descendants: Mapping[str, HistoryView]
     ) -> History:
+        """Replay a history and, recursively, those of its children in ``descendants`` (keyed by run id)."""
         history = _recorded_history(view, code)
         for event in history.trace.events:
             if isinstance(event, ChildRequested) and event.id in descendants:
@@ -297,7 +310,10 @@ class Session:
         self.hit = []
 
     def move(self, how: Move, direction: int, line: int = 0) -> None:
-        """Move forwards (1) or backwards (-1) until the move completes, a breakpoint hits, or the history ends."""
+        """Move forwards (1) or backwards (-1) until the move completes, a breakpoint hits, or the history ends.
+
+        ``line`` is the target line of "until". Only "step" ends inside a child run, unless a breakpoint hits there.
+        """
         start, stop = self.run.route, self.stop
         active = {n: each for n, each in self.breakpoints.items() if each.enabled}
         child_path = self.trace.child_calls.get(stop.statement)
@@ -312,6 +328,7 @@ class Session:
                     return self.child(route, path)
             return history.children.get(path) if active else None
 
+        # `target` is the latest stop at which the move may end; it is used if the walk runs out.
         is_goal, level = self._goal_test(how, direction, line), strip_restarts(start)
         target, current, hits = (start, self.at), None, {}
         waits_here = stop.kind == "end" and not self.run.current.has_ended and direction > 0
@@ -357,6 +374,7 @@ class Session:
                 del self.breakpoints[number]
 
     def _goal_test(self, move: Move, direction: int, line: int) -> Callable[[Stop], bool]:
+        """Return a predicate for whether a stop of the current run completes the move."""
         here = self.trace.stops[self.focus]
         outer = {*here.frame.chain()} - {here.frame}
 
@@ -417,6 +435,7 @@ def _is_source(target: str) -> bool:
 
 
 def _initial_stop(trace: Trace) -> int:
+    """Return the stop of the fatal error if any, else the end of a waiting or diverged run, else the start."""
     return trace.cause or (len(trace.stops) - 1 if trace.waits or trace.problem else 1)
 
 

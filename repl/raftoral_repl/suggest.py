@@ -1,4 +1,8 @@
-"""Terminal-independent completion of commands, keys, files, names, fields, enum cases and values."""
+"""Terminal-independent tab completion for the debugger's prompt.
+
+It completes commands, step keys, files, names, fields, enum cases and values. The placeholders in a command's usage
+string (EXPR, FILE, KEY and so on) determine which of these are offered.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ def suggest(session: Session, text: str) -> list[Suggestion]:
 
 
 def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
+    """Yield (typed prefix, candidate, description) for the input. The caller filters by prefix."""
     first, space, rest = text.partition(" ")
     usage = find_commands(first)[0].usage if space and len(find_commands(first)) == 1 else "EXPR"
     if not space or "COMMAND" in usage:
@@ -102,6 +107,7 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
 
 
 def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
+    """Yield names in scope, fields after a dot, and after ``==`` or ``!=`` the variable's values in this run."""
     prefix = re.split(r"""[^\w.\[\]"'-]""", text)[-1]
     code = session.code
     if session.opened is None:

@@ -1,4 +1,7 @@
-"""Builds the console's view of a trace: one stop after each event, and one lane for each step.
+"""Builds the web console's timeline of a run from a `Trace`, the debugger's record of a replay.
+
+The timeline has one *stop* (the displayed state) after each event, and one *lane* (a row) for each step. A
+``place`` is a source location, ``line:column``. An event's *mark* is "failed", "retry" or empty.
 
 If the code is unavailable, the view still has events and lanes, but no source locations or variables.
 """
@@ -36,7 +39,7 @@ LANES_MAX: Final = 60
 BRANCHES_MAX: Final = 12
 LABELS_MAX: Final = 30
 TIMEOUT: Final = "timeout"
-"""The name of a timer that limits other steps."""
+"""The name displayed for a timer that acts as a timeout."""
 
 
 class Timeline:
@@ -89,6 +92,11 @@ class Timeline:
         return trace, "", ""
 
     def _index(self, trace: Trace) -> None:
+        """Fill ``_steps``, ``_pending`` and ``_reached`` from the trace.
+
+        ``_reached`` maps each source location to the first position at which the code reached it. A trailing "!"
+        denotes an error raised there.
+        """
         for at, stop in enumerate(trace.stops):
             if stop.kind in ("statement", "raise"):
                 place = self._source_location(trace, at) + "!" * (stop.kind == "raise")
@@ -113,6 +121,7 @@ class Timeline:
         return ""
 
     def _step(self, event: h.Event) -> tuple[str, str, str]:
+        """Return the kind, name and source location of an event's step."""
         path = path_of(event)
         if isinstance(event, h.CellSet):
             return "checkpoint", last_key(path), ""
@@ -142,6 +151,10 @@ class Timeline:
     def _lane(
         self, kind: str, name: str, place: str, numbers: list[int], *, is_pending: bool
     ) -> LaneView:
+        """Build the lane of one step from the ``numbers`` of its events.
+
+        Each column is a letter: "." nothing, "b" begun, "o" completed, "r" to be retried, "x" failed.
+        """
         total = len(self._events)
         columns = ["."] * min(total, COLUMNS)
         for number in numbers:
@@ -167,6 +180,7 @@ class Timeline:
         )
 
     def _summary(self, numbers: list[int]) -> list[str]:
+        """Return the phrases that summarize a lane, such as "3 done" or "2 attempts"."""
         marks = Counter(
             self._marks[n]
             for n in numbers
@@ -178,13 +192,17 @@ class Timeline:
         return ["failed"] if marks["failed"] else [f"{attempts:,} attempts"] * (attempts > 1)
 
     def _duration(self, numbers: list[int]) -> int:
+        """Return the milliseconds from a step's request to its last event."""
         requested_at = self._trace.requested_at if self._trace else {}
         start = requested_at.get(self._events[numbers[0]].path, numbers[0])
         return self._times[numbers[-1]] - self._times[max(0, start - 1)]
 
     # -------------------------------------------------------------- stops
     def view(self, generation: int, first: int, last: int, *, whole: bool) -> ReplayView:
-        """Return the stops from ``first`` to ``last``. Positions past the end are clamped."""
+        """Return the stops from ``first`` to ``last``. Positions past the end are clamped.
+
+        With ``whole``, the first stop shows full variable values, which costs another replay.
+        """
         total = len(self._events)
         first, last = min(first, total), min(last, total)
         nearby = [each for each in self._pending if each[0] <= last and each[1] > first]
@@ -198,6 +216,7 @@ class Timeline:
     def _stop(
         self, position: int, nearby: list[tuple[int, int, int, str]], whole: bool
     ) -> StopView:
+        """Return the state after ``position`` events. ``nearby`` holds the relevant entries of ``_pending``."""
         event, trace, branches = self._events[position - 1], self._trace, []
         if trace is not None and position <= len(trace.event_stops):
             waits = [(at, path) for since, until, at, path in nearby if since <= position < until]
@@ -214,7 +233,11 @@ class Timeline:
     def _branches(
         self, trace: Trace, position: int, waits: list[tuple[int, str]], whole: bool
     ) -> list[BranchView]:
-        """Return the main branch, followed by the other pending steps."""
+        """Return the main branch, followed by the other pending steps.
+
+        ``waits`` holds (statement, path) for each pending step. The other branches list only the variables that
+        differ from the main branch's.
+        """
         main, before = (
             _main_statement(trace, position),
             trace.stops[_main_statement(trace, position - 1)].variables,

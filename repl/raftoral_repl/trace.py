@@ -3,6 +3,9 @@
 A stop holds its location and a short string for each variable, so moving in either direction is a list lookup. It
 holds no live objects, because Python code mutates them. Anything that needs the objects, such as evaluating an
 expression, replays again (`Trace.visit`). That replay is discarded, so an expression cannot change the trace.
+
+A *position* is a count of events; ``at`` is an index into `Trace.stops`. A step's *path* is its name within the
+run, such as ``pages[7]/fetch``.
 """
 
 from __future__ import annotations
@@ -62,7 +65,10 @@ class Stop(NamedTuple):
 
 @dataclass(slots=True)
 class Thread:
-    """The workflow's main branch or another branch. From stop ``since[n]`` on, it is at statement ``stops[n]``."""
+    """The workflow's main branch or another branch. From stop ``since[n]`` on, it is at statement ``stops[n]``.
+
+    ``ended`` is the stop index at which the branch finished; while it is running, a value beyond every stop.
+    """
 
     frame: Frame
     since: list[int] = field(default_factory=list)
@@ -75,7 +81,11 @@ class _StopReplay(BaseException):
 
 
 class Trace:
-    """The stops of a history replayed on ``code``. Raises `CorruptionError` if an event cannot be decoded."""
+    """The stops of a history replayed on ``code``. Raises `CorruptionError` if an event cannot be decoded.
+
+    ``history`` holds the encoded events. ``event_stops[n]`` is the index of the stop for event ``n``.
+    ``value_width`` is the number of characters kept of each variable.
+    """
 
     def __init__(
         self, code: Code, run_id: RunId, history: Sequence[bytes], value_width: int = VALUE_WIDTH
@@ -119,7 +129,7 @@ class Trace:
                         self.child_stops[event.path] = self.event_stops[-1]
                         self.child_calls[self.stops[-1].statement] = event.path
                     recorder.feed(data)
-                recorder.run_ahead()  # A bug may follow a checkpoint that was never settled.
+                recorder.run_ahead()  # A bug may follow a checkpoint that was never recorded.
         except NonDeterminismError as error:
             self.diverges = True
             divergence = explain(self.run_id, self.code.begin(), self.history)
@@ -169,7 +179,10 @@ class Trace:
 
     # -------------------------------------------------------------- access to live objects
     def visit(self, stops: Iterable[int], func: Callable[[Any], T]) -> dict[int, T | RaftoralError]:
-        """Replay once, calling a function with the scope of each statement. Return its results or errors."""
+        """Replay once, calling ``func`` with the scope at each of the statement ``stops``.
+
+        Return the result or the raised error, by stop index.
+        """
         targets = {at for at in stops if at >= 0}
         if not targets:
             return {}
@@ -230,13 +243,17 @@ class _Recorder(Replay):
         super().__init__(trace.run_id, trace.code.begin(self), lockstep=True, known=trace.history)
         self._trace = trace
         self._branch = self.root
+        # Frames of pure function calls, and the number of stops recorded in them.
         self._pure: set[Frame] = set()
         self._pure_stops = 0
         self._threads: dict[Branch, Thread] = {}
+        # id(error) -> (index of its "raise" stop, error). Holding the error keeps its id unique.
         self._errors: dict[int, tuple[int, BaseException]] = {}
+        # Variable name -> (last value, its text), to avoid formatting unchanged values again.
         self._texts: dict[str, tuple[object, str]] = {}
 
     def _thread(self, branch: Branch) -> Thread:
+        """Return the `Thread` of a branch, adding it to the trace on first use."""
         if branch not in self._threads:
             outer = self._current_statement(branch)
             parent = self._trace.stops[outer].frame if outer >= 0 else None
@@ -257,6 +274,7 @@ class _Recorder(Replay):
         return -1 if outer is None else self._current_statement(outer)
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
+        """Append a statement stop. Unchanged variables are shared with the previous stop to save memory."""
         stops, code = self._trace.stops, self._trace.code
         if len(stops) >= STOPS_MAX:
             raise _StopReplay
@@ -291,6 +309,7 @@ class _Recorder(Replay):
         thread.stops.append(frame.last)
 
     def raised(self, error: BaseException, frame: Frame | None = None) -> None:
+        """Append a "raise" stop, only the first time that an error is seen."""
         at = self._current_statement(self._branch) if frame is None else frame.last
         if id(error) not in self._errors and at >= 0 and isinstance(error, Exception | Cancelled):
             stops, failure = self._trace.stops, as_error(to_stored_failure(error))
@@ -364,7 +383,11 @@ class _Recorder(Replay):
 
 
 class _Visitor(Replay):
-    """A replay and `Listener` that revisits selected statements of a trace."""
+    """A replay and `Listener` that revisits selected statements of a trace.
+
+    It calls ``func`` at each stop index in ``targets`` and aborts after the last. ``at`` is the index of the stop
+    reached so far. Statements are reported only while ``traced_frame`` is set.
+    """
 
     def __init__(self, trace: Trace, targets: set[int], func: Callable[[Any], Any]) -> None:
         self.running: Frame | None = None

@@ -1,4 +1,9 @@
-"""Traverses the stops of a tree of runs. A child's stops follow the event that requested the child."""
+"""Traverses the stops of a tree of runs. A child's stops follow the event that requested the child.
+
+A *stop* is a point where the debugger can pause; ``at`` is an index into one run's stops. A *route* is the sequence
+of step paths from the top-level run to a descendant. A run's next generation (after continue-as-new) is treated as
+a child with the path `NEXT`, which follows the run's last stop.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,11 @@ Walk: TypeAlias = "Iterator[tuple[Route, History, int]]"
 
 
 def walk(top: History, route: Route, at: int, direction: int, resolve_child: ChildResolver) -> Walk:
-    """Yield the stops after (1) or before (-1) ``at``, up to the end or start of the top-level run."""
+    """Yield (route, history, stop index) for each stop after or before stop ``at`` of the run at ``route``.
+
+    ``direction`` is 1 for forwards and -1 for backwards. When that run is exhausted, the walk continues in its
+    parent, up to the end or start of the top-level run ``top``.
+    """
     yield from _walk_run(route, top.at(route), at, direction, resolve_child)
     for depth in reversed(range(len(route))):
         parent, path = top.at(route[:depth]), route[depth]

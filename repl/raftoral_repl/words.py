@@ -1,4 +1,9 @@
-"""Formats stops, events and source as lines of output. Each line has a style, which terminals map to a colour."""
+"""Formats stops, events and source as lines of output. Each line has a style, which terminals map to a colour.
+
+A *stop* is a point where the debugger can pause: a statement, an event, a raised error or the end of the history. A
+*draft* is the source file that the user is editing. A *route* is the sequence of step paths from the top-level run
+to a child run.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +83,10 @@ def describe_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Ite
 
 
 def _is_recorded_code(code: Definition, view: HistoryView) -> bool:
-    """Return whether a node would accept ``code`` as the run's code. Releases hash Python differently."""
+    """Return whether a node would accept ``code`` as the run's code.
+
+    Equal code hashes suffice. Releases hash Python code differently, so on a mismatch its definitions are compared.
+    """
     if code.meaning_hash == view.meaning_hash:
         return True
     if not (code.kind == view.kind == "python" and view.ir):
@@ -166,7 +174,10 @@ def describe_ending(history: History) -> Iterator[Line]:
 
 
 def _describe_waits(history: History) -> Iterator[Line]:
-    """Yield what a run and its descendants wait for, with the commands that end each wait."""
+    """Yield what a run and its descendants wait for, with the commands that end each wait.
+
+    The output is limited to ten waits, with one hint per step name.
+    """
     steps, hinted = [*pending_steps(history)], set()
     first = next((each for each in steps if each.needs_result), None)
     waits: list[tuple[str, list[PendingStep]]] = []

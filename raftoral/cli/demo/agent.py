@@ -1,6 +1,8 @@
 """`raftoral demo --agent`: run an agent on three nodes and kill its owner during parallel tool calls.
 
 The mock services that the agent calls run in this process, outside the nodes, and record every request.
+
+The *owner* is the node that executes the run.
 """
 
 from __future__ import annotations
@@ -82,6 +84,7 @@ def _kill_during_search(nodes: list[NodeProcess], services: _Services) -> None:
 
 
 def _count_remembered(client: Client) -> int:
+    """Count the intermediate results (model responses and tool results) saved in the run's history."""
     return sum(isinstance(decode(data), Remembered) for data in client.history(RUN_ID).events)
 
 

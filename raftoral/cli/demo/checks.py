@@ -2,6 +2,8 @@
 
 The sources are independent: steps are counted in each node's own history, attempts in a journal that the
 activities write, and results in the responses to clients.
+
+A step is *settled* when its result is recorded in the history, which must happen exactly once.
 """
 
 from __future__ import annotations
@@ -28,6 +30,9 @@ class Evidence:
 
     ``check_result`` takes a run id and its result, and returns a description of the problem or None. ``histories`` is
     keyed by node, then by run. ``attempts`` counts the idempotency keys in the journal.
+
+    ``final`` holds the final views, by node and then by run. ``acknowledged`` holds the JSON result that clients
+    saw for each run, and ``contradictions`` the runs for which they saw two different results.
     """
 
     started: frozenset[str]
@@ -41,7 +46,10 @@ class Evidence:
 
 @dataclass
 class Verdict:
-    """The violations found: lost runs, steps settled twice, and messages for all other findings."""
+    """The violations found: lost runs, steps settled twice, and messages for all other findings.
+
+    ``twice`` holds (node, run id, step path). ``settled`` is the highest count of settled steps on any node.
+    """
 
     lost: set[str] = field(default_factory=set)
     twice: set[tuple[str, str, str]] = field(default_factory=set)
@@ -71,6 +79,7 @@ def verify(evidence: Evidence) -> Verdict:
 
 
 def _check_results(evidence: Evidence, verdict: Verdict) -> None:
+    """Add to ``verdict`` the runs that are missing or have a wrong result on any node."""
     for run in evidence.contradictions:
         verdict.lost.add(run)
         verdict.findings.append(f"run {run}: two clients were shown different results")
@@ -97,6 +106,7 @@ def _run_problem(run: str, view: RunView | None, evidence: Evidence) -> str | No
 def _check_histories(
     node: str, histories: Mapping[str, HistoryView], evidence: Evidence, verdict: Verdict
 ) -> None:
+    """Check that a node has every history, and that each settled step was attempted and settled only once."""
     settled = 0
     for run, view in histories.items():
         settlements, generation = _count_settlements(view)
@@ -121,6 +131,7 @@ def _count_settlements(view: HistoryView) -> tuple[Counter[str], int]:
 
 
 def _check_identical(evidence: Evidence, verdict: Verdict) -> None:
+    """Check that each history matches its digest and is the same on all nodes."""
     for run in sorted(evidence.started):
         copies = {n: h[run] for n, h in evidence.histories.items() if run in h}
         for node, view in copies.items():

@@ -39,7 +39,12 @@ class DemoFailed(RaftoralError):
 
 @dataclass
 class NodeProcess:
-    """A `raftoral start` process, with the folder that holds its data and log."""
+    """A `raftoral start` process, with the folder that holds its data and log.
+
+    ``peers`` and ``http`` are its listening addresses, and ``join`` is the peer address of a node to join. ``app``
+    is the application file, and ``journal`` the file in which activities log their attempts. ``number`` is the node
+    id, or 0 until the node first serves requests.
+    """
 
     name: str
     folder: Path

@@ -2,6 +2,9 @@
 
 All printed figures are measured during the demo. If a check fails, the demo reports it and exits with 1. It stops
 its processes and removes its folder on exit.
+
+A run's *owner* is the node that executes it. A step is *settled* once its result is recorded in the replicated log.
+The *journal* is a file to which the activities append their idempotency key on each attempt.
 """
 
 from __future__ import annotations
@@ -55,7 +58,11 @@ def run_demo(runs: int, *, keep: bool = False) -> int:
 
 @dataclass
 class _Demo:
-    """The state of one execution of the demo."""
+    """The state of one execution of the demo.
+
+    ``count`` is the number of runs to start. ``rerouted`` counts the starts that had to be retried through another
+    node. ``starters`` are the futures of the threads that start runs.
+    """
 
     count: int
     folder: Path
@@ -104,7 +111,10 @@ class _Demo:
     def _run_and_kill(
         self, nodes: Sequence[NodeProcess], watch: Watch, screen: DemoScreen
     ) -> tuple[Takeover, int]:
-        """Start the runs, kill and restart the node that owns the most, and wait for all runs to finish."""
+        """Start the runs, kill and restart the node that owns the most, and wait for all runs to finish.
+
+        Return the takeover measurement, and the number of results that clients had seen before the kill.
+        """
         with ThreadPoolExecutor(len(nodes)) as pool, _set_on_exit(self.stopping):
             self.starters = [
                 pool.submit(self._start_runs, nodes, n, watch) for n in range(len(nodes))
@@ -151,6 +161,7 @@ class _Demo:
                 self._start_one(order, number)
 
     def _start_one(self, clients: Sequence[Client], number: int) -> None:
+        """Start order ``number``, trying the clients in rotation until one node accepts it."""
         deadline = time.monotonic() + TIMEOUT_SECONDS
         name, run_id, run_input = orders.make_order(number)
         for attempt in itertools.count():
@@ -168,6 +179,10 @@ class _Demo:
     def _kill_an_owner(
         self, nodes: Sequence[NodeProcess], watch: Watch, screen: DemoScreen
     ) -> tuple[NodeProcess, Takeover, int]:
+        """Kill the node that owns the most live runs.
+
+        Return that node, the takeover measurement, and the number of results seen before the kill.
+        """
         views = watch.runs()
         owned = Counter(view.owner for view in views if not view.ended)
         number, most = owned.most_common(1)[0]
@@ -213,6 +228,7 @@ class _Demo:
     def _verify(
         self, nodes: Sequence[NodeProcess], watch: Watch, journal: Path, screen: DemoScreen
     ) -> Verdict:
+        """Collect the final runs and histories from every node, and check the invariants."""
         final: dict[str, Mapping[str, RunView]] = {}
         histories: dict[str, Mapping[str, HistoryView]] = {}
         for node in nodes:

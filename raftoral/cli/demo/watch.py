@@ -1,4 +1,8 @@
-"""Poll the runs during the demo as a client would, with one thread per node."""
+"""Poll the runs during the demo as a client would, with one thread per node.
+
+The demo kills one node, the *victim*. A run's *owner* is the node that executes it, and its *epoch* grows with each
+new owner.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ class Takeover:
 
     The clock stops at the first response in which one of the victim's runs has a new owner and more events than
     its baseline. The baseline is the event count observed *after* the kill. Otherwise a step that the victim had
-    settled, but that had not been observed yet, would be credited to the new owner. ``runs`` are the runs that
+    recorded, but that had not been observed yet, would be credited to the new owner. ``runs`` are the runs that
     the victim was known to own when it was killed; later responses may reveal more.
     """
 
@@ -53,7 +57,11 @@ class Takeover:
 
 
 class Watch:
-    """Tracks the latest view of each run, and every result that any node has acknowledged."""
+    """Tracks the latest view of each run, and every result that any node has acknowledged.
+
+    ``limit`` is the number of runs to list per poll. ``contradictions`` collects the ids of runs for which two
+    different results were returned.
+    """
 
     def __init__(self, nodes: Sequence[NodeProcess], limit: int) -> None:
         self.takeover: Takeover | None = None

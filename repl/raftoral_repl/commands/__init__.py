@@ -60,6 +60,10 @@ def find_commands(word: str) -> list[Command]:
 
 
 def _parse(session: Session, line: str) -> tuple[Command, str]:
+    """Return the command for an input line, and its arguments. An expression becomes a `print` command.
+
+    A variable takes priority over an abbreviated command, and over an exact one if an operator follows.
+    """
     word, *more = line.split(None, 1)
     matches, rest = find_commands(word), "".join(more)
     is_exact = any(word == each.name or word in each.aliases for each in matches)

@@ -1,4 +1,8 @@
-"""Calls a real activity in the debugger's process, for the command `real`."""
+"""Calls a real activity in the debugger's process, for the command `real`.
+
+A *fork* is an in-memory copy of a history with a change applied. If a call names an ``unbound`` method, the bound
+method is looked up in the application.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,7 @@ def call_activity(session: Session, step: PendingStep) -> Generator[Line | str, 
 
 
 def _discard_part(_part: str, _value: Any) -> Future[None]:
-    """Acknowledge a result of `remember` without storing it."""
+    """Acknowledge an intermediate result that the activity saves with `remember`, without storing it."""
     future: Future[None] = Future()
     future.set_result(None)
     return future

@@ -1,4 +1,9 @@
-"""Commands that create forks and supply results for their pending steps."""
+"""Commands that create forks and supply results for their pending steps.
+
+A *fork* is an in-memory copy of a history with a change applied; a *local run* is one started in the debugger. A
+change is located by a *route* (the step paths from the top-level run to a child run) and a ``cut`` (the number of
+that run's events to keep).
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,8 @@ def _apply_change(
     """Apply a change to the run at ``route`` after ``cut`` events, and switch to the resulting history.
 
     A change at the end of a fork or a local run extends that history. Returns whether a new fork was created.
+
+    ``action`` performs the change on the builder, and ``change`` is the command's text, which `forks` displays.
     """
     run, old = session.run, session.run.root
     trace = old.at(route).trace
@@ -105,6 +112,7 @@ def go_to_end(session: Session, top: History, route: Route = ()) -> None:
 def _apply_and_report(
     session: Session, route: Route, cut: int, change: str, action: Callable[[ForkBuilder], object]
 ) -> Output:
+    """Call `_apply_change`, run the activities allowed by `mock ... real`, and describe the result."""
     is_new = _apply_change(session, route, cut, change, action)
     yield from call_allowed_activities(session)
     top = session.run.root
@@ -328,6 +336,7 @@ def _pending_steps(session: Session) -> list[PendingStep]:
 
 
 def _matching_steps(session: Session, name: str | None) -> list[PendingStep]:
+    """Return the pending steps that can be given a result, filtered by step name or path suffix if given."""
     return [
         each
         for each in _pending_steps(session)
@@ -341,6 +350,7 @@ def _matching_steps(session: Session, name: str | None) -> list[PendingStep]:
 
 
 def _select_step(session: Session, name: str | None) -> PendingStep:
+    """Return the first pending step that matches ``name``. Raises `UsageError` if there is none."""
     steps = _matching_steps(session, name)
     if not steps and session.trace.diverges:
         raise UsageError(_divergence_advice(session, session.trace))
@@ -360,6 +370,7 @@ def _result_action(step: PendingStep, outcome: Outcome) -> Callable[[ForkBuilder
 
 
 def _end_position(step: PendingStep) -> tuple[Route, int]:
+    """Return the route and cut for a change at the end of the step's run."""
     return step.route, step.history.trace.stops[-1].position
 
 
@@ -460,6 +471,7 @@ def _real(session: Session, selector: str) -> Output:
 
 
 def _confirm_all_calls(session: Session, name: str) -> Output:
+    """Prompt for `yes`, after which every call of the activity ``name`` runs for real."""
     waits = [
         each.wait for each in _matching_steps(session, name) if isinstance(each.wait, ComputeWait)
     ]

@@ -1,4 +1,4 @@
-"""Commands that run, reload, test and deploy the file that the user is editing."""
+"""Debugger commands that run, reload, test and deploy the *draft*, the file that the user is editing."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ def _new(session: Session, rest: str) -> Output:
 
 
 def _parse_input(session: Session, text: str) -> tuple[Code, object]:
+    """Parse ``NAME[@VERSION](ARGUMENTS)`` or ``NAME @FILE.json`` into the workflow's code and its input."""
     match = _NEW.fullmatch(text)
     if match is None:
         raise UsageError("usage: new NAME(ARGUMENTS), or new NAME @input.json")
@@ -117,7 +118,11 @@ def _tests(session: Session, _: str) -> Output:
 # ------------------------------------------------------------------ deploy
 @dataclass
 class _DeployAction:
-    """Runs `raftoral deploy` on the saved file, in a subprocess so that the file is imported as usual."""
+    """Runs `raftoral deploy` on the saved file, in a subprocess so that the file is imported as usual.
+
+    `check` does a dry run and stores the action as the session's pending action; the `yes` command then calls it.
+    ``is_deploy`` keeps that `yes` out of saved scripts.
+    """
 
     is_deploy: ClassVar[bool] = True
 
@@ -127,6 +132,7 @@ class _DeployAction:
     """If the version is already deployed: the workflow's name, that version, and the next free one."""
 
     def option(self, name: str, default: str) -> str:
+        """Return the value of the command-line option ``name``, or ``default``."""
         words = [part for word in self.options for part in word.split("=", 1)]
         return words[words.index(name) + 1] if name in words[:-1] else default
 

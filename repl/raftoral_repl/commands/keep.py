@@ -1,4 +1,8 @@
-"""Commands that write files, and the `expect` commands for scripts."""
+"""Debugger commands that write files, and the `expect` commands for scripts.
+
+The *draft* is the source file that the user is editing. An *export* is a history saved as an `.rhx` file. Each
+command's docstring is its help text.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ if TYPE_CHECKING:
 
 
 def _write(name: str, data: bytes, mode: str = "xb") -> None:
+    """Write a file, by default only if it does not exist. Raises `UsageError` on failure."""
     try:
         with Path(name).open(mode) as file:
             file.write(data)
@@ -76,6 +81,7 @@ def _export(session: Session, rest: str) -> Output:
         else (trace.run_id, trace.history)
     )
     view = build_history_view(run_id, trace.code.definition, events, session.run.current.times)
+    # `stored` is set only for an encrypted run.
     if session.run.view.stored and not names:
         if view.events != session.run.view.events:
             raise UsageError(

@@ -1,4 +1,8 @@
-"""Commands that open runs and code."""
+"""Debugger commands that open runs and code.
+
+A *route* is the sequence of step paths from the top-level run to a child run. A *fork* is an in-memory copy of a
+history with a change applied. Each command's docstring is its help text.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Read-only commands that inspect and compare runs."""
+"""Read-only commands that inspect and compare runs.
+
+A *stop* is a point where the debugger can pause: ``session.at`` indexes the current one, and ``session.focus`` that
+of the selected frame. A *position* is a count of events. A *route* is the sequence of step paths from the top-level
+run to a child run; `NEXT` in a route leads to the generation after a continue-as-new.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +66,7 @@ def _pp(session: Session, text: str) -> Output:
 
 
 def _pretty_lines(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
+    """Yield a value on one line if it is short, or else its type followed by its indented parts."""
     parts = [*code.parts(value)] if len(code.text(value, 60)) > 60 and len(indent) < 12 else []
     yield f"{indent}{name}: {code.type_of(value) if parts else code.text(value)}"
     for key, part in parts:

@@ -1,4 +1,9 @@
-"""Commands that move through a run and between its frames."""
+"""Commands that move through a run and between its frames.
+
+A *stop* is a point where the debugger can pause: ``session.at`` indexes the current one, and ``session.focus`` that
+of the selected frame. A *route* is the sequence of step paths from the top-level run to a child run; `NEXT` in a
+route leads to the generation after a continue-as-new.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ if TYPE_CHECKING:
     from raftoral_repl.commands.table import Handler, Output
     from raftoral_repl.session import Move, Session
 
+# Move -> (forward aliases, reverse aliases, usage, help).
 _MOVES: Final[dict[Move, tuple[str, str, str, str]]] = {
     "step": (
         "s",
@@ -45,6 +51,8 @@ def is_move(line: str) -> bool:
 
 
 def _move_handler(move: Move, direction: int) -> Handler:
+    """Return the command handler for a move, forwards (1) or backwards (-1)."""
+
     def run(session: Session, rest: str) -> Output:
         argument = parse_number(rest, "a line" if move == "until" else "a count") if rest else 0
         before, trace = session.trace.stops[session.focus], session.run.current
@@ -153,6 +161,7 @@ def resolve_target(session: Session, target: str) -> int:
 
 
 def _parse_time(text: str, start: int) -> int | None:
+    """Parse an ISO timestamp, or an offset from ``start`` such as ``+2h``, to milliseconds; None if invalid."""
     with suppress(ValueError, OverflowError):
         if text.startswith("+"):
             return start + millis_of(parse_span(text[1:]))

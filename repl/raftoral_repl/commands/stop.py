@@ -1,4 +1,7 @@
-"""Commands that manage breakpoints."""
+"""Debugger commands that manage breakpoints.
+
+Each handler receives the rest of the input line and yields its output. Its docstring is its help text.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ def _describe(session: Session, breakpoint_id: int) -> str:
 
 
 def _add(session: Session, rest: str, *, once: bool) -> Output:
+    """Add a breakpoint from ``LOCATION [if CONDITION]``. With ``once``, it is removed after its first hit."""
     place, *condition = re.split(r"\s+if\s+|,\s*", rest, maxsplit=1)
     yield _describe(session, session.add(Breakpoint("break", place, "".join(condition), once)))
 
@@ -67,6 +71,7 @@ def _info(session: Session, _: str) -> Output:
 
 
 def _parse_numbers(session: Session, rest: str) -> list[int]:
+    """Parse a list of breakpoint numbers. An empty list means all breakpoints."""
     numbers = {parse_number(word, "a breakpoint") for word in rest.split()}
     if unknown := numbers - session.breakpoints.keys():
         raise UsageError(f"there is no breakpoint {min(unknown)}; `info` lists them")

@@ -1,4 +1,7 @@
-"""The line-mode terminal, and the parts it shares with the full screen: colours, completion, input history."""
+"""The line-mode terminal, and the parts it shares with the full screen: colours, completion, input history.
+
+The *draft* is the source file that the user is editing; it is reloaded when saved.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 It is an ordinary `Terminal` whose keys submit commands. It draws in a separate thread, so that commands run in
 the main thread, where Ctrl-C interrupts them and an activity can run its own event loop.
+
+A *stop* is a point in a run where the debugger can pause. The *draft* is the source file that the user is editing.
 """
 
 from __future__ import annotations
@@ -75,7 +77,10 @@ NARROW_COLUMNS: Final = 100
 
 
 class Rows(NamedTuple):
-    """The content of a pane. Only visible rows are rendered, so a long history costs nothing extra."""
+    """The content of a pane. Only visible rows are rendered, so a long history costs nothing extra.
+
+    ``size`` is the number of rows, ``row`` renders one by index, and ``current`` is the index of the cursor's row.
+    """
 
     size: int = 0
     row: Callable[[int], StyleAndTextTuples] = lambda _at: []
@@ -134,11 +139,14 @@ class FullScreen:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        # Input from the drawing thread: a command line, or an action to run in the main thread.
         self._submitted: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
         self._output: list[Line] = []
+        # The positions for Alt-Left and Alt-Right; `_visit` is the index of the current one.
         self._visited: list[tuple[History, int, Route]] = []
         self._visit = -1
         self._bar = self._prompt = self._follow_error = ""
+        # The stop that the source pane displays.
         self._shown: object = None
         self._busy = False
         self._panes = self._source, self._state, self._events, self._log = tuple(
@@ -216,6 +224,10 @@ class FullScreen:
 
     # -------------------------------------------------------------- the main thread
     def read(self) -> str:
+        """Block until a command is submitted, and return it.
+
+        While waiting, poll a live run once a second, and return `reload` if the draft is saved.
+        """
         self._busy = False
         self._refresh()
         idle = 0
@@ -268,6 +280,7 @@ class FullScreen:
             self._session.switch(*self._visited[self._visit])
 
     def _refresh(self) -> None:
+        """Rebuild the status bar and panes from the session, and add the position to the visited list."""
         session = self._session
         self._prompt = session.prompt
         if session.opened is not None:
@@ -312,6 +325,7 @@ class FullScreen:
 
     # -------------------------------------------------------------- the drawing thread
     def _accept(self, buffer: Buffer) -> bool:
+        """Handle Enter at the prompt: search a pane for ``/text``, or else submit the command."""
         if buffer.text.startswith("/"):
             self._searched.find(buffer.text[1:])
             self._app.layout.focus(self._searched.window)
@@ -326,6 +340,7 @@ class FullScreen:
         )
 
     def _start_input(self, text: str) -> None:
+        """Focus the prompt and fill it with ``text``. A search will apply to the pane that had the focus."""
         self._searched = self._pane()
         self._app.layout.focus(self._input)
         self._input.document = Document(text)
@@ -351,6 +366,8 @@ class FullScreen:
         empty = has_focus(self._input) & Condition(lambda: not self._input.text)
 
         def bind(names: str, action: Callable[[], object], when: Any = True) -> None:
+            """Bind each space-separated key in ``names``. A comma joins the keys of a sequence."""
+
             def pressed(_event: KeyPressEvent) -> None:
                 action()
 
@@ -392,6 +409,7 @@ def _breakpoints_by_line(session: Session) -> dict[int, int]:
 
 
 def _source_rows(session: Session) -> Rows:
+    """Return the source pane's rows, with markers for breakpoints and each frame's current line."""
     stops = session.trace.stops
     stop, breakpoints = stops[session.focus], _breakpoints_by_line(session)
     lines = session.trace.code.lines(stop.file)
@@ -429,6 +447,7 @@ def _highlight_file(lexer: Lexer, text: str) -> Callable[[int], StyleAndTextTupl
 
 
 def _state_rows(session: Session) -> Rows:
+    """Return the state pane's rows: the frame and its variables, with changed values starred."""
     stops = session.trace.stops
     stop = stops[session.focus]
     before = stops[max(0, stop.statement - 1)].variables
