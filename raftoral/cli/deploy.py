@@ -81,12 +81,12 @@ class Report:
         """
         views = [
             replace(
-                view, misfit="encrypted" if one.encrypted else view.misfit[:DIVERGENCE_CHARS_MAX]
+                view, misfit="encrypted" if shape.encrypted else view.misfit[:DIVERGENCE_CHARS_MAX]
             )
-            if not (view := one.view(kind)).fits
+            if not (view := shape.view(kind)).fits
             else view
-            for kind, found in (("live", self.shapes), ("ended", self.ended))
-            for one in found[:5]
+            for kind, shapes in (("live", self.shapes), ("ended", self.ended))
+            for shape in shapes[:5]
         ]
         return "\n".join(each.stored() if as_fields else each.line for each in views)
 
@@ -322,17 +322,17 @@ def _model_changes(
     """Compare the models of each Python workflow with its deployed version, or else with the current version."""
     from raftoral.registry.definition import changed_models
 
-    found = []
+    changes = []
     for new in (each.definition for each in candidates if each.definition.kind == "python"):
         view = deployed.get((new.name, new.version)) or _current_version(
             deployed.values(), new.name
         )
         if view is not None:
             changed = changed_models(http.definition(view.name, view.version), new)
-            found += [
+            changes += [
                 _ChangedModel(str(new), each, view.version == new.version) for each in changed
             ]
-    return found
+    return changes
 
 
 def _model_lines(models: Sequence[_ChangedModel], *, breaking: bool) -> Iterator[str]:

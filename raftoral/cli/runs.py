@@ -383,13 +383,13 @@ def _child_lines(http: Client, run_id: str, depth: int) -> Iterator[str]:
         children = [*child_requests(view)]
     except RaftoralError:
         return  # The history has expired, or this token may not read it.
-    succeeded = {each.path: each.ok for each in ends}
-    children.sort(key=lambda each: (False, None, True).index(succeeded.get(each.path)))
-    for each in children[:CHILDREN_SHOWN]:
+    succeeded = {end.path: end.ok for end in ends}
+    children.sort(key=lambda request: (False, None, True).index(succeeded.get(request.path)))
+    for request in children[:CHILDREN_SHOWN]:
         try:
-            child = http.show(each.id)
+            child = http.show(request.id)
         except RaftoralError as error:
-            yield f"{each.id}  {each.name}  {error}"
+            yield f"{request.id}  {request.name}  {error}"
             continue
         notation = notation_for(http, child.name, child.version)
         reason = why(child, time.time_ns() // 10**6, notation).line

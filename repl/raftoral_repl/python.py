@@ -317,8 +317,8 @@ def define_workflow(text: str, name: str) -> Workflow[Any, Any]:
     linecache.cache[file] = len(text), None, text.splitlines(keepends=True), file
     names: dict[str, Any] = {"__name__": __name__, "workflow": workflow, "Compute": Compute}
     exec(compile(text, file, "exec"), names)  # noqa: S102
-    found: Workflow[Any, Any] = names[name]
-    return found
+    defined: Workflow[Any, Any] = names[name]
+    return defined
 
 
 def _result_type(wait: Wait) -> Any:

@@ -198,9 +198,9 @@ def _line_map(old: Code, new: Code) -> Callable[[str, int], int]:
 
 def _move_breakpoints(session: Session, old: History, map_line: Callable[[str, int], int]) -> None:
     """Update the line breakpoints to their line numbers in the edited source."""
-    files = {old.trace.code.file} | {s.file for _, each in old.tree() for s in each.trace.stops}
-    for each in session.breakpoints.values():
-        if each.kind == "break" and (place := parse_line(each.what)):
+    files = {old.trace.code.file} | {s.file for _, run in old.tree() for s in run.trace.stops}
+    for point in session.breakpoints.values():
+        if point.kind == "break" and (place := parse_line(point.what)):
             name = place[0] or old.trace.code.file
             file = next((f for f in files if matches_file(f, name)), str(Path(name).resolve()))
-            each.move(f"{place[0]}{':' * bool(place[0])}{map_line(file, place[1])}")
+            point.move(f"{place[0]}{':' * bool(place[0])}{map_line(file, place[1])}")

@@ -315,7 +315,7 @@ class Session:
         ``line`` is the target line of "until". Only "step" ends inside a child run, unless a breakpoint hits there.
         """
         start, stop = self.run.route, self.stop
-        active = {n: each for n, each in self.breakpoints.items() if each.enabled}
+        active = {n: point for n, point in self.breakpoints.items() if point.enabled}
         child_path = self.trace.child_calls.get(stop.statement)
         if (how, direction, stop.kind) == ("step", 1, "end") and child_path in self.trace.waits:
             self.child(start, child_path)
@@ -340,10 +340,10 @@ class Session:
         for route, history, at in stops:
             if history is not current:
                 current, steps = history, strip_restarts(route)
-                hits = {n: each.hits(history.trace) for n, each in active.items()}
+                hits = {n: point.hits(history.trace) for n, point in active.items()}
                 is_ancestor = steps == level[: len(steps)]
             stop = history.trace.stops[at]
-            is_hit = any(at in each for each in hits.values())
+            is_hit = any(at in indexes for indexes in hits.values())
             if is_ancestor or is_hit:
                 target = route, at
             if stop.kind == "end" and not is_hit:
@@ -365,12 +365,12 @@ class Session:
         has_moved = target != (start, self.at)
         self.enter(*target)
         self.hit = [
-            (n, each)
-            for n, each in active.items()
-            if has_moved and self.at in each.hits(self.trace)
+            (n, point)
+            for n, point in active.items()
+            if has_moved and self.at in point.hits(self.trace)
         ]
-        for number, each in self.hit:
-            if each.once:
+        for number, point in self.hit:
+            if point.once:
                 del self.breakpoints[number]
 
     def _goal_test(self, move: Move, direction: int, line: int) -> Callable[[Stop], bool]:

@@ -189,11 +189,11 @@ def _evaluate_error(code: Code, text: str, scope: Any) -> Exception:
 def _edit(session: Session, rest: str) -> Output:
     """Fork the run with a different result for an event. If the step fails, its retries fail too."""
     selector, fails, text = _parse_outcome("edit KEY", rest)
-    at = _event_number(session, selector)
-    event = session.trace.events[at]
+    event_number = _event_number(session, selector)
+    event = session.trace.events[event_number]
     if not isinstance(event, _EDITABLE):
         raise UsageError(
-            f"event {at} {_describe_kind(event)}; only results, errors and signals can be edited"
+            f"event {event_number} {_describe_kind(event)}; only results, errors and signals can be edited"
         )
 
     def edit(builder: ForkBuilder) -> None:
@@ -202,22 +202,26 @@ def _edit(session: Session, rest: str) -> Output:
             raise UsageError(f"the code is not waiting for `{event.path}` at that event")
         builder.run.drop(event)
         outcome = _evaluate_outcome(session.trace, wait, fails, text)
-        builder.run.resolve(wait, outcome, at=session.run.current.times[at])
+        builder.run.resolve(wait, outcome, at=session.run.current.times[event_number])
 
-    return _apply_and_report(session, session.run.route, at, f"edit {rest}", edit)
+    return _apply_and_report(session, session.run.route, event_number, f"edit {rest}", edit)
 
 
 @command("drop", "[N|KEY]")
 def _drop(session: Session, selector: str) -> Output:
     """Fork the run without an event: a signal or cancellation never arrives, or a step stays pending."""
-    at = _event_number(session, selector)
-    event = session.trace.events[at]
+    event_number = _event_number(session, selector)
+    event = session.trace.events[event_number]
     if isinstance(event, h.Yielded | h.RunStarted | h.TimerStarted):
         raise UsageError(
-            f"event {at} {_describe_kind(event)}; only events from outside the code can be dropped"
+            f"event {event_number} {_describe_kind(event)}; only events from outside the code can be dropped"
         )
     return _apply_and_report(
-        session, session.run.route, at, f"drop {at}", lambda builder: builder.run.drop(event)
+        session,
+        session.run.route,
+        event_number,
+        f"drop {event_number}",
+        lambda builder: builder.run.drop(event),
     )
 
 

@@ -162,11 +162,11 @@ def _expect_stop(session: Session, where: str) -> Output:
 @command("expect-diverge", "[at N]")
 def _expect_diverge(session: Session, rest: str) -> Output:
     """Fail the script unless the code diverges from this history (at event N, if given)."""
-    at = session.trace.stops[-1].position
-    expected = parse_number(rest.removeprefix("at").strip(), "an event") if rest else at
+    diverged_at = session.trace.stops[-1].position
+    expected = parse_number(rest.removeprefix("at").strip(), "an event") if rest else diverged_at
     if not session.trace.diverges:
         raise ExpectationFailed("the code does not diverge from the history")
     session.run.current.may_diverge = True
-    if expected != at:
-        raise ExpectationFailed(f"the code diverges at event {at}")
+    if expected != diverged_at:
+        raise ExpectationFailed(f"the code diverges at event {diverged_at}")
     yield "ok"

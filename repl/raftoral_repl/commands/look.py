@@ -107,8 +107,11 @@ def _list(session: Session, rest: str) -> Output:
     first, last = bounds[:2] if len(bounds) > 1 else (bounds[0] - 5, bounds[0] + 5)
     if first > len(lines):
         raise UsageError(f"{stop.file} has {len(lines)} lines")
-    for at in range(max(1, first), min(len(lines), last) + 1):
-        yield Line(f"{at:>4} {'->' if at == stop.line else '  '} {lines[at - 1]}", "source")
+    for line_number in range(max(1, first), min(len(lines), last) + 1):
+        yield Line(
+            f"{line_number:>4} {'->' if line_number == stop.line else '  '} {lines[line_number - 1]}",
+            "source",
+        )
 
 
 @command("where w bt")
@@ -179,9 +182,9 @@ def _history(session: Session, rest: str) -> Output:
 @command("show", "N")
 def _show(session: Session, selector: str) -> Output:
     """Show one event with all its fields."""
-    at = parse_number(selector, "an event", len(session.trace.events))
-    event = session.trace.events[at]
-    yield f"{type(event).__name__} at {words.format_timestamp(session.run.current.times[at])}"
+    event_number = parse_number(selector, "an event", len(session.trace.events))
+    event = session.trace.events[event_number]
+    yield f"{type(event).__name__} at {words.format_timestamp(session.run.current.times[event_number])}"
     notation = session.trace.code.notation
     for name, value in event._asdict().items():
         yield f"  {name}: {field_text(event, name, value, notation)}"
@@ -255,8 +258,8 @@ def _retries(session: Session, key: str) -> Output:
     """List the failed attempts, each with its time, its error, and the line of the activity that raised it."""
     history, trace, count = session.run.current, session.trace, 0
     for stop in stops_at(trace, key) if key else trace.event_stops:
-        at = min(trace.stops[stop].position, len(trace.events) - 1)
-        match event := trace.events[at]:
+        index = min(trace.stops[stop].position, len(trace.events) - 1)
+        match event := trace.events[index]:
             case h.AttemptFailed(_, attempt, failed, retry_at):
                 error, outlook = (
                     as_error(failed),
@@ -267,7 +270,7 @@ def _retries(session: Session, key: str) -> Output:
             case _:
                 continue
         count += 1
-        yield f"{path_of(event)}: attempt {attempt} at {words.format_elapsed(history, history.times[at])}, {outlook}"
+        yield f"{path_of(event)}: attempt {attempt} at {words.format_elapsed(history, history.times[index])}, {outlook}"
         details = trace.code.notation.value(error.details, "error", error.name, TEXT_MAX)
         yield Line(f"  {error} {details if error.details else ''}", "error")
         if error.where:

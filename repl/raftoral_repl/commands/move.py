@@ -55,7 +55,7 @@ def _move_handler(move: Move, direction: int) -> Handler:
 
     def run(session: Session, rest: str) -> Output:
         argument = parse_number(rest, "a line" if move == "until" else "a count") if rest else 0
-        before, trace = session.trace.stops[session.focus], session.run.current
+        before, history_before = session.trace.stops[session.focus], session.run.current
         if direction > 0 and session.is_live and (move == "continue" or session.stop.kind == "end"):
             try:
                 if (view := session.fetch_update()) is not None:
@@ -67,7 +67,9 @@ def _move_handler(move: Move, direction: int) -> Handler:
             session.move(move, direction, argument)
             if (session.run.route, session.at) == start or (session.hit and move != "continue"):
                 break
-        yield from words.describe_stop(session, before if session.run.current is trace else None)
+        yield from words.describe_stop(
+            session, before if session.run.current is history_before else None
+        )
         if direction < 0 and session.at <= 1 and not session.run.route:
             yield Line("at the start of the run", "note")
 
