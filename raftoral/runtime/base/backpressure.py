@@ -2,6 +2,8 @@
 
 That loop also sends heartbeats and settles steps, so a burst of requests must wait outside it, on the caller's
 side. A request's timeout starts only when it is admitted. Callers may be on any thread and loop.
+
+A *lane* is a class of requests (`WORK`, `CONTROL` or `READ`) with its own concurrency limit and waiting line.
 """
 
 from __future__ import annotations

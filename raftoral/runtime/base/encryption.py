@@ -1,7 +1,8 @@
 """Applies the cluster's encryption to one node's requests, responses and logs.
 
-Group 0 stores a fingerprint (the *mark*) of the cluster's codec. A node that has applied the mark but lacks that
-codec proposes no values for encrypted runs, and starts no runs for users.
+To *seal* is to encrypt and to *open* is to decrypt; a `Sealer` does both with the application's codec. The
+management group stores a fingerprint (the *mark*) of the cluster's codec. A node that has applied the mark but
+lacks that codec proposes no values for encrypted runs, and starts no runs for users.
 """
 
 from __future__ import annotations
@@ -85,14 +86,20 @@ class Encryption:
         return sealer
 
     async def register_sealer(self) -> Sealer:
-        """Return `sealer` once the cluster has recorded it. Raises `Unavailable` during an unfinished upgrade."""
+        """Record the codec's fingerprint in the management group if it is absent, then return the sealer.
+
+        Raises `Unavailable` during an unfinished upgrade.
+        """
         sealer = self.sealer()
         if not management.codec_mark(self._routing.topology):
             await self._routing.propose(MANAGEMENT, UseCodec(sealer.mark).encode())
         return sealer
 
     async def seal(self, data: bytes, *, failure: bool = False) -> bytes:
-        """Encrypt a packed value or failure for storage."""
+        """Encrypt a packed value for storage, after `register_sealer`.
+
+        With ``failure``, the value is a failure record, whose error name stays readable.
+        """
         sealer = await self.register_sealer()
         return pack(await (sealer.seal_failure if failure else sealer.seal)(unpack(data)))
 
@@ -132,9 +139,11 @@ class Encryption:
         return replace(view, result=result, error=error, attributes=attributes, reason=reason)
 
     def to_index_form(self, cells: dict[str, bytes]) -> list[dict[str, bytes]]:
-        """Return each form of packed checkpoint values under which an encrypted run can be indexed.
+        """Return every form in which an encrypted run's index may hold the given checkpoint values.
 
-        One of the `plain_cells` is encrypted too if it was set before the run's version made it searchable.
+        ``cells`` maps checkpoint paths to packed values. The index normally holds a keyed digest of each value. A
+        checkpoint in ``plain_cells`` is exempt from encryption, but has both forms: it was still encrypted if it
+        was set before the run's version made it searchable.
         """
         sealer = self.sealer()
         forms = [

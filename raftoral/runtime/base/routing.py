@@ -154,7 +154,10 @@ class Routing:
 
     # -------------------------------------------------------------- commands
     async def propose(self, group: GroupId, command: bytes) -> Result:
-        """Propose a command to a group and return its result. A refusal is raised as the corresponding error."""
+        """Propose a command to a group and return its result. A refusal is raised as the corresponding error.
+
+        Retries for up to ``timeout_s`` while the outcome is unknown or the slot is moving to another group.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.timeout_s
         while True:
@@ -184,7 +187,10 @@ class Routing:
     async def call_group(
         self, group: GroupId, method: str, body: list[Value], *, extra_s: float = 0.0
     ) -> Value:
-        """Call ``method`` on each reachable member of ``group`` until one is available. Raises that member's error."""
+        """Call ``method`` on each reachable member of ``group`` until one is available. Raises that member's error.
+
+        ``extra_s`` is added to the timeout of each call.
+        """
         last_error: RaftoralError = Unavailable(
             f"no member of group {group} can be reached; try again"
         )
@@ -226,7 +232,10 @@ class Routing:
     async def call_all(
         self, method: str, local_handler: Callable[..., Awaitable[Value]], body: list[Value]
     ) -> dict[NodeId, list[Any]]:
-        """Call every node, and return the lists they respond with. Omits unresponsive nodes and older releases."""
+        """Call every node, and return the lists they respond with. Omits unresponsive nodes and older releases.
+
+        This node runs ``local_handler`` instead of calling itself.
+        """
 
         async def fetch(node: NodeId) -> Value:
             if node == self.node:
@@ -291,7 +300,11 @@ class Routing:
     async def call(
         self, node: NodeId, method: str, body: list[Value], *, extra_s: float = 0.0
     ) -> Value:
-        """Call a method on one node, with encryption if it is one of `PRIVATE_CALLS`."""
+        """Call a method on one node, with encryption if it is one of `PRIVATE_CALLS`.
+
+        ``extra_s`` is added to the timeout. An encrypted call first records the codec's fingerprint in group 0, if
+        it is absent.
+        """
         if method in PRIVATE_CALLS and self.encryption.is_on:
             sealer = await self.encryption.register_sealer()
             sealed: Any = await sealer.seal(body)

@@ -56,7 +56,10 @@ class Sealer:
     def __init__(
         self, codec: Codec, plain_cells: Collection[str] = (), *, may_wait: bool = True
     ) -> None:
-        """Pass ``may_wait=False`` for a codec that never awaits, and so needs no timeout or task."""
+        """``plain_cells`` names the searchable checkpoints (replicated workflow variables) to leave unencrypted.
+
+        Pass ``may_wait=False`` for a codec that never awaits, and so needs no timeout or task.
+        """
         self._codec = codec
         self._call_codec = _call_with_timeout if may_wait else _call_yielding
         self.plain_cells = plain_cells
@@ -68,6 +71,7 @@ class Sealer:
             self.immediate._call_codec = _call_inline  # noqa: SLF001
 
     def _digest(self, data: bytes) -> bytes:
+        """Return the codec's truncated digest of a packed value, by which sealed values are compared."""
         digest = self._codec.digest(normalize_packed(data) if is_tagged(data) else data)[
             :DIGEST_BYTES
         ]
@@ -76,7 +80,7 @@ class Sealer:
         return digest
 
     def bare(self, data: bytes) -> bytes:
-        """Return what `raftoral.codec.normalize_packed` would return for this packed value after sealing."""
+        """Return a packed `Sealed` with the value's digest but no ciphertext: the form used to compare and index it."""
         return pack(Sealed(self._digest(data), b""))
 
     async def seal(self, value: object) -> Sealed:
@@ -154,10 +158,12 @@ class Sealer:
 
 @cache
 def _sealed_fields(names: tuple[str, ...]) -> list[tuple[int, str]]:
+    """Return the index and name of each event field that must be sealed."""
     return [each for each in enumerate(names) if each[1] in ("call", *_FIELDS)]
 
 
 def _failure_field(event: history.Event) -> str:
+    """Return the name of the event's field that holds a failure, or an empty string if none does."""
     if isinstance(event, history.AttemptFailed):
         return "error"
     if getattr(event, "ok", True) and getattr(event, "status", "completed") == "completed":
@@ -214,7 +220,7 @@ def is_encrypted(events: list[bytes]) -> bool:
 
 
 def with_events(view: HistoryView, events: list[bytes], stored: list[bytes]) -> HistoryView:
-    """Return a copy of a history view with its events replaced."""
+    """Return a copy of a history view with new ``events`` and digest. ``stored`` holds their encrypted form, if any."""
     return replace(view, events=events, sha256=sha256(b"".join(events)).hexdigest(), stored=stored)
 
 

@@ -34,15 +34,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 STATE: Final = "standing"
-"""The run's status, owner or reason changed, or the run was deleted."""
+"""The aspect that changes with a run's status, owner or reason, or when the run is deleted."""
 
 STEPS: Final = "steps"
-"""The run's history changed."""
+"""The aspect that changes with a run's history."""
 
 RETRY_DELAY_S: Final = 0.1
 """The delay before retrying when no member responds."""
 
 BATCH_MAX: Final = 1_000
+"""The maximum number of topics in one notification message."""
 
 
 class Topic(NamedTuple):
@@ -61,9 +62,13 @@ class Subscriptions:
         self._waiting: dict[Topic, dict[asyncio.Event, None]] = {}
         """The waiters of each topic. They are woken in order of arrival."""
         self._subscribed_at: dict[Topic, NodeId] = {}
+        """For each remote topic, the peer that will report its next change."""
         self._opening: dict[Topic, asyncio.Task[None]] = {}
+        """The subscription requests in flight."""
         self._subscribers: dict[Topic, set[NodeId]] = {}
+        """For each local topic, the peers to notify of its next change."""
         self._pending: dict[NodeId, dict[Topic, None]] = {}
+        """For each peer, the notifications that have yet to be sent."""
         self._notifiers: dict[NodeId, asyncio.Task[None]] = {}
         self._stopped = False
         routing.serve_peer("topics.open", self._serve_open)
@@ -135,6 +140,7 @@ class Subscriptions:
         await asyncio.shield(self._opening[topic])  # Other callers may be awaiting the same task.
 
     async def _open(self, topic: Topic) -> None:
+        """Subscribe to a topic at the first member of its group that accepts."""
         last_error = Unavailable(f"no member of group {topic.group} can be reached; try again")
         try:
             for member in self._routing.reachable_members(topic.group):

@@ -33,7 +33,10 @@ class BackgroundTasks:
         """The number of tasks that have finished, successfully or not."""
 
     def propose(self, group: GroupId, name: str, command: bytes) -> None:
-        """Propose a command to a group in the background."""
+        """Propose a command to a group in the background.
+
+        ``name`` identifies the task: nothing is proposed while one with the same group and name is running.
+        """
         self.once(group, name, lambda: self._host.propose(group, command, timeout=2.0))
 
     def propose_now(self, group: GroupId, name: str, command: bytes) -> None:

@@ -2,6 +2,9 @@
 
 A retry *cuts* a history: it keeps some events, and drops those of the steps to attempt again.
 The state machine decides which events are kept; see `raftoral.machines.generations`.
+
+A *generation* is the part of a run between two retries or restarts; each has its own history. A fork inherits the
+signals and updates in its copied events. They were sent to its source, so the fork cannot receive them again.
 """
 
 from __future__ import annotations
@@ -55,6 +58,8 @@ class ForkService:
         ``generation`` is the generation that failed, or None for the current one. Retrying the same generation
         again has no effect. With ``new_keys``, no attempt reuses an earlier idempotency key. Raises `UsageError`
         if the retry would not attempt any step.
+
+        ``by`` names the requester, for the run's audit trail.
         """
         checked_id = runs.check_known_id(run_id)
         run = await self.lookup.show(checked_id)
@@ -113,6 +118,7 @@ class ForkService:
         return reason
 
     async def _child_refusal(self, child: str) -> str:
+        """Explain why retrying a child run cannot help. Return "" if it may, or if the child is gone."""
         try:
             reason = await self._retry_refusal(await self.lookup.show(child))
         except (UnknownRun, ResultExpired):
@@ -216,5 +222,6 @@ class ForkService:
 
 
 def _was_sent_to(state: Reader, run_id: RunId, event: MailReceived) -> bool:
+    """Return whether a received message was sent to this run itself, rather than inherited by a fork."""
     kind = mail.SIGNAL if isinstance(event, SignalReceived) else mail.UPDATE
     return state.get(kind.seen_key(run_id, event[1])) is not None

@@ -4,6 +4,9 @@ Messages stay in the sender's state until `OutboxDone`, so a new leader continue
 Delivering a message twice is harmless, because `raftoral.machines.outbox` deduplicates. Messages from a group to
 itself take the same route. A message either starts a run (`Begin`) or carries a command for one (`Say`).
 
+Each message has a sequence number. The *low-water mark* is the number below which all of a sender's messages are
+done; receivers need not remember those for deduplication. A *lane* delivers the messages for one receiving group.
+
 Invariants:
 
 - A message is marked as done only after a final response from its receiver.
@@ -269,6 +272,7 @@ class _Lane:
                 assert_never(message)
 
     async def _prepare_start(self, number: int, begin: Begin) -> Delivered | _Finished:
+        """Build the start command for a `Begin` message, or return its outcome if the run cannot be started."""
         run_input = unpack(begin.input)
         encrypted = sealed_in(run_input) is not None
         if encrypted:
@@ -299,7 +303,10 @@ class _Lane:
         return Delivered(self._source.group, number, self._source.low(), start.encode())
 
     async def _refuse(self, number: int, begin: Begin, error: RaftoralError) -> _Finished:
-        """Return the outcome of a start that cannot succeed, after recording it if no parent will get its error."""
+        """Return the outcome of a start that cannot succeed.
+
+        If no parent will receive the error, first propose a record of the refusal to the run's group.
+        """
         routing = self._source.routing
         if not routing.supports(RefuseStart.tag):
             return _finish_refused(number, begin, error)
@@ -321,6 +328,7 @@ class _Lane:
             return False
 
     async def _deliver(self, deliveries: list[Delivered]) -> list[Result]:
+        """Propose the deliveries to the receiving group as one log entry, and return the result of each."""
         if not deliveries:
             return []
         many = Many([delivery.encode() for delivery in deliveries])
@@ -329,6 +337,7 @@ class _Lane:
         return results
 
     async def _acknowledge(self, finished: list[_Finished]) -> None:
+        """Propose the follow-up commands and `OutboxDone` to the sending group, as one log entry."""
         if finished:
             done = OutboxDone([each.number for each in finished]).encode()
             follow_ups = [command.encode() for each in finished for command in each.follow_ups]
@@ -347,7 +356,7 @@ class _Finished(NamedTuple):
 def _finish_refused(
     number: int, message: Message, error: RaftoralError, *, cause: str = ""
 ) -> _Finished:
-    """Return the outcome of a message that its receiver has rejected permanently."""
+    """Return the outcome of a permanently rejected message. ``cause`` is the error's class name, if recorded."""
     if isinstance(message, Say):
         log.debug("message %d was rejected by %s: %s", number, message.to, error)
         return _Finished(number)

@@ -3,6 +3,9 @@
 Any node accepts a query, and forwards it to a member of the run's group that has the workflow's code. That member
 reads its applied state, after a read barrier if the caller requires consistency. A query changes nothing and is
 not recorded.
+
+A *checkpoint* (a *cell* in the code) is a replicated variable of a workflow. A *read barrier* waits until the local
+replica has applied everything committed so far.
 """
 
 from __future__ import annotations
@@ -77,9 +80,10 @@ class Queries:
     async def _evaluate(
         self, group: GroupId, run_id: RunId, name: str, *, consistent: bool
     ) -> Value:
+        """Evaluate a query on the local replica, waiting briefly if the run has yet to set its checkpoints."""
         find = self._lookup.find_latest if consistent else self._lookup.find
         run = await find(group, run_id)
-        if run.behind == "":
+        if run.behind == "":  # A new generation has yet to commit its first checkpoints.
             await self._lookup.wait_for_first_checkpoints(group, run_id)
         try:
             return await self._result(group, run, name)
@@ -107,6 +111,7 @@ class Queries:
         )
 
     async def _result(self, group: GroupId, run: Run, name: str) -> Value:
+        """Run the query function on the run's current checkpoints, under the watchdog's time limit."""
         run_id = run.id
         definition = await self._definitions.of_run(run)
         cells, rules = self._checkpoints(group, run_id), self._lookup.rules_of(group, run)
@@ -142,6 +147,7 @@ class Queries:
 
 
 def _is_own_end(event: Event) -> bool:
+    """Return whether an event shows that the run's own code ended it, by completing or failing."""
     return isinstance(event, RunEnded) and event.status in (runs.COMPLETED, runs.FAILED)
 
 

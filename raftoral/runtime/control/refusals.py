@@ -1,5 +1,8 @@
 """Explains why a retry or a fork is refused, and what to do instead. Pure functions of events.
 
+A retry *cuts* a history: it drops the events of the steps to attempt again. A fork copies a prefix of a history
+into a new run. A *compensation* undoes a completed step.
+
 Invariant: a suggested `raftoral fork` command is one that will be accepted.
 """
 
@@ -21,7 +24,10 @@ RESTART: Final = "the policy `retry_failed` starts it from the beginning"
 
 
 def explain_refused_cut(run_id: str, events: Sequence[Event]) -> str:
-    """Explain why `truncation.find_cut` refused a history. Its own messages are a stored format."""
+    """Explain why `truncation.find_cut` refused a history.
+
+    Its own messages are part of a stored format, so the advice is added here.
+    """
     last = events[-1]
     assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
     if truncation.has_unknown_outcome(last.value):
@@ -38,7 +44,10 @@ def explain_refused_cut(run_id: str, events: Sequence[Event]) -> str:
 
 
 def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bool) -> str:
-    """Explain that a run was failed by its own code instead of by a step."""
+    """Explain that a run was failed by its own code instead of by a step.
+
+    ``is_upgraded`` is whether the cluster's format already allows the newer retry rules.
+    """
     failures = [each for each in events if causes.is_failure(each)]
     if not failures:
         return (

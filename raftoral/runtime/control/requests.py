@@ -1,7 +1,9 @@
 """Handles user requests for runs on any node: start, signal, update, cancel, pause, resume and callbacks.
 
-Definitions, types and names are validated here, before a command is proposed. Every command carries an id, which
-is generated if the user supplies none, so that it can safely be retried.
+Definitions, types and names are validated here, before a command is proposed. Every command carries an id
+(``request``), which is generated if the user supplies none, so that it can safely be retried. ``by`` names the
+requester for the run's audit trail. With a command's ``compared`` flag, the group also stores a digest of the
+request, and refuses its id for any other request. The flag is set once all nodes support it.
 """
 
 from __future__ import annotations
@@ -115,11 +117,13 @@ class Requests:
     ) -> RunId:
         """Start a run and return its id. If the id is already in use, apply ``policy``.
 
-        The version is resolved now. With a ``place``, the run waits in that queue before it starts. Starts with
+        The version is resolved now. With a ``place`` (queue, key and priority), the run is queued. Starts with
         the same ``request`` id are deduplicated under every policy.
 
         Raises `RunConflict` if the id belongs to a different run, and `DefinitionRefused` if ``code`` differs
         from the deployed code.
+
+        ``given`` is the workflow's input.
         """
         checked_id = runs.check_run_id(run_id if run_id is not None else f"{name}-{self._unique()}")
         self._routing.check_room(self._routing.group_of(checked_id))
@@ -161,17 +165,21 @@ class Requests:
         return checked_id
 
     def _pack_as_sent(self, given: object, command: StartRun) -> bytes:
-        """Pack an input as the caller sent it. One that only its declared types can store is used as validated."""
+        """Pack an input as the caller sent it, or return the validated input if packing needs the declared types."""
         try:
             return pack(self._starts.to_portable(given), floats=True)
         except (InvalidInput, LimitExceeded):
             return command.input
 
     def _digest_input(self, data: bytes, encrypted: bool) -> bytes:
-        """Return what to digest for a packed value. If it is ``encrypted``, no guess can be tested against that."""
+        """Return the bytes to hash for deduplication: the packed value, or its keyed digest if ``encrypted``.
+
+        The key prevents anyone from testing guesses of the value against the stored hash.
+        """
         return self._routing.encryption.sealer().bare(data) if encrypted else data
 
     async def _start(self, command: StartRun) -> None:
+        """Propose a start command, with its input encrypted if the cluster uses encryption."""
         run_id, encryption = command.run_id, self._routing.encryption
         if encryption.is_on:
             sealed = replace(command, input=await encryption.seal(command.input))
@@ -190,6 +198,7 @@ class Requests:
         await self._propose(run_id, command)
 
     async def _is_retained(self, run_id: RunId) -> bool:
+        """Return whether the run exists and has not been deleted after its retention period."""
         try:
             return await self._find(run_id) is not None
         except ResultExpired:
@@ -303,7 +312,7 @@ class Requests:
                 raise RunEnded(mail.late_message(checked_id, name))
 
     async def _is_late(self, group: GroupId, run_id: RunId, signal_id: str) -> bool | None:
-        """Return `mail.is_late` for a delivered signal, or None while the run's end is yet to be committed."""
+        """Return whether a signal arrived after the run's code had returned; None until that end is committed."""
         if not self._routing.is_here(group):
             late = await self._routing.call_group(group, "run.late", [run_id, signal_id])
             return None if late is None else bool(late)
@@ -390,6 +399,7 @@ class Requests:
     async def _check(
         self, group: GroupId, run_id: RunId, kind: str, name: str, payload: Value
     ) -> Value:
+        """Validate a payload against the definition of a run in a local group, and return its stored form."""
         run = await self._lookup.find(group, run_id)
         definition = await self._starts.definitions.of_run(run)
         rules = self._lookup.rules_of(group, run)
@@ -464,6 +474,7 @@ class Requests:
 
 
 def _run_of(token: str) -> RunId:
+    """Return the id of the run that a callback token belongs to."""
     try:
         return token_of(token).run_id
     except Refused as refused:
@@ -471,6 +482,7 @@ def _run_of(token: str) -> RunId:
 
 
 def _result_of(outcome: UpdateOutcome) -> Value:
+    """Return an update's response, or raise `UpdateRefused` if its handler rejected it."""
     if outcome.ok:
         return outcome.value
     failure = as_error(outcome.value)

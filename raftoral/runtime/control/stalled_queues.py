@@ -2,6 +2,8 @@
 
 The check is independent of `raftoral.runtime.queues.leader`, so that it also finds that module's bugs. A run that
 was parked here still waits in its queue, and continues by itself if it is admitted later.
+
+To *park* a run is to mark it as blocked, with a reason that operators can see.
 """
 
 from __future__ import annotations
@@ -59,6 +61,10 @@ class StalledQueues:
             self._led = {group: self._check(group, seen) for group, seen in self._led.items()}
 
     def _check(self, group: GroupId, previous: dict[queues.Queue, int]) -> dict[queues.Queue, int]:
+        """Return the updated counts of consecutive checks that found each queue able to admit a run.
+
+        ``previous`` holds the counts so far. When a count reaches `SIGHTINGS_MIN`, start parking that queue's runs.
+        """
         state, sightings = self._routing.state(group), {}
         for queue in queues.grantable_queues(state, self._now(group)):
             try:
@@ -76,6 +82,7 @@ class StalledQueues:
         return sightings
 
     async def _park(self, queue: str, waiting: list[RunId]) -> None:
+        """Propose to park each of the runs that is still waiting in ``queue``."""
         reason = f"{stalls.REASON}queue {queue} admits no runs, although its limits allow more"
         for run_id in waiting:
             try:

@@ -2,6 +2,9 @@
 
 This module resolves the version, the stored form of the input, the searchable checkpoints and the retention
 periods. Requests from users and messages between groups both pass through it.
+
+*Rules* are the replay and serialization semantics that a run keeps from its start; `EARLIER` is the oldest set. A
+``meaning_hash`` identifies the code of a workflow version.
 """
 
 from __future__ import annotations
@@ -55,6 +58,10 @@ class Starts:
         """Return the command that starts a run. If ``version`` is None, use the version for new runs.
 
         Raises `UnknownDefinition` or `InvalidInput`, or `Unavailable` if no node can be reached to check.
+
+        ``given`` is the input, and ``policy`` decides what happens if ``run_id`` is in use. ``parent`` is the
+        packed reference to a child's parent, ``request`` is the id that deduplicates the start, and ``rules``
+        overrides the rules for new runs.
         """
         definition = await self.definitions.find(name, version, run_id)
         if policy in (RESUME, RESUME_ANEW):  # The child already exists, and may predate an upgrade.
@@ -89,7 +96,10 @@ class Starts:
         *,
         for_caller: bool,
     ) -> Value:
-        """Validate an input and return its stored form. Without the workflow's code, call a member that has it."""
+        """Validate an input and return its stored form. Without the workflow's code, call a member that has it.
+
+        ``for_caller`` is true if the input comes from a user rather than from a parent run.
+        """
         name, version = definition.name, definition.version
         checked = self.loader.checked_input(definition, given, rules, for_caller=for_caller)
         if (

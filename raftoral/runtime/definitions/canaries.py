@@ -1,9 +1,9 @@
 """Compares a canary version with the previous version, and rolls it back if it exceeds its failure limit.
 
-A canary is a version that receives a percentage (its *share*) of the new runs.
-Group 0 stores the share and the limit, and only its leader decides on a rollback. The rollback command names the
-share that was evaluated, so it takes effect at most once and never overrides an operator's later change. Nothing
-is rolled back unless every group has responded.
+A canary is a version that receives a percentage (its *share*) of the new runs. The management group (group 0)
+stores the share and the limit, and only its leader decides on a rollback. The rollback command names the share that
+was evaluated, so it takes effect at most once and never overrides an operator's later change. Nothing is rolled
+back unless every group has responded.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class _RunStats:
     errors: dict[tuple[str, str], tuple[int, str]] = field(default_factory=dict)
 
     def count(self, reader: Reader, run: runs.Run) -> None:
+        """Count a run by status, and sample its duration or error while the sample has room."""
         self.statuses[run.status] += 1
         if self.statuses[run.status] > SAMPLE_SIZE:
             return
@@ -81,6 +82,7 @@ class _RunStats:
         return [dict(self.statuses), self.durations, errors]
 
     def merge(self, row: list[Any]) -> None:
+        """Add the statistics in a row from `to_row`."""
         statuses, durations, errors, *_ = row
         self.statuses.update(statuses)
         self.durations += durations
@@ -88,6 +90,7 @@ class _RunStats:
             self._add_error(error, step, number, example)
 
     def outcomes(self) -> canary.Outcomes:
+        """Return the number of failed or parked runs, and that number plus the completed runs."""
         bad = self.statuses[runs.FAILED] + self.statuses[runs.PARKED]
         return canary.Outcomes(bad, bad + self.statuses[runs.COMPLETED])
 
@@ -120,7 +123,11 @@ class Canaries:
     async def compare(
         self, name: str, version: int | None, max_failed: float | None, min_runs: int | None
     ) -> ComparisonView:
-        """Compare a version with the previous one; see `Node.compare_versions`."""
+        """Compare a version with the previous one; see `Node.compare_versions`.
+
+        ``version`` defaults to the current canary. ``max_failed`` and ``min_runs`` override the stored failure
+        limit for this comparison only.
+        """
         await self._routing.barrier(MANAGEMENT)
         topology = self._routing.topology
         if version is None:
@@ -159,6 +166,8 @@ class Canaries:
         )
 
     async def _collect_stats(self, name: str, versions: list[int], since: int) -> list[_RunStats]:
+        """Return the cluster-wide statistics of each of ``versions``, for the runs started from ``since`` on."""
+
         async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             if node == self._routing.node:
                 return await self._local_stats(groups, name, versions, since)
@@ -208,6 +217,7 @@ class Canaries:
             self._tasks.once(MANAGEMENT, "canaries", self._check_all)
 
     async def _check_all(self) -> None:
+        """Check every version that has a limit, then sleep to delay the next check."""
         now = asyncio.get_running_loop().time
         started_at = now()
         with suppress(UnknownDefinition):  # An operator removed a version during the check.
@@ -216,6 +226,7 @@ class Canaries:
         await asyncio.sleep(max(PAUSE_S, PAUSE_FACTOR * (now() - started_at)))
 
     async def _check(self, name: str, version: int) -> None:
+        """Propose rolling a version back if it exceeds its failure limit, and log the rollback if it takes effect."""
         topology = self._routing.topology
         version_state, baseline = (
             catalog.state_of(topology, name, version),

@@ -1,4 +1,8 @@
-"""Deploys, lists and looks up workflow definitions, which group 0 stores.
+"""Deploys, lists and looks up workflow definitions, which the management group (group 0) stores.
+
+A definition is one version of a workflow, in Python or in the `.rwf` language. Its *meaning hash* identifies its
+code. To *amend* a version is to replace its code, which creates a new *revision*. A *share* is the percentage of
+new runs that a version receives. The cluster's *format* limits what nodes may write during an upgrade.
 
 Invariant: a definition is reported as unknown only after a read barrier with the leader of group 0.
 """
@@ -167,7 +171,12 @@ class DefinitionService:
         checks: Sequence[str] = (),
         share: Share = ALL,
     ) -> list[DefinitionView]:
-        """Add several definitions to the catalog atomically; see `raftoral.registry.catalog.add_all`."""
+        """Add several definitions to the catalog atomically; see `raftoral.registry.catalog.add_all`.
+
+        ``by`` and ``note`` record who deployed them and why. ``checked_against`` and ``checks`` describe the
+        caller's compatibility checks, and are passed on to the catalog. ``signature`` is verified if this node has
+        a verifier.
+        """
         self._verify_signature(definitions, signature)
         return await self._deploy_all(definitions, checked_against, by, note, checks, share)
 
@@ -180,6 +189,7 @@ class DefinitionService:
         checks: Sequence[str] = (),
         share: Share = ALL,
     ) -> list[DefinitionView]:
+        """Validate and propose the definitions, like `deploy_all` but without verifying a signature."""
         self._routing.check_room(MANAGEMENT)
         if share != ALL and not self._routing.supports("rollback"):
             raise DefinitionRefused(
@@ -273,6 +283,7 @@ class DefinitionService:
         return definition
 
     def _view(self, definition: Definition, *, new: bool = False) -> DefinitionView:
+        """Combine a definition with its state in the catalog. ``new`` is whether this request changed it."""
         version_state = catalog.state_of(
             self._routing.topology, definition.name, definition.version
         )
@@ -304,6 +315,7 @@ class DefinitionService:
 
 
 def _unknown_message(reader: Reader, name: str, version: int | None) -> str:
+    """Explain why no definition was found, and what to do about it."""
     definitions = [*catalog.all_definitions(reader)]
     names = sorted({each.name for each in definitions})
     if name in names:

@@ -2,6 +2,9 @@
 
 While a draft exists, the leader of group 0 polls all nodes every second. Two members of each group must have the
 code (three with five replicas), so that a run survives as many failures as its group.
+
+A *draft* is a deployed version that accepts no runs yet. Group 0 is the management group, which stores the catalog
+of versions.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.definitions.versions import Versions
 
 POLL_EVERY_TICKS: Final = 4
-"""One second."""
+"""The number of ticks between polls, which amounts to one second."""
 
 
 class Drafts:
@@ -52,6 +55,7 @@ class Drafts:
             self._tasks.once(MANAGEMENT, "drafts", self._activate_ready_drafts)
 
     async def _activate_ready_drafts(self) -> None:
+        """Ask all nodes which drafts they have the code for, and propose activating those with a majority."""
         drafts, group_zero = self._drafts, self._host.groups[MANAGEMENT]
         for draft, nodes in zip(drafts, await self._versions.missing(drafts), strict=True):
             with_code = [NodeId(node) for node, reason in nodes.items() if not reason]

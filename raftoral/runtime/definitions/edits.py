@@ -93,6 +93,7 @@ class Edits:
         return edit
 
     def _live_runs(self, definition: Definition) -> Iterator[tuple[RunId, list[bytes]]]:
+        """Yield the id and stored history of each live run of the definition's version."""
         for group in self._routing.groups():
             reader = self._routing.state(group)
             for run_id in runs.live_ids(reader):
@@ -101,6 +102,7 @@ class Edits:
                     yield run_id, runs.history(reader, run_id)
 
     def _is_compatible(self, new: Definition, run_id: RunId, history: list[bytes]) -> bool:
+        """Return whether ``new`` replays a history without diverging, raising or exceeding the time limit."""
         try:
             with self._watchdog:
                 return explain(run_id, self._loader.start(new), history) is None

@@ -1,7 +1,7 @@
 """Activates, retires and removes versions, migrates runs between them, and finds nodes that lack their code.
 
-Group 0 stores the versions (`raftoral.registry.catalog`). Invariant: a version is never removed while a run needs
-it, because a run stays on the code that it started with.
+The management group (group 0) stores the versions; see `raftoral.registry.catalog`. Invariant: a version is never
+removed while a run needs it, because a run stays on the code that it started with.
 """
 
 from __future__ import annotations
@@ -66,6 +66,8 @@ class Versions:
 
         If the run has no owner, any member with the new code does so; the old code is not needed. Raises
         `RunConflict` if the version is incompatible, and `Unavailable` if the run keeps having a step in flight.
+
+        ``other_undo`` allows the compensations of completed steps to differ in the new version.
         """
         now = asyncio.get_running_loop().time
         # Stop retrying early enough that the caller receives the reason rather than its own timeout.
@@ -97,6 +99,7 @@ class Versions:
     async def _on_any_member(
         self, group: GroupId, migrate_here: Callable[[], Awaitable[Value]], body: list[Value]
     ) -> None:
+        """Migrate an ownerless run on any member that has the new code. Raises `RunConflict` if none has."""
         try:
             await self._routing.call_with_code(group, migrate_here, "run.migrate", body)
         except UnknownDefinition as error:
@@ -149,6 +152,7 @@ class Versions:
         return [*self._missing_code[1]]
 
     async def _serve_missing(self, encoded: list[Value]) -> Value:
+        """Return, for each encoded definition, why this node cannot run it; an empty string if it can."""
         definitions = [Definition.decode(cast("bytes", each)) for each in encoded]
         reasons = [(self._loader.missing(one), self._loader.breaches(one)) for one in definitions]
         return ["; ".join(filter(None, both)) for both in reasons]
@@ -156,7 +160,11 @@ class Versions:
     async def set_state(
         self, name: str, version: int, state: str, share: Share, by: str, note: str
     ) -> None:
-        """Activate, retire or remove a version. Raises `DefinitionRefused`, which says what to do first."""
+        """Activate, retire or remove a version. Raises `DefinitionRefused`, which says what to do first.
+
+        ``share`` holds the percentage of new runs for the version, and its failure limit. ``by`` and ``note``
+        record who made the change and why.
+        """
         if state == catalog.REMOVED:
             runs = await self._listing.page(
                 Filter(name=name, version=version), EXAMPLE_RUNS_MAX, None

@@ -28,7 +28,7 @@ class Agenda:
         return bool(self._events or self._backlog)
 
     def add(self, run_id: RunId) -> None:
-        """Queue a run that has a new event."""
+        """Queue a run that has a new event. If it is already in that queue, it keeps its position."""
         self._events[run_id] = None
 
     def add_backlog(self, run_ids: Iterable[RunId]) -> None:

@@ -1,4 +1,8 @@
-"""Wake-up times for runs, measured on the group's clock."""
+"""Wake-up times for runs, measured on the group's clock.
+
+A *wait* is a pending step of a run, such as a timer, and its *path* is the step's name in the run. The group's
+clock is the time that the members of the run's Raft group share.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ CHECK_INTERVAL_S: Final = 1.0
 
 
 COMPACT_ABOVE: Final = 100
+"""The heap is compacted when it exceeds twice its size after the last compaction, plus this number."""
 
 
 class Alarms:
@@ -80,6 +85,7 @@ class Alarms:
             self._handle = None
 
     def _schedule(self) -> None:
+        """Reset the loop timer for the earliest alarm, or for the next check of the clock if that is sooner."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None

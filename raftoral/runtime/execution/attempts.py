@@ -3,6 +3,9 @@
 An async activity runs on the application's event loop. A synchronous one runs in a thread, or in a worker process
 if it is declared that way. A *part* is a result that an activity records with `remember` before it ends.
 
+To *settle* a result is to commit it to the log of the run's group. A *refusal* means that this process cannot run a
+step; it does not count as a failure of the activity.
+
 Invariants:
 
 - An activity receives copies of its arguments, so it cannot modify the workflow's variables.
@@ -84,7 +87,11 @@ OnParts: TypeAlias = "Callable[[Sequence[tuple[Attempt, str, Value]]], None]"
 
 
 class Attempt:
-    """A running attempt. ``token`` is an opaque value by which the caller identifies it."""
+    """One execution of an activity, in an asyncio ``task``, a pool's ``thread`` or a worker process (``job``).
+
+    ``token`` is an opaque value by which the caller identifies the attempt. See `Attempts.start` for the callbacks
+    ``done`` and ``on_exit``.
+    """
 
     __slots__ = (
         "_attempts",
@@ -126,6 +133,7 @@ class Attempt:
         self.proposed_heartbeat = context.pulse.details
         """The last heartbeat that was proposed to the group."""
         self.over = False
+        """Whether the attempt has ended or was abandoned. Its code may still be running."""
         self.packed = b""
         """The serialized result, once the activity has returned in this process."""
         self.ends_at_part = False
@@ -140,7 +148,7 @@ class Attempt:
         self.job: Job | None = None
         self.timer: asyncio.Handle | None = None
         self.variables = Context()
-        """Initially empty: the context of the node's loop belongs to another caller or run."""
+        """The attempt's context variables. Initially empty, so that it inherits none from another run."""
         self.refusal: StepRefused | None = None
         """Set if the attempt has no outcome because this process cannot run the step."""
         self._attempts = attempts
@@ -187,6 +195,8 @@ class Attempts:
     """Runs the attempts of one node.
 
     Async activities run on the loop ``application``. Each synchronous activity has up to ``threads`` threads.
+
+    At most ``processes`` worker processes run at a time.
     """
 
     def __init__(
@@ -234,6 +244,9 @@ class Attempts:
         it exceeds a limit, or with ``BadResult`` if its result cannot be stored. Limits count from the time when
         a thread or process becomes available. ``on_exit`` is called once the activity's code has stopped running or
         will never run, which for a thread may be much later than ``done``.
+
+        ``parts`` receives the results that the activity records with `remember`. ``started`` is the run's first
+        event, which supplies the workflow and generation for log records and interceptors.
         """
         attempt = Attempt(self, effect, context, done, token, on_exit)
         workflow, generation = (started.name, started.generation) if started else ("", 0)
@@ -252,6 +265,7 @@ class Attempts:
         return attempt
 
     def _begin(self, attempt: Attempt, parts: OnParts) -> None:
+        """Dispatch the attempt to a worker process, the application's loop or a thread."""
         call = attempt.effect.call
         function, process = self._registry.implementation(call)
         assert function is not None, "the owner starts no attempt of an activity that is not here"
@@ -311,6 +325,7 @@ class Attempts:
     def _settle_all(
         self, done: Sequence[tuple[Attempt, OnParts, str, Value, Future[None]]]
     ) -> None:
+        """Pass the queued results of parts to their `OnParts` callbacks, in one batch per callback."""
         by_owner: dict[OnParts, list[tuple[Attempt, str, Value]]] = {}
         for attempt, parts, part, value, future in done:
             if attempt.over:

@@ -23,6 +23,7 @@ BOUNDS: Final = (
     60.0,
     600.0,
 )
+"""The inclusive upper bounds of the histogram buckets, in seconds."""
 FAILURE_KINDS_MAX: Final = 1_000
 """The maximum number of distinct (activity, error) pairs. An application may put ids into error names."""
 
@@ -41,7 +42,11 @@ class Histogram:
 
 @dataclass
 class Counters:
-    """Totals since the process started, for the runs that this node owned."""
+    """Totals since the process started, for the runs that this node owned.
+
+    ``attempts`` is keyed by activity, ``failures`` by (activity, error name), ``steps`` and ``started`` by
+    workflow, and ``ended`` by (workflow, status). ``taken_over`` counts the runs inherited from lost nodes.
+    """
 
     attempts: defaultdict[str, Histogram] = field(default_factory=lambda: defaultdict(Histogram))
     failures: Counter[tuple[str, str]] = field(default_factory=Counter)

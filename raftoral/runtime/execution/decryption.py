@@ -3,6 +3,9 @@
 The plaintext is kept in each run's `raftoral.runtime.execution.vault.Vault`. This module selects what must be
 decrypted: the history before a replay is built, new events before they are fed, and the oldest message in each
 mailbox that the run waits on.
+
+A run's *owner* is the node that runs its activities. Its *backlog* holds the committed events that wait for
+decryption. A *sealed* value is an encrypted one, and a *sealer* wraps the cluster's codec.
 """
 
 from __future__ import annotations
@@ -45,7 +48,10 @@ class Decryptor:
         self._on_decrypted = on_decrypted
 
     def load(self, cached: CachedRun) -> None:
-        """Give a newly cached run its vault and start building its replay. Without the codec, the run is stuck."""
+        """Give a newly cached run its vault and start building its replay.
+
+        If this node lacks the codec, record that in ``core.stuck`` instead, which stops the run on this node.
+        """
         core = cached.core
         try:
             sealer = self._port.sealer()

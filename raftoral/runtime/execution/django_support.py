@@ -58,7 +58,11 @@ def with_request_cleanup(call: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def _clean_up(*, thread_ends: bool = False) -> None:
-    """Clean up like Django's request signals. An error here must not change the outcome of the attempt."""
+    """Close stale database connections and caches, as Django's request signals do.
+
+    With ``thread_ends``, close all of the thread's connections. Errors are only logged, so that they cannot change
+    the outcome of the attempt.
+    """
     try:
         if (db := sys.modules.get("django.db")) is not None:
             db.reset_queries()

@@ -3,6 +3,10 @@
 `raftoral.owner.core` decides what to start, stop and propose for each run. The driver adds what a single run
 cannot see: whether the group's leader is reachable, whether this node is leaving, and the batching of many runs'
 settlements into one log entry.
+
+A *settlement* (`Settle`) is the command that appends events to a run's history. A *part* is an intermediate result
+of an activity, and a *permit* lets an attempt start within the limits of its queue. A run's *epoch* grows with each
+new owner, so that the group rejects commands from earlier owners. To *seal* is to encrypt.
 """
 
 from __future__ import annotations
@@ -65,6 +69,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("raftoral.executor")
 
 BATCH_MAX: Final = 256
+"""The maximum number of settlements in one log entry."""
 
 STALLED_RETRY_MS: Final = 10_000
 """The delay before a stalled run repeats a proposal that failed."""
@@ -85,7 +90,7 @@ class CachedRun:
     lost_attempt: bool = False
     """Whether an attempt ended without an outcome, so that the next attempt needs a new number."""
     incompatible_hash: str = ""
-    """The meaning hash of an amendment that is incompatible with the run's history."""
+    """The code hash of a revision of the workflow that could not take this run over, so it is not tried again."""
     retries: int = 0
     """How often an action failed and was scheduled again. While this grows, the owner is at least trying."""
     vault: Vault | None = None
@@ -226,6 +231,7 @@ class Driver:
             self.adopt(self._to_adopt.pop(run_id), me)
 
     def _ready(self, cached: CachedRun) -> Ready:
+        """Return the run's next actions. If its update handler raises or overruns, mark the run as stuck here."""
         cached.core.held = self._evacuation.is_leaving
         cached.core.ends_at_parts = self._evacuation.is_leaving and self._evacuation.has_deadline
         try:
@@ -241,6 +247,7 @@ class Driver:
         return cached.core.ready()
 
     def _retry_soon(self, cached: CachedRun, path: str) -> None:
+        """Set an alarm to process the step at ``path`` again after a delay. An empty path names no step."""
         cached.retries += 1
         if not self._closed:
             delay = STALLED_RETRY_MS if cached.core.stall and cached.core.run.fault else RETRY_MS
@@ -277,7 +284,7 @@ class Driver:
         self._on_progress([cached.id])
 
     def _with_rules(self, cached: CachedRun, settle: Settle) -> Settle:
-        """Let a generation end, and the next one start, by the newest rules that all nodes support."""
+        """Stamp a generation's last settlement with the newest replay rules that all nodes support."""
         replay = cached.core.replay
         if replay is None or not replay.ended or replay.rules.number == CURRENT.number:
             return settle
@@ -288,6 +295,7 @@ class Driver:
         return settle
 
     def _begin(self, cached: CachedRun, wait: ComputeWait) -> None:
+        """Start an attempt of a step, or postpone it while this node may no longer be the run's owner."""
         path = wait.path
         if not self._port.connected() or not self._is_up_to_date(cached, wait):
             cached.core.step(AttemptHeld(path, begun=False))
@@ -312,7 +320,7 @@ class Driver:
         )
 
     def _is_up_to_date(self, cached: CachedRun, wait: ComputeWait) -> bool:
-        """Return whether this node is recent enough to have applied any takeover that counts no lost attempt.
+        """Return whether this replica is recent enough to start a delayed attempt without missing a takeover.
 
         Contact with the leader is not enough: just after a partition heals, the takeover is not yet applied here.
         In an idle group, this proposes an empty entry to obtain the proof.
@@ -381,6 +389,7 @@ class Driver:
         self._on_progress([each.token[0].id for each, outcome in ended if outcome or each.refusal])
 
     def _attempt_ended(self, cached: CachedRun, attempt: Attempt, outcome: Outcome | None) -> None:
+        """Report an attempt's outcome or refusal to its run. If it has neither, schedule another attempt."""
         path = attempt.token[1]
         if outcome is not None:
             cached.core.step(self._to_attempt_ended(cached, attempt, outcome))
@@ -459,6 +468,7 @@ class Driver:
             self._propose(batch, commands)
 
     def _propose(self, batch: list[tuple[CachedRun, Settle, int]], commands: list[bytes]) -> None:
+        """Propose the encoded ``commands`` of a batch of settlements as one log entry."""
         command = commands[0] if len(commands) == 1 else Many(commands).encode()
         # Callers on other nodes never wait for an activity's result, only for the events that follow it.
         quiet = True
@@ -524,7 +534,11 @@ class Driver:
         lacks: bool = False,
         planned: bool = False,
     ) -> None:
-        """Propose a new owner for a run: ``to``, or any member that can continue it if ``to`` is `NO_NODE`."""
+        """Propose a new owner for a run: ``to``, or any member that can continue it if ``to`` is `NO_NODE`.
+
+        ``lacks`` means that this node lacks the run's code, so it should receive no new runs of that version. With
+        ``planned``, the attempts lost in the handover do not count towards parking the run.
+        """
         core = cached.core
         core.leaving = True
         cut = cached.lost_attempt or bool(cached.attempts)
@@ -542,7 +556,10 @@ class Driver:
         self._port.submit(command.encode(), on_result)
 
     def migrate(self, cached: CachedRun, definition: Definition, index: Index) -> Future[None]:
-        """Propose to move a run to another version. The future completes when the group has responded."""
+        """Propose to move a run to another version. The future completes when the group has responded.
+
+        ``index`` is the log index of the management group at which ``definition`` was read.
+        """
         core, done = cached.core, Future[None]()
         core.leaving = True
         run = core.run

@@ -2,6 +2,9 @@
 
 A leaving node starts no new attempts. It hands over its idle cached runs one by one, lets the others finish
 their work in flight, and finally has the group reassign its evicted runs in batches.
+
+A *cached* run has its replay in memory; an *evicted* run exists only in the group's stored state. This node is
+*published* once the group has applied the entry that marks it as up since its process last started.
 """
 
 from __future__ import annotations
@@ -36,7 +39,10 @@ class Evacuation:
         cache: Mapping[RunId, CachedRun],
         lost_attempts: Mapping[RunId, Epoch],
     ) -> None:
-        """``cache`` and ``lost_attempts`` belong to the executor, and are only read here."""
+        """``cache`` and ``lost_attempts`` belong to the executor, and are only read here.
+
+        ``lost_attempts`` maps each run whose attempts were abandoned to its ownership epoch at that time.
+        """
         self._node = node
         self._port = port
         self._cache = cache
@@ -46,14 +52,14 @@ class Evacuation:
         self.is_leaving = False
         """Whether this node is leaving or stopping, and therefore starts no attempts."""
         self.has_deadline = False
-        """Whether it is stopping or leaving the cluster. Rebalancing waits for attempts without a time limit."""
+        """Whether running attempts must end soon: true when stopping or leaving the cluster, not when rebalancing."""
 
     def stop(self) -> None:
         """Record that this node is stopping."""
         self.is_stopping = self.is_leaving = self.has_deadline = True
 
     def on_published(self) -> None:
-        """Start leaving if the group has marked this node as down. Called once its start is applied."""
+        """Start leaving if the group has marked this node as down. Called when this node becomes published."""
         self.is_leaving |= self._node not in runs.members_up(self._port.reader)
 
     def update_deadline(self, *, leaves_cluster: bool) -> None:
@@ -77,9 +83,9 @@ class Evacuation:
         return was_leaving and not self.is_leaving
 
     def is_complete(self) -> bool:
-        """Return whether this node has no runs left to hand over, and no events left to settle.
+        """Return whether this node has no runs left to hand over, and no events left to commit.
 
-        Without a leader, nothing can be handed over or settled. If no other member is up, the runs stay with this
+        Without a leader, nothing can be handed over or committed. If no other member is up, the runs stay with this
         node until it restarts.
         """
         if not self._port.connected():

@@ -10,8 +10,11 @@ and loads them again from their histories. It delegates to other modules of this
 - `stall_check` finds runs that make no progress.
 - `evacuation` hands the runs over when this node leaves or stops.
 
-This node acts on runs only once it is *published*: the group has applied the entry that announces its current start.
+This node acts on runs only once it is *published*: the group has applied the entry that marks it as up after startup.
 A *young* run is another node's new run, which this node does not replay yet (`YOUNG_S`).
+
+A *settlement* is a command that appends events to a run's history. A run's *owner* is the node that runs its
+activities, and its *epoch* grows with each new owner. To *amend* a version is to replace its code.
 
 Invariants:
 
@@ -122,6 +125,7 @@ def _evicted_run(
 
 
 def _may_unblock(event: bytes) -> bool:
+    """Return whether an event may let a parked run get past the step that no node could run."""
     return is_kind(event, CancelRequested) or is_kind(event, StepSkipped)
 
 
@@ -201,6 +205,7 @@ class Executor:
         self._load_all()
 
     def _load_all(self) -> None:
+        """Register every uncached live run as evicted, queue all runs for processing, and start on them."""
         self._is_up = False
         self._replayer.clear_definitions()
         self._versions.clear_revisions()
@@ -441,9 +446,9 @@ class Executor:
             self._phases.do(self._work)
 
     def _check_published(self) -> None:
-        """Start acting on runs once the group has applied this node's current start.
+        """Start acting on runs once the group has marked this node's current process as up.
 
-        All earlier takeovers precede that entry in the log, so only then is it certain which runs the node still
+        All earlier takeovers precede that mark in the log, so only then is it certain which runs the node still
         owns. The state that it stored before stopping may be outdated.
         """
         if not self._is_published and self._port.published():
@@ -459,7 +464,10 @@ class Executor:
         self._agenda.add_backlog((*self.cached, *own))
 
     def _on_settled(self, run: Run, base: Position, events: list[bytes]) -> None:
-        """Count newly committed events and feed them to their run, or drop the run if it has ended."""
+        """Count newly committed events and feed them to their run, or drop the run if it has ended.
+
+        ``base`` is the length of the history before ``events``.
+        """
         is_live, is_own = run.live, run.owner == self._node
         if is_own:
             for data in events:
@@ -495,6 +503,7 @@ class Executor:
             self.evicted[run.id] = _evicted_run(run.owner)  # Its summary is outdated.
 
     def _feed(self, cached: CachedRun, committed: Committed) -> None:
+        """Feed committed events to a run's replay, or add them to its backlog if they must be decrypted first."""
         vault = cached.vault
         if vault is not None and cached.core.replay is not None:
             if (plain := vault.take_plaintext(committed.events)) is None:
@@ -516,6 +525,7 @@ class Executor:
         self._agenda.add(run.id)
 
     def _on_owner_changed(self, run: Run, lost: NodeId) -> None:
+        """Update or rebuild a run that has a new owner. ``lost`` is the node it was taken from, or `NO_NODE`."""
         self._agenda.add_backlog((run.id,))
         if run.owner == self._node and run.refused:
             self._refused_elsewhere.add(run.id)
@@ -651,6 +661,7 @@ class Executor:
 
     # -------------------------------------------------------------- timers and ticks
     def _fire_alarms(self) -> None:
+        """Process the runs whose alarms are due. A run whose step was aborted as too slow is rebuilt."""
         for run_id, path in self._alarms.due():
             self._agenda.add(run_id)
             if (cached := self.cached.get(run_id)) is None:
@@ -662,7 +673,10 @@ class Executor:
         self._work()
 
     def tick(self, *, leaves_cluster: bool = False) -> None:
-        """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing."""
+        """Do the periodic work: timers, heartbeats, young runs, and runs whose definition was missing.
+
+        ``leaves_cluster`` is whether this node is being removed from the cluster.
+        """
         evacuation = self._evacuation
         if self._is_up and not (self.cached or self.evicted or evacuation.is_stopping):
             return
@@ -722,7 +736,7 @@ class Executor:
     ) -> Future[None]:
         """Move a run to another version that can replay its history. This node must own it, unless none does.
 
-        ``index`` is the index of group 0 at which the definition was found. ``other_undo`` allows the
+        ``index`` is the management group's log index when the definition was read. ``other_undo`` allows the
         compensations of completed steps to differ. Raises `RunConflict` if the code is incompatible, and
         `Unavailable` while the run has work in flight.
         """

@@ -1,7 +1,8 @@
-"""Batches work by phase: each phase runs for all groups before the next phase starts.
+"""Defers work so that one phase runs for all Raft groups before the next phase starts.
 
-With many groups, each entry holds few steps. Taking one group at a time through all phases would run the same
-code, but with cold CPU caches for every step.
+A phase is a stage of processing, such as advancing runs or proposing their events. With many groups, each has
+little work per phase. Taking one group at a time through all phases would run the same code, but with cold CPU
+caches.
 """
 
 from __future__ import annotations

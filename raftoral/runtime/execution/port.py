@@ -1,4 +1,8 @@
-"""The interface between an executor and its group."""
+"""The interface between an executor and its group.
+
+An executor runs the workflows of one Raft group on one node. Definitions are stored in group 0, the management
+group; the index that is returned with a definition is a position in that group's log.
+"""
 
 from __future__ import annotations
 
@@ -59,13 +63,17 @@ class Port(Protocol):
         ...
 
     def sealer(self) -> Sealer:
-        """Return the cluster's codec. Raises `CodecFailed` if this node does not have it."""
+        """Return the object that encrypts and decrypts values. Raises `CodecFailed` if this node lacks the keys."""
         ...
 
     def request_permit(
         self, place: Place, since: Millis, on_change: Callable[[Permit, bool], None]
     ) -> Permit:
-        """Request a permit from a queue; see `raftoral.runtime.queues.permits.Permits.request`."""
+        """Request a permit from a queue; see `raftoral.runtime.queues.permits.Permits.request`.
+
+        ``place`` holds the queue, key and priority, and ``since`` is when the call was first requested.
+        ``on_change`` is called with True when the permit is granted, and with False when it is lost.
+        """
         ...
 
     def definition(self, run: Run) -> Definition | None:
@@ -84,5 +92,5 @@ class Port(Protocol):
         ...
 
     def last_revision(self, run: Run) -> tuple[Definition | None, Index]:
-        """Return the newest revision of the run's own version, in the same form as `newest`."""
+        """Return the latest amendment of the run's own version, or None, and the index that it was read at."""
         ...

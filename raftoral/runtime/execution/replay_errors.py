@@ -1,4 +1,8 @@
-"""Formats the reasons why a node cannot replay a run."""
+"""Formats the reasons why a node cannot replay a run.
+
+A *divergence* occurs when workflow code yields other steps than its history records. ``begin`` is the entry point
+of that code, and ``watchdog`` limits how long it may compute.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ def summarize_divergence(
 def _explain(
     error: NonDeterminismError, begin: Begin, history: Sequence[bytes], watchdog: Watchdog
 ) -> Divergence | None:
+    """Replay ``history`` to locate the divergence. Return None if it is too long, unreadable, or the replay fails."""
     if len(history) > EXPLAINED_EVENTS_MAX or isinstance(error, UnreadableValue):
         return None
     try:

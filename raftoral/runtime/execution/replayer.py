@@ -1,6 +1,9 @@
 """Builds, advances and closes the replays of cached runs.
 
 All three run workflow code, so they happen under the watchdog, and an error affects only the run that raised it.
+
+A run that cannot be replayed gets a reason in its state machine (``cached.core``): ``slow`` if a step exceeded the
+watchdog's time limit and will be retried, or ``stuck`` for any other error.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ class Replayer:
         self._on_missing_definition = on_missing_definition
         self._on_slow = on_slow
         self._definitions: dict[tuple[str, int, str], tuple[Definition, str, Begin]] = {}
+        """The results of `_definition`, by workflow name, version and code hash."""
 
     def clear_definitions(self) -> None:
         """Discard the cached definitions, because the application may have changed."""
@@ -75,7 +79,10 @@ class Replayer:
         self.run_guarded(cached, lambda: core.begin(replay, events))
 
     def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
-        """Return a run's definition, the code that this node lacks for it, and its entry point."""
+        """Return a run's definition, a description of any code that this node lacks, and its entry point.
+
+        Returns None if the definition has not reached this node yet.
+        """
         key = (run.name, run.version, run.meaning_hash)
         loaded = self._definitions.get(key)
         if loaded is None:
@@ -114,6 +121,7 @@ class Replayer:
             self.close(cached)
 
     def _divergence(self, cached: CachedRun, error: NonDeterminismError) -> str:
+        """Describe how the code diverges from the run's history; only ``error`` while that is still encrypted."""
         loaded = self._definition(cached.core.run)
         assert loaded is not None, "a run without a definition has no replay"
         try:

@@ -1,4 +1,9 @@
-"""Implementations of `ResultAccess`, for activities that store a copy of their result outside the history."""
+"""Implementations of `ResultAccess`, for activities that store a copy of their result outside the history.
+
+``seal`` converts a serialized result to the form to store, with a one-byte prefix that says whether it is
+encrypted, and ``open`` reverses that. ``function`` is the qualified name of the function that returned the result.
+``incarnation`` distinguishes a run from earlier and later runs with the same id.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +78,10 @@ class NodeResults(PlainResults):
         return getattr(wait, "effect", None) is self._wait.effect
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
-        """Return a packed result in the form to store: encrypted if the run is."""
+        """Return a packed result in the form to store: encrypted if the run is.
+
+        For an activity that was called by name, first check the result against the workflow's declared type.
+        """
         effect, definition = self._wait.effect, self._cached.definition
         if effect.call.function is None and definition is not None:
             # A call by name is checked against the workflow's declaration, not the function's.
@@ -133,7 +141,10 @@ class RemoteResults:
 
 
 async def respond(results: ResultAccess, data: bytes, function: str | None) -> tuple[bool, bytes]:
-    """Handle a request from `RemoteResults` on the node."""
+    """Handle a request from `RemoteResults` on the node: `open` if ``function`` is None, otherwise `seal`.
+
+    Returns (True, the converted result) or (False, the packed failure).
+    """
     try:
         future = results.open(data) if function is None else results.seal(data, function)
         return True, await asyncio.wrap_future(future)

@@ -2,6 +2,8 @@
 
 The check is independent of the code that drives the runs, so that it also finds that code's bugs. It costs nothing
 per step, and examines a bounded number of runs at a time.
+
+A run with overdue work is a *suspect*. It has *stalled* once `SIGHTINGS_MIN` consecutive checks find it unchanged.
 """
 
 from __future__ import annotations
@@ -69,6 +71,7 @@ class StallCheck:
 
 
 def _neglected_work(cached: CachedRun) -> str:
+    """Describe the run's overdue work. Return an empty string if there is none, or if it waits for the codec."""
     vault = cached.vault
     if vault is not None and (vault.busy or vault.problem or vault.backlog):
         return ""  # It waits for the codec.

@@ -17,12 +17,14 @@ if TYPE_CHECKING:
     from raftoral.replay.interpreter import Replay
 
 PENDING_STEPS_MAX: Final = 20
+"""The maximum number of pending steps that are reported for one run."""
 
 
 class PendingStep(NamedTuple):
-    """A step that a run has awaited since the event at ``position``.
+    """A step that a run has awaited since the event at ``position`` of its history.
 
-    It has no timestamp, so that evicted runs can share one instance.
+    ``path`` identifies the step in the run, ``kind`` and ``name`` come from `kind_of`, and ``line`` is its source
+    line. It has no timestamp, so that runs that were evicted from the cache can share one instance.
     """
 
     path: str
@@ -44,7 +46,7 @@ def pending_steps_of(replay: Replay | None) -> tuple[PendingStep, ...]:
 
 
 def kind_of(wait: w.Wait) -> tuple[str, str]:
-    """Return the kind of a wait, and the name of its activity, signal, update or workflow, or else its key."""
+    """Return a wait's kind and name: the name of its activity, signal, update or child, or its path's last key."""
     match wait:
         case w.ComputeWait():
             return "compute", wait.effect.call.activity
@@ -63,9 +65,10 @@ def kind_of(wait: w.Wait) -> tuple[str, str]:
 
 
 class StepCountKey(NamedTuple):
-    """The key by which runs are counted.
+    """The key by which runs are counted: a workflow version, and the label and source line of the current step.
 
-    ``need`` is ``waits`` or ``failing`` if the step ``name`` may need an operator's attention.
+    ``need`` says why an operator may have to act: ``"waits"`` for a signal, ``"failing"`` with ``error``, or empty.
+    If it is set, ``name`` is the name of the step concerned.
     """
 
     workflow: str
@@ -89,7 +92,7 @@ class StepCounts:
         self._bucket_of: dict[RunId, dict[RunId, int]] = {}
 
     def put(self, run_id: RunId, key: StepCountKey, since: int) -> None:
-        """Add a run that is not currently counted."""
+        """Count a run under ``key``, which it reached at time ``since``. The run must not be counted already."""
         self._bucket_of[run_id] = bucket = self.by_step.setdefault(key, {})
         if bucket and since < next(iter(bucket.values())):
             self._unsorted.add(key)

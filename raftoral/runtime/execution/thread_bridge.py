@@ -43,7 +43,10 @@ class LoopQueue:
         return not self.loop.is_closed()
 
     def send_deferred(self, item: Any, sender: asyncio.AbstractEventLoop) -> bool:
-        """Like `send`, but defer the wake-up to the next iteration of ``sender``, always the same loop."""
+        """Like `send`, but defer the wake-up to the next iteration of ``sender``, the calling thread's loop.
+
+        All calls on one queue must pass the same ``sender``.
+        """
         self._items.append(item)
         if not self._will_wake:
             self._will_wake = True
@@ -99,6 +102,7 @@ class Bridge:
             responses.flush()
 
     def _open(self, caller: asyncio.AbstractEventLoop) -> tuple[LoopQueue, LoopQueue]:
+        """Create the request and response queues for a calling loop, and drop those of closed loops."""
         for loop in [*self._queues]:
             if loop.is_closed():
                 self._queues.pop(loop, None)
@@ -120,6 +124,8 @@ class Bridge:
 
 
 class _Call:
+    """One bridged call: its coroutine, its task on the node's loop, and the caller's future and response queue."""
+
     __slots__ = ("response", "responses", "task", "work")
 
     def __init__(
@@ -138,6 +144,7 @@ class _Call:
 def _respond(
     ended: Sequence[tuple[asyncio.Future[Any], asyncio.Task[Any], BaseException | None]],
 ) -> None:
+    """Copy the outcome of each finished task to its caller's future. Runs on the caller's loop."""
     for response, task, error in ended:
         if response.done():
             continue

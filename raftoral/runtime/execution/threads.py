@@ -66,6 +66,7 @@ class DaemonPool(ThreadPoolExecutor):
         return True
 
     def _work(self, jobs: list[Callable[[], None]]) -> None:
+        """Run a thread's first job, then queued jobs until the pool is closed and the queue is empty."""
         while jobs:
             jobs.pop()()
             with self._changed:

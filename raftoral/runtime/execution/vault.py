@@ -2,6 +2,9 @@
 
 A codec may be asynchronous, but `RunOwner` is synchronous. So everything that the owner will read is decrypted
 before it is called, and its settlements are encrypted afterwards, in order. Plaintext is kept only in memory.
+
+A *settlement* (`Settle`) is the command that appends events to a run's history. To *seal* is to encrypt, to *open*
+is to decrypt, and a `Sealer` does both with the cluster's codec.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ class Vault:
         self.backlog: deque[Committed | Parked] = deque()
         """Inputs for the run's owner that are waiting for their events to be decrypted."""
         self.problem = ""
+        """The codec's last error message; empty once it works again."""
         self.sealer = sealer
         self._run = run
         self._on_decrypted = on_decrypted
@@ -55,7 +59,7 @@ class Vault:
         self._proposed: dict[bytes, bytes] = {}
         """The plaintext of the events that were encrypted here, kept until they are committed."""
         self._tips: dict[bytes, bytes] = {}
-        """Maps the owner's digest after the last settlement to the digest that the group will compute."""
+        """Maps the digest of the plaintext history after the last settlement to that of the encrypted history."""
         self._opening: asyncio.Task[None] | None = None
         self._sealing: asyncio.Task[None] | None = None
 
@@ -91,7 +95,11 @@ class Vault:
     def _run_inline(
         self, work: Callable[[T, Sealer], Coroutine[Any, Any, R]], argument: T, count: int
     ) -> R | None:
-        """Run ``work`` on ``count`` values synchronously. Return None if it needs a task, which also reports errors."""
+        """Run ``work(argument, sealer)`` without the event loop; ``count`` is the number of values involved.
+
+        Returns None if the codec may await, there are too many values, or ``work`` fails. The caller then repeats
+        the work in a task, which reports any error.
+        """
         sealer = self.sealer.immediate
         if sealer is None or count > INLINE_MAX:
             return None
@@ -113,6 +121,7 @@ class Vault:
         return [plain]
 
     async def _open(self, missing: list[bytes | Sealed]) -> None:
+        """Decrypt in the background, then call ``on_decrypted``. After a failure, wait before calling it."""
         try:
             await self._decrypt(missing, self.sealer)
         except RaftoralError as error:
@@ -141,7 +150,7 @@ class Vault:
         return plain
 
     def release(self, events: Iterable[bytes]) -> None:
-        """Discard the plaintext of events stored beside the history: they are read once, and are unbounded."""
+        """Discard the plaintext of events stored outside the history, such as heartbeats: each is read only once."""
         for stored in filter(is_beside, events):
             self._plain.pop(stored, None)
 
@@ -150,7 +159,7 @@ class Vault:
         return deepcopy(self._plain[stored])
 
     def call(self, plain: bytes) -> bytes:
-        """Return the form in which the group identifies this call."""
+        """Return the keyed digest by which the group identifies a packed call. `VALUE_KINDS` stay in plaintext."""
         return plain if plain in map(str.encode, VALUE_KINDS) else self.sealer.bare(plain)
 
     # -------------------------------------------------------------- encryption
@@ -167,6 +176,7 @@ class Vault:
             self._sealing = asyncio.get_running_loop().create_task(self._seal_all())
 
     async def _seal_all(self) -> None:
+        """Encrypt the queued settlements in order, passing each result or error to its callback."""
         while self._unsealed:
             settle, done = self._unsealed.popleft()
             try:
@@ -181,6 +191,7 @@ class Vault:
         self._sealing = None
 
     async def _encrypt(self, settle: Settle, sealer: Sealer) -> Settle:
+        """Return a settlement with its events encrypted, and its history digest (``chain``) translated to match."""
         events = [await sealer.seal_event(data, self._run.search) for data in settle.events]
         if settle.chain not in self._tips:
             self._proposed.clear()  # Leftovers were rejected, or else are decrypted like any other event.

@@ -1,6 +1,9 @@
 """Moves live runs to other code: the newest version, an amended revision, or a version that an operator chose.
 
 A run is moved only while it has no work in flight, and only to code that can replay its history.
+
+To *amend* a version is to replace its code, which creates a new *revision*. A ``meaning_hash`` is the hash that
+identifies the code of one revision.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class VersionChanges:
         self._watchdog = watchdog
         self._driver = driver
         self._revisions: dict[str, tuple[Definition | None, Index]] = {}
-        """The newest revision for each meaning hash in use."""
+        """For each code hash in use, the newest revision and the catalog's log index at which it was read."""
 
     def clear_revisions(self) -> None:
         """Discard the cached revisions, because the deployed code may have changed."""
@@ -98,9 +101,12 @@ class VersionChanges:
         other_undo: bool,
         published: bool,
     ) -> Future[None]:
-        """Move a run to ``definition``; see `raftoral.runtime.execution.executor.Executor.migrate`.
+        """Check that ``definition`` can replay a run's history, then propose moving the run to it.
 
-        ``published`` is whether the group has applied this node's current start.
+        ``index`` is the catalog's log index at which the definition was read. ``other_undo`` allows the
+        compensations of completed steps to differ. ``published`` is whether the group has marked this node as up
+        since its process started. Raises `RunConflict` if the code is missing or incompatible, and `Unavailable` if
+        the run is busy.
         """
         core, run = cached.core, cached.core.run
         if missing := self._loader.missing(definition):
@@ -120,7 +126,10 @@ class VersionChanges:
     def _incompatibility(
         self, cached: CachedRun, definition: Definition, *, other_undo: bool = True
     ) -> str:
-        """Return why a run cannot continue on ``definition``, or an empty string if it can."""
+        """Return why a run cannot continue on ``definition``, or an empty string if it can.
+
+        This replays the whole history. Unless ``other_undo`` is set, a changed compensation is a reason too.
+        """
         events, begin = plain_history(self._port.reader, cached), self._loader.start(definition)
         replay = Replay(cached.id, begin, known=events)
         try:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CHECKS_PER_LIMIT: Final = 8
+"""How many times the watchdog thread checks a step within one time limit."""
 
 
 class StepTooLong(BaseException):
@@ -74,6 +75,7 @@ class Watchdog:
                 self._withdraw()
 
     def _withdraw(self) -> None:
+        """Cancel a `StepTooLong` that was requested but has not been raised yet."""
         # Clearing a pending exception leaves a flag set in CPython 3.11. That slows every call, and under a
         # debugger the first call never returns. So replace the exception with another one, and catch that here.
         try:
@@ -114,4 +116,5 @@ class Watchdog:
 
 
 def _raise_in(thread: int, error: type[BaseException]) -> None:
+    """Make the interpreter raise ``error`` asynchronously in the thread with the id ``thread``."""
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(error))

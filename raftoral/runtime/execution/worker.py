@@ -87,6 +87,7 @@ class Worker:
             os._exit(0)  # The node has stopped or was killed, so the result is no longer needed.
 
     def _handle(self, kind: str, *fields: Any) -> None:
+        """Handle a message from the node: the import path, a cancellation, a `RemoteResults` response, or a job."""
         if kind == "path":
             sys.path[:] = fields[0]
             self._send(encode_frame("ready"))
@@ -104,6 +105,7 @@ class Worker:
             self._jobs.put([self._pulse, *job])
 
     def _request(self, data: bytes, function: str | None) -> None:
+        """Ask the node to convert a result to or from its stored form, for `RemoteResults`."""
         self._send(encode_frame("result", data, function))
 
     def _read_message(self) -> list[Any]:
@@ -132,6 +134,13 @@ class Worker:
         attempt: Sequence[Any],
         extras: bytes,
     ) -> None:
+        """Call one activity, and send its result, failure or refusal to the node.
+
+        ``pulse`` carries heartbeats and the cancellation flag. ``place`` is the function's module, file and
+        qualified name. ``result`` is the activity's name, its declared errors, and whether to check the return
+        type. ``attempt`` identifies the run, step and attempt. ``extras`` packs the last heartbeat, the idempotency
+        key and the run's serialization rules.
+        """
         run_id, generation, path, number, epoch = attempt
         heartbeat, key, rules_number, is_exact = cast("list[Any]", unpack(extras))
         rules = rules_of(rules_number) if is_exact else for_language(rules_of(rules_number))

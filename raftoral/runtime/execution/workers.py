@@ -58,6 +58,9 @@ class Job:
 
     If the worker cannot call the function, ``refused`` is called instead, with the reason. ``trace`` is the
     formatted traceback if the activity raised.
+
+    ``request`` is the message from `request_of`. ``pulse`` receives the activity's heartbeats. ``on_start`` is
+    called when a worker takes the job. ``done`` receives a success flag, and the result or failure.
     """
 
     __slots__ = ("done", "on_start", "pulse", "refused", "request", "trace", "worker")
@@ -146,6 +149,7 @@ class Workers:
 
     # -------------------------------------------------------------- called by workers
     def _assign(self) -> None:
+        """Give waiting jobs to idle workers, and start another worker if the pool has room."""
         while self._waiting and not self._closed:
             if self._idle:
                 self._idle.pop().begin(self._waiting.popleft())
@@ -180,6 +184,7 @@ class Workers:
             self.spawn(self._reap(worker))
 
     async def _reap(self, worker: _Worker) -> None:
+        """Wait for a lost worker's process to exit, and fail its job with ``ProcessDied``."""
         code = await self._loop.run_in_executor(None, worker.process.wait)
         self._workers.discard(worker)
         job, worker.job = worker.job, None
@@ -280,6 +285,7 @@ class _Worker(asyncio.Protocol):
                 return
 
     def _handle(self, kind: str, *fields: Any) -> None:
+        """Handle a message from the process. After ``ready``, ``done`` or ``refused``, the worker is free."""
         if kind == "beat":
             if self.job is not None:
                 self.job.pulse.beat(fields[0])
@@ -305,6 +311,7 @@ class _Worker(asyncio.Protocol):
         self._workers.free(self)
 
     async def _respond(self, job: Job, data: bytes, function: str | None) -> None:
+        """Convert a result to or from its stored form for the process, and send it back if the job still runs."""
         assert job.pulse.results is not None, "a job without it has none in its worker either"
         response = await respond(job.pulse.results, data, function)
         if self.job is job:

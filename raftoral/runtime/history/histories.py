@@ -3,6 +3,9 @@
 Histories travel between nodes in pages. A generation's history is append-only, so its pages are always
 consistent. Invariant: events returned to users contain no callback token secrets. Only the members of a group
 read its events as stored.
+
+A *generation* is the part of a run between two retries or restarts; each has its own history. `Steps` is one page
+of a history.
 """
 
 from __future__ import annotations
@@ -144,6 +147,7 @@ class Histories:
                 return self._with_source(replace(view, events=events, times=times, sha256=digest))
 
     async def _times(self, group: GroupId, run_id: RunId, generation: int, count: int) -> list[int]:
+        """Fetch the timestamps of the first ``count`` events of a generation."""
         times: list[int] = []
         while len(times) < count:
             steps = await self._steps(group, run_id, generation, len(times))
@@ -156,6 +160,7 @@ class Histories:
         return times[:count]
 
     async def _serve_history(self, run_id: str, start: int, generation: int | None) -> Value:
+        """Return a history's metadata, a page of events from ``start``, their times, and the total event count."""
         view = await self.stored_history(run_id, local=False, generation=generation)
         empty = replace(view, events=[], times=[], source="", ir=b"")
         head = to_map(empty, management.cluster_format(self._routing.topology))
@@ -181,7 +186,7 @@ class Histories:
 
     # -------------------------------------------------------------- streams
     async def follow(self, run_id: str, generation: int, position: int) -> AsyncGenerator[Steps]:
-        """Yield a run's events from ``position`` onwards, as they are settled, until the run ends."""
+        """Yield a run's events from ``position`` onwards, as they are committed, until the run ends."""
         steps = Steps(generation, position, [], [], complete=False)
         while not steps.complete:
             position = steps.position + len(steps.events)
@@ -215,6 +220,7 @@ class Histories:
         return page._replace(events=[*map(without_secrets, page.events)])
 
     async def _steps(self, group: GroupId, run_id: RunId, generation: int, position: int) -> Steps:
+        """Return a page of events exactly as stored, from the local replica or from a member of the group."""
         if not self._routing.is_here(group):
             response = await self._routing.call_group(
                 group, "run.steps", [run_id, generation, position]

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.lookup import Lookup
 
 WINDOW_MAX: Final = 200
+"""The maximum number of events in one `Replays.stops` request."""
 RESPONSE_TIMEOUT_S: Final = 60.0
 IDLE_S: Final = 300.0
 _WORKFLOW: Final = record_reader(tuple[WorkflowView])
@@ -58,7 +59,11 @@ class Replays:
     async def stops(
         self, run_id: str, first: int | None, last: int | None, whole: bool
     ) -> ReplayView:
-        """Return a run's state after each event from ``first`` to ``last``; see `Node.stops`."""
+        """Return a run's state after each event from ``first`` to ``last``; see `Node.stops`.
+
+        Events are counted from 1, and the default is only the newest. With ``whole``, the values at the first
+        position are truncated to 20,000 characters instead of 200.
+        """
         run = await self._lookup.show(run_id, or_copy=True)
         first = first or last or run.events
         last = last or first
@@ -119,6 +124,8 @@ class Replays:
 
 
 class _Process:
+    """The helper process and its socket. ``definitions`` holds the definitions that were sent to it, by name."""
+
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._socket, child_socket = socket.socketpair()
@@ -155,6 +162,7 @@ class _Process:
         return await asyncio.shield(self._request_task)
 
     async def _exchange(self) -> bytes:
+        """Send the queued messages and read one response. Kills the process on a timeout or a socket error."""
         self._idle_timer.cancel()
         self._idle_timer = self._loop.call_later(IDLE_S, self.close)
         data, self._unsent = self._unsent, b""

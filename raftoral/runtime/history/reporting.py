@@ -2,6 +2,9 @@
 
 The run's owner reports it. An interceptor may still be buffering the report when the owner dies, so the other
 members keep the last minute's runs, and one of them reports those again if they lose the connection to the owner.
+
+An *interceptor* is an application hook, for example for tracing. A run's *owner* is the node that ran its
+activities.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ PENDING_MAX: Final = 100_000
 
 
 class _EndedRun(NamedTuple):
+    """A generation of a run that has ended. ``at`` is when this node saw that, on the loop's clock."""
+
     at: float
     group: GroupId
     owner: NodeId
@@ -88,6 +93,7 @@ class EndedRunReporter:
             self._reported_by_peers.append(ended)
 
     def _drop(self, reason: str) -> None:
+        """Discard all pending reports, with a warning that gives ``reason``."""
         if self._pending:
             log.warning(
                 "the interceptors %s: %d ended runs were not reported to them on this node",
@@ -97,6 +103,7 @@ class EndedRunReporter:
             self._pending.clear()
 
     async def _report(self) -> None:
+        """Pass the history of each pending run to every interceptor, in a thread. Failures are only logged."""
         while self._pending:
             ended = self._pending.popleft()
             for interceptor in self._interceptors:

@@ -28,13 +28,14 @@ if TYPE_CHECKING:
 
 FORMAT: Final = 1
 NAMES: Final = tuple(each.name for each in fields(HistoryView) if each.name != "stored")
+"""The fields of a `HistoryView` that a file holds, in order."""
 FIELDS_MIN: Final = 11
-"""The original number of fields in format 1. Files from commit a8fbda7 lack ``times``."""
+"""The minimum number of fields in format 1. Legacy files have one fewer, because they lack ``times``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Export(HistoryView):
-    """A history together with the histories of all its descendants."""
+    """A history together with the histories of all its descendants (``below``)."""
 
     below: list[HistoryView] = field(default_factory=list)
 
@@ -78,6 +79,7 @@ def write_rhx(view: HistoryView) -> bytes:
 
 
 def _fields(view: HistoryView) -> list[Any]:
+    """Return the field values to write, with the events in their encrypted form if there is one."""
     if view.stored:
         view = with_events(view, view.stored, [])
     return [getattr(view, name) for name in NAMES]
@@ -104,6 +106,7 @@ def read_rhx(data: bytes) -> HistoryView:
 
 
 def _read_descendants(records: list[Any]) -> Iterator[HistoryView]:
+    """Decode the descendants' histories, restoring the code that is written only once per version."""
     first: dict[tuple[str, int], HistoryView] = {}
     for values in records:
         if not isinstance(values, list):
@@ -114,7 +117,7 @@ def _read_descendants(records: list[Any]) -> Iterator[HistoryView]:
 
 
 def _upgrade_legacy(view: HistoryView) -> HistoryView:
-    """Convert an export from commit a8fbda7 to the form that a migrated node would write."""
+    """Convert a legacy export to the current event encoding, and estimate the times that it lacks."""
     from raftoral.replay import legacy  # Lazy import: few files need it.
 
     events = [*map(legacy.upgrade_event, view.events)]
@@ -125,6 +128,7 @@ def _upgrade_legacy(view: HistoryView) -> HistoryView:
 
 
 def _decode_view(values: list[object]) -> HistoryView:
+    """Build a view from a file's field values, and verify the digest of its events."""
     try:
         view = cast("HistoryView", from_plain(dict(zip(NAMES, values, strict=False)), HistoryView))
     except InvalidInput as error:

@@ -4,6 +4,9 @@ The permits themselves are in the group's state. This module only tracks when ea
 It ends sessions that are silent for too long, proposes an entry when a rate limit allows more calls, and notifies
 nodes outside the group of their permits. A lost notification causes only a short delay, because each session
 polls every two seconds.
+
+A *permit* lets one call run within the limits of its queue. A node holds its permits in a *session*, which renews
+its lease by proposing numbered log entries, called *turns*.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class QueueLeader:
         self._permits = permits
         self._now = now
         self._led: dict[GroupId, dict[str, tuple[int, float]] | None] = {}
-        """For each group, each session's last turn and when it was first seen. None if no queue is in use."""
+        """For each group, each session's latest turn number and when it was first seen; None if no queue is in use."""
         self._proposals: dict[GroupId, asyncio.Task[None]] = {}
         self._notifications: set[asyncio.Task[None]] = set()
 
@@ -76,6 +79,7 @@ class QueueLeader:
                 self._check(group, last_turns)
 
     def _check(self, group: GroupId, last_turns: dict[str, tuple[int, float]]) -> None:
+        """Propose `TendQueues` if a lease has lapsed or a permit can be granted. Stop tracking an idle group."""
         state, loop = self._routing.state(group), asyncio.get_running_loop()
         turns = {each.name: each.turn for each in queues.sessions(state)}
         silent = []

@@ -3,6 +3,9 @@
 The node has one *session* for each group whose queues it uses (see `raftoral.machines.queues`). A session batches
 its requests and releases into *turns*. Each turn is one log entry, and renews the session's lease.
 
+A *permit* lets one activity call run within the limits of its queue. A `Place` holds the queue, key and priority
+with which the call waits.
+
 Invariants:
 
 - A call starts only while the session's lease is valid, and is stopped when the lease expires. A function in a
@@ -53,7 +56,11 @@ DRAIN_POLL_S: Final = 0.05
 
 
 class Permit:
-    """One call's place in its queue. Once ``held`` is set, the call may run until the permit is released."""
+    """One call's request to run. Once ``held`` is set, the call may run until the permit is released.
+
+    ``number`` identifies it within its session. ``on_change`` receives True when it is granted, and False when it
+    is lost.
+    """
 
     __slots__ = ("_session", "held", "number", "on_change")
 
@@ -76,7 +83,7 @@ class Permits:
     def __init__(
         self, routing: Routing, unique: Callable[[], str], wall: Callable[[], Millis]
     ) -> None:
-        """``wall`` returns this machine's wall-clock time."""
+        """``unique`` returns a new unique string, and ``wall`` returns this machine's wall-clock time."""
         self._routing = routing
         self._wall = wall
         self._process = unique() + "x"
@@ -145,7 +152,11 @@ class Permits:
 
 
 class _Session:
-    """This process's requests and permits in the queues of one group."""
+    """This process's requests and permits in the queues of one group.
+
+    ``process`` is the prefix of all session names of this process. ``on_end`` is called when the session accepts no
+    more requests.
+    """
 
     def __init__(
         self,
@@ -166,6 +177,7 @@ class _Session:
         self._numbers = count(1)
         self._permits: dict[int, Permit] = {}
         self._requests: dict[int, tuple[str, str, int, Millis]] = {}
+        """The unsent requests by permit number: queue, key, priority and time of the first request."""
         self._releases: list[int] = []
         self._to_end: list[str] = []
         """Sessions to end with the next turn, such as those of this node's earlier processes."""

@@ -25,7 +25,7 @@ class Queues:
     """The queue operations of one node."""
 
     def __init__(self, routing: Routing, unique: Callable[[], str], own: Collection[str]) -> None:
-        """``own`` holds the names of the queues that this node's registry declares."""
+        """``unique`` generates request ids. ``own`` names the queues that this node's registry declares."""
         self._routing = routing
         self._own = own
         self._declared: dict[str, Limits] = {}
@@ -38,6 +38,7 @@ class Queues:
         return sorted(chain.from_iterable(found), key=lambda view: view.name)
 
     async def _list_on_node(self, node: NodeId, groups: list[GroupId]) -> list[QueueView]:
+        """Return the queues of ``groups``, read locally or fetched from ``node``."""
         if node == self._routing.node:
             self._routing.check_here(groups)
             return [_view(each) for group in groups for each in self._local_queues(group)]
@@ -53,7 +54,7 @@ class Queues:
         return [to_row(view, cluster_format) for view in views]
 
     async def declare(self, name: str, limits: Limits) -> None:
-        """Declare the queue that a start request names, unless the registry already declares it.
+        """Propose the limits of the queue that a start request names, unless this node has declared them already.
 
         A declaration without limits does not replace an existing declaration.
         """
@@ -76,6 +77,7 @@ class Queues:
 
 
 def _view(queue: queues.Queue) -> QueueView:
+    """Convert a stored queue to its public view. An undeclared queue is shown with a concurrency of 0."""
     limits = queue.limits or Limits(concurrency=0)
     concurrency, rate, per_key = (
         None if each == NO_LIMIT else each

@@ -1,6 +1,6 @@
 """Computes when a schedule is due, from a cron expression or an interval. The only module that uses cronsim.
 
-`apply` never calls this. The computed times are written to the log instead, because time zone rules differ
+The replicated state machine never calls this. The computed times go into the log, because time zone rules differ
 between nodes and change over time.
 
 The behaviour follows Debian's cron, including for the hours that a clock change skips or repeats.
@@ -102,7 +102,7 @@ class Calendar:
         return list(islice(times, limit))
 
     def newest(self, end: Millis, count: int) -> Millis:
-        """Return the timestamp at which about the last ``count`` times up to ``end`` start; 0 if there are fewer.
+        """Return a cutoff that leaves about ``count`` due times between it and ``end``; 0 if there are fewer.
 
         The count is approximate, because a backward search may treat a clock change differently from a forward one.
         """
@@ -132,6 +132,7 @@ class Calendar:
         return map(Millis, count(first, span))
 
     def _cron_times(self, timestamp: Millis) -> Iterator[Millis]:
+        """Yield the cron expression's times after a timestamp, in strictly increasing order."""
         with suppress(OverflowError):  # Reached the year 10000.
             for time in self._matches(timestamp // 1000 * 1000):
                 if time > timestamp:
@@ -142,6 +143,9 @@ class Calendar:
 
         cronsim receives only naive wall times: its own time zone handling depends on the number of fields, and
         drops `fold`.
+
+        ``second`` is a timestamp in milliseconds, rounded to a whole second. A wall time has two *readings*: its
+        timestamps under the UTC offsets before and after a clock change.
         """
         *_, minute, hour = self._cron.split()[:-3]
         is_fixed = not (minute.startswith("*") or hour.startswith("*"))

@@ -88,6 +88,7 @@ class _GroupScheduleLoop:
         self._task.cancel()
 
     async def _run(self) -> None:
+        """Fire the due schedules, then sleep until the next due time or a change. Errors are logged and retried."""
         while True:
             self._changed.clear()
             try:
@@ -133,7 +134,7 @@ class _GroupScheduleLoop:
     def _commands_for(
         self, schedule: Schedule, due: Millis, now: Millis, limit: int
     ) -> list[bytes]:
-        """Return the commands for the times of one schedule from ``due`` until now."""
+        """Return up to ``limit`` commands that fire or skip the times of one schedule from ``due`` until now."""
         spec = schedule.plan
         try:
             calendar = Calendar(spec.when, spec.zone)

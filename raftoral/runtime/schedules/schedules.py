@@ -3,6 +3,10 @@
 The node that receives a request computes the next due time once and proposes it to the schedule's group, whose
 record is authoritative (`raftoral.machines.schedules`). The group's leader fires the schedules: see
 `raftoral.runtime.schedules.firing`.
+
+A *spec* says what a schedule starts and when. Its *overlap* policy decides what happens when a run is due while an
+earlier one is live. A schedule's *revision* guards against concurrent changes. Its runs have ids of the form
+``SCHEDULE@TIME``.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ PAGE_MAX: Final = 100
 """The maximum number of schedules in one peer message."""
 
 RECENT_RUNS: Final = 7
+"""How many of its newest runs are listed with each schedule."""
 
 ATTEMPTS_MAX: Final = 5
 """How often a change is attempted when it conflicts with concurrent changes."""
@@ -104,6 +109,7 @@ class Schedules:
         return await self._decrypt_view(self._view(record))
 
     def _view(self, record: schedules.Schedule) -> ScheduleView:
+        """Build the view of a local schedule, with a warning if its last start was refused."""
         state = self._routing.state(self._routing.group_of(record.id))
         view = _view(record, record.current or scheduled_runs.oldest_id(state, record.id))
         if (refusal := schedules.last_refusal(state, record)) is None:
@@ -169,6 +175,7 @@ class Schedules:
                 return views
 
     def _by_id(self, groups: list[GroupId], after: str) -> Iterator[schedules.Schedule]:
+        """Return the schedules of some local groups in order of id, starting after the id ``after``."""
         self._routing.check_here(groups)
         states = map(self._routing.state, groups)
         return merge(*(schedules.by_id(each, after) for each in states), key=lambda each: each.id)
@@ -372,7 +379,10 @@ class Schedules:
     async def _start(
         self, schedule: str, times: Callable[[ScheduleView], list[Millis]]
     ) -> list[Millis]:
-        """Start the runs for some times. Idempotent, because a run's id contains its time."""
+        """Propose runs for the times that ``times`` selects from the current schedule, and return those times.
+
+        Idempotent, because a run's id contains its time.
+        """
         self._routing.check_room(self._routing.group_of(schedule))
         for _ in range(ATTEMPTS_MAX):
             view = await self.show(schedule)
@@ -407,6 +417,7 @@ class Schedules:
 
 
 def _view(record: schedules.Schedule, current: str) -> ScheduleView:
+    """Convert a stored schedule to its public view. ``current`` is the id of its live run, or empty."""
     spec = record.plan
     return ScheduleView(
         id=record.id,

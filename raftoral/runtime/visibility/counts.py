@@ -2,6 +2,9 @@
 
 Groups keep counters for what they store: status, version, and why a run stopped. The current step of a live run
 is known only from replaying it, so each owner counts steps in memory.
+
+A *cause* is a shared reason why runs need attention, such as one error at one step of one workflow version. A run's
+``standing`` lists its pending steps, or the step that failed it.
 """
 
 from __future__ import annotations
@@ -38,8 +41,11 @@ if TYPE_CHECKING:
     from raftoral.runtime.visibility.lookup import Lookup
 
 SLICE: Final = 100
+"""How many existing runs one log entry adds to a group's counters during a backfill."""
 CAUSES_MAX: Final = 100
+"""The maximum number of causes in a response."""
 EXAMPLES: Final = 5
+"""How many of its oldest runs are listed for each cause."""
 KINDS: Final = ("failed", "parked", "failing", "waits", "paused")
 """The kinds of cause that need attention, most urgent first."""
 
@@ -67,7 +73,10 @@ class Counts:
         routing.serve("run.waits", self._local_step_counts)
 
     async def count(self, by: list[str], where: str) -> list[CountView]:
-        """Return the counts of the whole cluster, largest first; see `Node.count`."""
+        """Return the counts of the whole cluster, largest first; see `Node.count`.
+
+        ``by`` names the fields to group by, and ``where`` is a filter expression, or empty.
+        """
         if "step" in by and {*by} <= {"step", "workflow", "version"} and not where:
             rows = [
                 ("", step_key.workflow, step_key.step, step_key.version, step_key.line, number)
@@ -136,6 +145,8 @@ class Counts:
     async def _gather_rows(
         self, method: str, local: Callable[[list[GroupId]], Awaitable[list[Any]]]
     ) -> list[Any]:
+        """Collect rows for all groups, by calling ``local`` on this node and ``method`` on its peers."""
+
         async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             is_here = node == self._routing.node
             return await (
@@ -158,6 +169,8 @@ class Counts:
         """Return [status, workflow, version, count] rows for some local groups.
 
         Until the upgrade from release 0.2 is finished, only the status is available.
+
+        First completes any unfinished backfill of the counters, which proposes log entries.
         """
         totals: Counter[tuple[str, str, int]] = Counter()
         for group in groups:
@@ -171,6 +184,10 @@ class Counts:
         return [[*key, number] for key, number in totals.items()]
 
     async def _causes(self, groups: list[GroupId]) -> list[Any]:
+        """Return the [cause, count, oldest runs] rows of some local groups, after backfilling their counters.
+
+        Omits declared errors, and runs that are merely waiting in a declared queue.
+        """
         rows: list[_CauseRow] = []
         waiting: dict[str, list[_CauseRow]] = {}
         for group in groups:
@@ -195,10 +212,12 @@ class Counts:
         ]
 
     def _is_expected(self, cause: Cause) -> bool:
+        """Return whether the cause is a failure with an error that the workflow declares."""
         is_failed = cause.kind == runs.FAILED
         return is_failed and self._lookup.declares(cause.workflow, cause.version, cause.detail)
 
     async def _is_undeclared(self, name: str) -> bool:
+        """Return whether a queue is in use but has no declared limits. False if its group is unavailable."""
         group = self._routing.group_of(name)
         if self._routing.is_here(group):
             queue = queues.find(self._routing.state(group), name)
@@ -210,6 +229,7 @@ class Counts:
         return False
 
     async def _count_by_listing(self, where: str) -> list[Any]:
+        """Return [status, workflow, version, count] rows by listing every run that matches ``where``."""
         totals: Counter[tuple[str, str, int]] = Counter()
         after = None
         while page := await self._listing.page(listing.Filter(where=where), LIST_MAX, after):
@@ -228,6 +248,7 @@ class Counts:
         return _read_rows(StepCountKey, rows), silent
 
     async def _local_step_counts(self) -> list[Any]:
+        """Recount this node's changed runs, and return [key, count, oldest runs] rows, largest first."""
         rows: dict[StepCountKey, list[Any]] = {}
         cluster_format = management.cluster_format(self._routing.topology)
         for group, executor in [*self._executors.items()]:
@@ -246,6 +267,7 @@ class Counts:
         return sorted(rows.values(), key=lambda row: -row[1])[:LIST_MAX]
 
     def _recount(self, group: GroupId, step_counts: StepCounts, run_id: RunId) -> None:
+        """Count a run under its current step, or remove it if it has ended or has another owner."""
         step_counts.drop(run_id)
         run = runs.find(self._routing.state(group), run_id)
         if run is None or not run.live or run.owner != self._routing.node:

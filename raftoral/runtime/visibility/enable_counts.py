@@ -1,4 +1,8 @@
-"""Enables run counters and owner records in each group, once the cluster's format supports them."""
+"""Enables run counters and ownership history in each Raft group, once all nodes support them.
+
+The counters hold the number of runs by workflow, version and status. The ownership history records which nodes have
+owned each run.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +19,24 @@ if TYPE_CHECKING:
 
 
 class CountEnabler:
-    """Enables counters and owner records in the groups that this node leads."""
+    """Enables counters and ownership history in the groups that this node leads."""
 
     def __init__(self, routing: Routing, host: Host) -> None:
         self._routing = routing
         self._host = host
         self._pending: set[GroupId] = set()
+        """The groups to check on the next tick."""
 
     def on_leadership(self, group: GroupId, is_leader: bool) -> None:
         """Called when this node starts or stops leading a group."""
         (self._pending.add if is_leader else self._pending.discard)(group)
 
     def tick(self) -> None:
-        """Propose enabling them where they are still off. In a new, empty group this completes the count."""
+        """Propose enabling counters and ownership history in the pending groups that lack them.
+
+        The same entry backfills the counters with up to 100 existing runs, so a new group needs no further
+        backfill.
+        """
         if not self._pending or not self._routing.supports("count"):
             return
         command = Many([KeepOwners().encode(), CountRuns(100).encode()]).encode()

@@ -2,6 +2,9 @@
 
 Lists, counts and bulk commands use them. A filter is a `.rwf` expression, so amounts, durations and strings use
 that syntax. It may only compare fields with literals, combined with `and`, `or` and `not`.
+
+A *checkpoint* (a *cell* in the code) is a replicated variable of a workflow; filters read it as
+``checkpoints.NAME``.
 """
 
 from __future__ import annotations
@@ -33,7 +36,9 @@ Predicate: TypeAlias = "Callable[[RunView, int], bool]"
 LENGTH_MAX: Final = 2_000
 DEPTH_MAX: Final = 100
 ALTERNATIVES_MAX: Final = 256
+"""If expanding an ``and`` would give more alternatives than this, only one operand is used to choose indexes."""
 CELL: Final = "cells."
+"""The prefix of a `Condition.field` that names a checkpoint."""
 _FIELDS: Final[dict[str, tuple[type, Callable[[RunView, int], object]]]] = {
     "id": (str, lambda run, _: run.id),
     "workflow": (str, lambda run, _: run.name),
@@ -47,6 +52,7 @@ _FIELDS: Final[dict[str, tuple[type, Callable[[RunView, int], object]]]] = {
     "ended": (datetime, lambda run, _: run.ended_at),
     "age": (timedelta, lambda run, now: span_of(now - run.started_at)),
 }
+"""For each field, the type of its literals and a function that reads it from a run and the current time."""
 _EXAMPLES: Final = {
     str: '"a string"',
     int: "a whole number",
@@ -84,10 +90,12 @@ class Where:
         if tree is None or diagnostics.has_errors:
             raise _invalid_filter(diagnostics.all()[0].message)
         self.matches = self._predicate(tree, 0)
+        """The filter as a `Predicate`."""
         self.alternatives = _alternatives(tree)
         """Every matching run meets all conditions of at least one alternative. Used to choose indexes."""
 
     def _predicate(self, node: ast.Expr, depth: int) -> Predicate:
+        """Compile an expression to a predicate, and record the checkpoints that it reads."""
         match node:
             case _ if depth > DEPTH_MAX:
                 raise _invalid_filter("it is nested too deeply")
@@ -116,6 +124,7 @@ class Where:
                 raise _invalid_filter("each part must compare a field with a value")
 
     def _comparison(self, op: str, left: ast.Expr, right: ast.Expr) -> Predicate:
+        """Compile the comparison of the field ``left`` with the literal ``right``."""
         match left:
             case ast.Member(base=ast.Name(_, "checkpoints" | "cells"), name=cell):
                 name, expected = CELL + cell.text, _literal(right)
@@ -154,6 +163,7 @@ def _alternatives(node: ast.Expr, *, negated: bool = False) -> list[list[Conditi
 
 
 def _conditions(op: str, left: ast.Expr, values: list[Any], *, negated: bool) -> list[Condition]:
+    """Return the index condition for one comparison, or an empty list if no index can use it."""
     if op in ("==", "!=", "in"):
         op, negated = "in", negated != (op == "!=")
     match left:
@@ -192,6 +202,7 @@ def _literal(node: ast.Expr) -> Any:
 
 
 def _check_literal(name: str, value: Any) -> Any:
+    """Check a literal against the type of the field ``name``, and return it. Times become milliseconds."""
     kind = _FIELDS[name][0]
     if name == "status" and value not in get_args(Status):
         raise _invalid_filter(f"a status must be one of {', '.join(get_args(Status))}")

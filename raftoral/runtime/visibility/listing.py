@@ -3,6 +3,9 @@
 A list reflects what the responding members have applied; it does not wait for a read barrier in every group. Each
 node receives one request that covers all groups assigned to it. The next page continues after the last run seen,
 across all groups. That cursor is a `Place`: the run's start time and id.
+
+A *cell* is a checkpoint: a replicated workflow variable that runs can be searched by. A `Filter` holds the simple
+criteria of a request, and a `Where` is its parsed filter expression.
 """
 
 from __future__ import annotations
@@ -52,7 +55,10 @@ class Listing:
         routing.serve("run.list", self._serve_list)
 
     async def page(self, run_filter: Filter, limit: int, after: str | None) -> list[RunView]:
-        """Return up to ``limit`` runs of all groups, newest first."""
+        """Return up to ``limit`` runs of all groups, newest first.
+
+        ``after`` is the cursor of the previous page, or the id of its last run.
+        """
         if run_filter.where:
             check_upgraded(self._routing, "a filter")
         start_after = None
@@ -171,7 +177,10 @@ class Listing:
         pause: float,
         pause_every: int,
     ) -> Iterator[tuple[GroupId, Run]]:
-        """Merge the runs of all sources in list order, without duplicates. Pauses regularly between seeks."""
+        """Merge the runs of all sources in list order, without duplicates. Pauses regularly between seeks.
+
+        Sleeps for ``pause`` seconds after every ``pause_every`` seeks.
+        """
         scans: list[Iterable[tuple[GroupId, Run]]] = []
         seeks = 0
         for source in sources:
@@ -247,6 +256,7 @@ def check_upgraded(routing: Routing, feature: str) -> None:
 
 
 def _runs_of(state: Reader, source: Range | RunId, start_after: Place | None) -> Iterator[Run]:
+    """Yield the runs after the cursor from one source: an index range, or a single run id."""
     if isinstance(source, Range):
         yield from listing.runs_in(state, source, start_after)
     elif (run := find(state, source)) and (

@@ -2,6 +2,10 @@
 
 A node reads its own replica if it is a member of the run's group, and otherwise calls a member.
 
+A *read barrier* waits until the local replica has applied everything committed so far. A run's *standing* is the
+list of its pending steps, or the step that failed it. *Mail* means signals and updates, and *cells* are
+checkpoints.
+
 Invariant: a read never returns an older state than any earlier read did. Completion is final, so a run that has
 completed in the local replica is returned directly; any other run is read again after a read barrier. A ``local``
 read skips the barrier and returns what the responding member has applied.
@@ -273,7 +277,7 @@ class Lookup:
         return run
 
     def view(self, group: GroupId, run: runs.Run) -> RunView:
-        """Build the view of a run in a local group. Encrypted values stay sealed; `Encryption.view` decrypts them."""
+        """Build the view of a run in a local group. Values stay encrypted; `Encryption.view` decrypts them."""
         result: Value = None
         error: ErrorView | None = None
         if not run.live:
@@ -321,7 +325,11 @@ class Lookup:
     def with_details(
         self, view: RunView, run: runs.Run, *, wake: bool = False, whole: bool = False
     ) -> RunView:
-        """Add the pending steps and the queue to a view; with ``whole``, also owners, actions and all mail."""
+        """Add the pending steps and the queue to a view.
+
+        With ``wake``, first replay a run that is not cached, if its history is short. With ``whole``, also add the
+        ownership history, the users' actions and all unread mail.
+        """
         if run.status == runs.COMPLETED and not whole:
             return view
         if not self._routing.supports("run_actors"):
@@ -344,7 +352,7 @@ class Lookup:
         )
 
     async def wait_until_replayed(self, group: GroupId, run_id: RunId) -> None:
-        """Wait until this node has replayed a live run, however long its history is."""
+        """Replay a live run on this node, however long its history is. Waits only briefly for decryption."""
         await self._executors[group].wait_until_decrypted(run_id)
 
     def is_ending(self, group: GroupId, run_id: RunId) -> bool:
@@ -359,7 +367,10 @@ class Lookup:
         return definition is not None and error in declared_errors(definition)
 
     def standing(self, group: GroupId, run: runs.Run, *, wake: bool = False) -> list[StandingView]:
-        """Return the steps that a run is waiting for, as far as replayed here, or the step that failed it."""
+        """Return the steps that a run is waiting for, as far as replayed here, or the step that failed it.
+
+        With ``wake``, first replay the run if it is not cached.
+        """
         state, executor = self._routing.state(group), self._executors[group]
         if not run.live:
             error, event = (
@@ -407,6 +418,7 @@ class Lookup:
 
 
 def _attempt(wait: ComputeWait, since: Millis, now: Millis, queue: str) -> AttemptView:
+    """Build the view of an attempt that started at ``since``, or is due then if that is in the future."""
     failure = None if wait.failure is None else as_error(wait.failure)
     error, name = ("", "") if failure is None else (error_line(failure), failure.name)
     _, before = wait.effect.options.outcome_of or ("", 0)

@@ -2,6 +2,9 @@
 
 A plan may include runs that do not match, because every candidate is tested afterwards. It must never omit a
 matching run. A *facet* is one index of runs by start time: those with one status, workflow or checkpoint value.
+
+A *checkpoint* (a *cell* in the code) is a replicated workflow variable. In an encrypted cluster, its index holds
+keyed digests of the values, which ``sealer`` computes.
 """
 
 from __future__ import annotations
@@ -27,7 +30,9 @@ FACETS_MAX: Final = 2_000
 
 _NEVER: Final = 2**63
 _WITH_ERROR: Final = frozenset(runs.ENDED) - {runs.COMPLETED}
+"""The statuses in which a run can have an error."""
 _WITH_STEP: Final = frozenset((*runs.LIVE, runs.FAILED))
+"""The statuses in which a run can have a current or failed step."""
 
 
 def sources(
@@ -128,6 +133,8 @@ def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
     """Return every stored value that equals a literal, because an index compares only bytes.
 
     Raises `InvalidInput` if they cannot be enumerated.
+
+    ``is_sealed`` is whether the checkpoint is encrypted.
     """
     match value:
         case bool():
