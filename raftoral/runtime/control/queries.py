@@ -119,7 +119,9 @@ class Queries:
             first = runs.event(self._routing.state(group), run, Position(0))
             cells[INPUT] = cast("RunStarted", decode(first)).input
         if run.encrypted:
-            cells = {path: await self._routing.encryption.open(one) for path, one in cells.items()}
+            cells = {
+                path: await self._routing.encryption.open(stored) for path, stored in cells.items()
+            }
         try:
             with self._watchdog:
                 result = self._loader.evaluate_query(definition, name, cells, rules)

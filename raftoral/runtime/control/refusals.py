@@ -117,13 +117,13 @@ def _compensation_spans(events: Sequence[Event]) -> dict[str, tuple[int, int]]:
     """
     ended: dict[str, int] = {}
     spans: dict[str, tuple[int, int]] = {}
-    for at, event in enumerate(events):
+    for position, event in enumerate(events):
         path: str = getattr(event, "path", "")
         step = path.removeprefix(UNDO)
         if path == step:
             if isinstance(event, ActivityEnded):
-                ended[path] = at
+                ended[path] = position
         elif step in ended and not path.endswith(OUTCOME):
             is_over = isinstance(event, ActivityEnded | StepSkipped)
-            spans[step] = ended[step], at if is_over else len(events)
+            spans[step] = ended[step], position if is_over else len(events)
     return dict(sorted(spans.items(), key=lambda item: item[1]))

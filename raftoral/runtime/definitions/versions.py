@@ -154,7 +154,10 @@ class Versions:
     async def _serve_missing(self, encoded: list[Value]) -> Value:
         """Return, for each encoded definition, why this node cannot run it; an empty string if it can."""
         definitions = [Definition.decode(cast("bytes", each)) for each in encoded]
-        reasons = [(self._loader.missing(one), self._loader.breaches(one)) for one in definitions]
+        reasons = [
+            (self._loader.missing(definition), self._loader.breaches(definition))
+            for definition in definitions
+        ]
         return ["; ".join(filter(None, both)) for both in reasons]
 
     async def set_state(

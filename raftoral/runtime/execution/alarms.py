@@ -70,10 +70,10 @@ class Alarms:
     def _compact(self) -> None:
         """Keep only the earliest alarm for each path of a live run. Its wait is processed again at that time."""
         earliest: dict[tuple[RunId, str], Millis] = {}
-        for at, run_id, path in self._heap:
+        for due_at, run_id, path in self._heap:
             if self._is_live(run_id):
-                earliest[run_id, path] = min(at, earliest.get((run_id, path), at))
-        self._heap = [(at, run_id, path) for (run_id, path), at in earliest.items()]
+                earliest[run_id, path] = min(due_at, earliest.get((run_id, path), due_at))
+        self._heap = [(due_at, run_id, path) for (run_id, path), due_at in earliest.items()]
         heapq.heapify(self._heap)
         self._compact_above = 2 * len(self._heap) + COMPACT_ABOVE
 

@@ -183,8 +183,8 @@ class Driver:
             self._begin(cached, wait)
         for wait, since in ready.queue:
             self._enqueue(cached, wait, since)
-        for path, at in ready.wake:
-            self._alarms.add(cached.id, path, at)
+        for path, wake_at in ready.wake:
+            self._alarms.add(cached.id, path, wake_at)
         if ready.settle is not None:
             settle = self._with_rules(cached, ready.settle)
             settlement = (cached, settle, ready.round)

@@ -25,12 +25,12 @@ def write_log(run: Run, cached: CachedRun | None, data: bytes) -> None:
     line = decode(data)
     assert isinstance(line, Logged)
     replay = None if cached is None else cached.core.replay
-    place = None if replay is None else replay.logged_at.pop(line.path, None)
+    location = None if replay is None else replay.logged_at.pop(line.path, None)
     if log.isEnabledFor(logging.INFO):
-        file, number = place or (run.name, 0)
+        file, line_number = location or (run.name, 0)
         args = run.id, "encrypted" if run.encrypted else visible(line.text)
         extra = {**log_fields(run), "step": line.path}
         record = log.makeRecord(
-            log.name, logging.INFO, file, number, "run %s: %s", args, None, run.name, extra
+            log.name, logging.INFO, file, line_number, "run %s: %s", args, None, run.name, extra
         )
         log.handle(record)

@@ -206,8 +206,8 @@ def _check_literal(name: str, value: Any) -> Any:
     kind = _FIELDS[name][0]
     if name == "status" and value not in get_args(Status):
         raise _invalid_filter(f"a status must be one of {', '.join(get_args(Status))}")
-    if kind is datetime and isinstance(value, str) and (at := parse_instant(value)) is not None:
-        return at
+    if kind is datetime and isinstance(value, str) and (millis := parse_instant(value)) is not None:
+        return millis
     if type(value) is not kind:
         raise _invalid_filter(f"{name} must be compared with {_EXAMPLES[kind]}")
     return value
@@ -216,8 +216,8 @@ def _check_literal(name: str, value: Any) -> Any:
 def parse_instant(text: str) -> int | None:
     """Parse an ISO 8601 string to milliseconds since 1970; return None if it is not a time."""
     with suppress(ValueError, OverflowError):
-        at = datetime.fromisoformat(text)
-        return millis_since_epoch(at if at.tzinfo else at.replace(tzinfo=UTC))
+        instant = datetime.fromisoformat(text)
+        return millis_since_epoch(instant if instant.tzinfo else instant.replace(tzinfo=UTC))
     return None
 
 

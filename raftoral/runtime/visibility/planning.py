@@ -140,11 +140,11 @@ def _stored_forms(value: Any, *, is_sealed: bool) -> list[Any]:
         case bool():
             return [value]
         case str():
-            if (at := parse_instant(value)) is None:
+            if (millis := parse_instant(value)) is None:
                 return [value]
             if is_sealed:  # A digest covers microseconds too.
                 raise InvalidInput("this value is not indexed")
-            return [value, instant_of(at)]
+            return [value, instant_of(millis)]
         case Money(amount, currency):
             return [Money(each, currency) for each in _decimals(amount)]
         case int() | Decimal():
