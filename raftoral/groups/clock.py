@@ -62,7 +62,8 @@ class GroupClock:
         self._monotonic = monotonic
         self._median = median
         self._is_leader = False
-        # The group's time was at least `_known` at `_since`.
+        # The group's time was at least `_known` (ms) at the monotonic time `_since` (s). It has advanced by at
+        # least 500 ms per second since then, which is half speed.
         self._known: float = applied
         self._since = monotonic()
 
@@ -106,6 +107,7 @@ class PeerClocks:
         self._monotonic = clock.monotonic
         self._last_contact: dict[NodeId, float] = {}
         self._walls: dict[NodeId, float] = {}
+        """Each peer's wall clock, as an offset. `_own`, `_median` and `_steady` are offsets too."""
         self._own = clock.wall() - clock.monotonic() * 1_000
         self._median = self._own
         self._steady = self._own

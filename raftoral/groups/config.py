@@ -1,4 +1,4 @@
-"""Tuning parameters of a `Host`."""
+"""Tuning parameters of a `Host`, which drives all Raft groups of one node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ class HostConfig:
     """Compact a log that has grown by more than this since its last compaction, keeping at most half its entries."""
 
     message_bytes_max: int = 256 * 1024
+    """Limit on the entries of one append message."""
     uncommitted_bytes_max: int = 16 * 1024 * 1024
+    """A leader drops proposals that would take its uncommitted entries above this size."""
 
     retry_first_ms: int = 10
     retry_max_ms: int = 50

@@ -1,13 +1,14 @@
 """One Raft group on one node: its core, store, state machine and pending requests.
 
-`Group` implements the group's part of each step of a drain, and the host calls them in order. It never sends,
-syncs or schedules.
+The *host* drives all groups of the node. In each *drain*, its pass over the groups with pending work, it writes,
+syncs, sends and applies. `Group` implements one group's part of each of those steps. It never sends,
+syncs or schedules. The *core* is the group's `RawNode`, which implements the Raft protocol.
 
 Invariants:
 
 - The state machine's writes are staged together with the applied index.
 - The leader timestamps an entry when it appends it.
-- `on_leadership` reports True only after everything committed in earlier terms is applied.
+- `Host.on_leadership` reports True only after everything committed in earlier terms is applied.
 """
 
 from __future__ import annotations
@@ -52,7 +53,11 @@ def split_timestamp(data: bytes) -> tuple[Millis, bytes]:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """This member's current view of a group. ``match`` is empty unless it is the leader."""
+    """This member's current view of a group. ``match`` is empty unless it is the leader.
+
+    ``first`` and ``last`` are the bounds of the log. ``match`` holds the last index known to be stored on each
+    member, and ``waiting`` counts the appended proposals that await their outcome.
+    """
 
     group: GroupId
     leader: NodeId
@@ -95,15 +100,18 @@ class Group:
         self.last_handover_at = -math.inf
         """When this node last tried to hand over leadership, in monotonic seconds."""
         self._held_until = -math.inf
+        """The monotonic time until which `hold` has suspended proposals."""
         self._monotonic = clock.monotonic
         self._committed_term = Term(0)
         self._last_term = Term(0)
         self._leader_term = Term(0)
+        """The term that this member leads, or 0 if it is not the leader."""
         self._leader_since = 0.0
         self.is_active_leader = False
         """Whether this member is the leader and has applied everything committed in earlier terms."""
         self._bytes_since_compaction = 0
         self._outcomes: list[tuple[Waiter, Result | None]] = []
+        """The waiters for `resolve` to notify, each with its result, or None if its entry will never commit."""
         self._events: list[Event] = []
 
     @property
@@ -217,14 +225,14 @@ class Group:
         return self.raw.propose_conf_change(change)
 
     def notify_forwarders(self) -> None:
-        """Send the commit index to each node whose forwarded entries are all committed. No other node needs it yet."""
+        """Send the commit index to each node whose forwarded entries are all committed."""
         commit = self.raw.commit
         for node in [node for node, index in self.forwarders.items() if index <= commit]:
             del self.forwarders[node]
             self.raw.send_commit(node)
 
     def wait_for(self, index: Index, term: Term, proposal: Proposal) -> None:
-        """Make a proposal that another node appended at (index, term) wait for that entry to be applied here."""
+        """Register a forwarded proposal, which the leader appended at (index, term), to await its entry here."""
         if index <= self.store.applied:
             proposal.fail(unknown_after_snapshot())
         elif term < self._committed_term:

@@ -3,6 +3,10 @@
 A *drain* processes the pending work of all groups in rounds. Each round writes to disk, sends messages and
 applies entries in a fixed order. The host runs in one event loop and uses no locks.
 
+Group 0 holds the cluster's metadata, such as the members of the other groups. A group's `Ready` is the batch of work
+that its Raft core asks for. Idle groups *sleep*: they receive no ticks. A *beat* is the frame with its wall clock
+that a node sends to its peers on heartbeat ticks.
+
 Invariants (see `Host._round`):
 
 - Votes and acknowledgements are sent only after the state that they promise is synced. One sync serves
@@ -71,9 +75,9 @@ ROUNDS_MAX: Final = 4
 """Maximum rounds per drain, after which the event loop can serve sockets again."""
 
 OFF_BEATS: Final = 5
-"""Heartbeat intervals for which our clock must be off, after all peers have had time to report theirs.
+"""Consecutive heartbeat intervals for which our clock must be off before this node gives up leadership.
 
-After the machine has been suspended, its readings of the peers' clocks are stale.
+The delay lets peers report their clocks again: after the machine was suspended, our readings are stale.
 """
 
 LEADERLESS_MAX: Final = 5
@@ -153,9 +157,11 @@ class Host:
         self._slow_sync_seconds = config.election_seconds / 2
         self._started_at = clock.monotonic()
         self._nonce = b"".join(random_below(256).to_bytes(1, "big") for _ in range(8))
+        """Random bytes that distinguish this process's reads and snapshot transfers from an earlier process's."""
         self._remote_results = RemoteResults()
         self._forwarded = Forwarded()
         self._remote_queues: dict[GroupId, list[Proposal]] = {}
+        """Proposals to forward, for the groups that this node is not a member of."""
         self._leader_hints: dict[GroupId, NodeId] = {}
         self._snapshots = Snapshots(
             transport,
@@ -179,11 +185,13 @@ class Host:
         """The groups that may have work. A drain visits only these."""
         self._scheduled = False
         self._commit_due = False
+        """Whether the next drain must send the commit indexes that the last one deferred."""
         self._stopped: BaseException | None = None
         self._ticks = 0
         self._fellow_voters: set[NodeId] = set()
         """The nodes that are voters in a group with this one. They exchange frames at every heartbeat."""
         self._beats_off = 0
+        """For how many consecutive heartbeat intervals our clock has been off."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         for peer in transport.connected():
@@ -353,6 +361,7 @@ class Host:
             self._fail(error)
 
     def _tick(self) -> None:
+        """Tick the awake groups. On a heartbeat tick, also update which groups sleep, expire requests and compact."""
         self._ticks += 1
         for group in self._awake.values():
             group.raw.tick()
@@ -392,6 +401,7 @@ class Host:
         asyncio.get_running_loop().call_later(seconds, self._run_guarded, work)
 
     def _run_guarded(self, work: Callable[[], None]) -> None:
+        """Run ``work`` unless the host has stopped, and schedule a drain. An exception stops the host."""
         if self._stopped is None:
             try:
                 work()
@@ -564,6 +574,7 @@ class Host:
             self._remote_queues.setdefault(group.gid, []).extend(queue)
 
     def _post(self, group: Group, messages: list[Message]) -> None:
+        """Queue Raft messages for `_send`, and start a transfer for each SNAPSHOT message."""
         for offer in self.router.post(group.gid, messages):
             self._snapshots.start(group, offer)
 
@@ -684,6 +695,7 @@ class Host:
             self._queue(gid, Proposal(_NORMAL, command, deadline, on_result, quiet))
 
     def _queue(self, gid: GroupId, proposal: Proposal) -> None:
+        """Queue a proposal and schedule a drain, or fail the proposal if `refusal` rejects it."""
         if self.refusal is not None and proposal.kind is EntryKind.NORMAL:
             refusal = self.refusal(proposal.payload)
             if refusal is not None:
@@ -701,7 +713,10 @@ class Host:
     def _forward(
         self, gid: GroupId, to: NodeId, queue: list[Proposal], *, wants_result: bool
     ) -> None:
-        """Forward proposals to another node. Those that cannot be sent fail with the retryable `NotLeader`."""
+        """Forward proposals to another node. Those that cannot be sent fail with the retryable `NotLeader`.
+
+        ``wants_result`` makes the leader send the results back, for a non-member, which does not apply the entries.
+        """
         if to in (NO_NODE, self.node):
             for proposal in queue:
                 proposal.fail(NotLeader(None))
@@ -871,6 +886,7 @@ class Host:
             raise error
 
     def _halt(self, cause: BaseException) -> None:
+        """Stop ticking, close the snapshot transfers and fail all pending requests. Idempotent."""
         if self._stopped is not None:
             return
         self._stopped = cause

@@ -1,5 +1,8 @@
 """Track proposals from submission to outcome, both locally and when forwarded to a leader.
 
+A node forwards proposals in a PROPOSE frame. The leader responds with PROPOSED, which says where it appended them.
+If the sender is not a member of the group, the leader later sends the results in an APPLIED frame.
+
 Invariants:
 
 - Every proposal has exactly one outcome: the state machine's result, an error that guarantees that it is in no
@@ -39,7 +42,9 @@ COMMAND_BYTES_MAX: Final = 512 * 1024
 
 _FRAME_PAYLOAD: Final = 512 * 1024
 _DROPPED: Final = b""
+"""Sent instead of a result if the entry will never commit."""
 _TOO_LARGE: Final = b"\xc0"
+"""Sent instead of a result that does not fit in a frame."""
 
 
 class Waiter(Protocol):
@@ -293,7 +298,11 @@ def _batches(proposals: Sequence[Proposal]) -> Iterator[list[Proposal]]:
 
 # ------------------------------------------------------------------ proposals received from a peer
 class PeerRequest(NamedTuple):
-    """The contents of a PROPOSE frame."""
+    """The contents of a PROPOSE frame.
+
+    ``first`` is the id of the first proposal; the others follow consecutively. ``wants_result`` asks the leader to
+    send the results back in APPLIED frames.
+    """
 
     kind: EntryKind
     wants_result: bool
@@ -399,6 +408,7 @@ def unknown_after_removal() -> ProposalUnknown:
 
 
 def _refusal_error(code: str, leader: NodeId, reason: str) -> RaftoralError:
+    """Rebuild the error with which a leader rejected forwarded proposals, from its PROPOSED frame."""
     if code == NotLeader.code:
         return NotLeader(leader or None)
     if code == ProposalDropped.code:

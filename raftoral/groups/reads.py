@@ -1,6 +1,6 @@
 """Read barriers: wait until this member has applied everything committed before the read.
 
-All reads of a group that arrive between two passes of the host share one ReadIndex request. If it is lost, the
+All reads of a group that arrive between two calls of `Reads.send` share one ReadIndex request. If it is lost, the
 callers retry.
 
 Source: Raft thesis, section 6.4.
@@ -28,8 +28,11 @@ class Reads:
         self._nonce = nonce
         self._count = 0
         self.queued: list[asyncio.Future[None]] = []
+        """The reads that have not been submitted to the Raft core yet."""
         self._sent: dict[bytes, list[asyncio.Future[None]]] = {}
+        """The reads that await their read index, by request context."""
         self._indexed: list[tuple[Index, list[asyncio.Future[None]]]] = []
+        """The reads that have their read index and wait for it to be applied."""
 
     @property
     def is_waiting(self) -> bool:

@@ -1,7 +1,7 @@
 """Pack outgoing Raft messages into frames, and deliver incoming ones to their groups.
 
 The messages of all groups to one peer share as few frames as possible. A message whose sender does not match its
-connection never reaches a core. A message for a group that is not on this node is counted and dropped, since Raft
+connection never reaches a group. A message for a group that is not on this node is counted and dropped, since Raft
 retransmits whatever matters.
 """
 
@@ -91,7 +91,7 @@ class Router:
         groups: Mapping[GroupId, Group],
         stepped: dict[GroupId, Group],
     ) -> None:
-        """Step the messages of a RAFT frame, adding the groups that need a drain to ``stepped``.
+        """Pass each message of a RAFT frame to its group, and add the groups that now have work to ``stepped``.
 
         Raises `PeerError` at the first invalid message.
         """
@@ -106,7 +106,7 @@ class Router:
                 self.unknown_groups[gid] += 1
             elif group.store.applied or not _requires_log(message):
                 raw = group.raw
-                # An idle group's heartbeat response can wait for the next tick, which saves a drain.
+                # An idle group's heartbeat response can wait for the next tick, which saves a pass over the group.
                 is_idle = message.type is _HEARTBEAT and _is_redundant(raw, message)
                 raw.step(message)
                 if not is_idle and (message.type is not _HEARTBEAT_RESPONSE or raw.has_ready()):
@@ -126,9 +126,9 @@ def _is_redundant(raw: RawNode, beat: Message) -> bool:
 def _requires_log(message: Message) -> bool:
     """Return whether a member with an empty log must ignore ``message``.
 
-    It may have been a member before, and entries may have been committed on the strength of its copy. Its vote
-    could elect a leader that lacks them, and an old leader may still send it their commit index. It must start
-    with an append, which it rejects, followed by a snapshot.
+    The node may have been a member before, and its deleted log may have counted towards commits. Its vote could then
+    elect a leader that lacks those entries, and an old leader may still send a commit index beyond its log. So it
+    must first reject an append, and then receive a snapshot.
     """
     if message.type is MessageType.HEARTBEAT:
         return message.commit > 0

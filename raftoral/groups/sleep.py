@@ -29,13 +29,17 @@ MISSED_BEATS: Final = 2
 """If a peer misses more heartbeats than this, the groups that it shares with this node wake up."""
 
 _Listed: TypeAlias = "dict[GroupId, tuple[Term, Index]]"
+"""The contents of an IDLE frame: the term and commit index of each listed group."""
 
 
 class Sleep:
     """The sleeping groups of one node. They sleep and wake only on heartbeat ticks, so they stay in phase."""
 
     def __init__(self, node: NodeId, beat_ticks: int, is_silent: Callable[[NodeId], bool]) -> None:
-        """``is_silent`` returns whether a peer has missed more than `MISSED_BEATS` heartbeats."""
+        """``beat_ticks`` is the heartbeat interval in ticks.
+
+        ``is_silent`` returns whether a peer has missed more than `MISSED_BEATS` heartbeats.
+        """
         self.with_peers = False
         """Whether all nodes support IDLE frames. Until then, only single-member groups sleep."""
         self.voters: set[NodeId] = set()
@@ -46,12 +50,17 @@ class Sleep:
         self._asleep: dict[GroupId, tuple[NodeId, Collection[NodeId]]] = {}
         """The leader and `Group.fellow_voters` of each sleeping group that has other members."""
         self._sent: dict[NodeId, _Listed] = {}
+        """For each peer, the sleeping groups that this node leads and lists in its IDLE frames."""
         self._frames: dict[NodeId, Frame] | None = {}
         """The cached IDLE frames, or None if a group has fallen asleep or woken since they were built."""
         self._bodies: dict[NodeId, list[object]] = {}
+        """The undecoded body of each peer's last IDLE frame, so that a repeat need not be decoded."""
         self._received: dict[NodeId, _Listed] = {}
+        """The groups that each peer listed in its last IDLE frame."""
         self._received_at: dict[NodeId, int] = {}
+        """The tick at which each peer's last IDLE frame arrived."""
         self._unlisted: list[GroupId] = []
+        """The groups to wake because their leader has changed or dropped their entry."""
 
     # -------------------------------------------------------------- frames
     def frames(self) -> Iterable[tuple[NodeId, Frame]]:

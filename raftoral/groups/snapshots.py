@@ -7,6 +7,9 @@ This module tracks transfers in both directions, and which log entries their rec
 - As long as both nodes keep running, a lost chunk or connection costs only the unacknowledged parts.
 - A stalled transfer is aborted and its resources are released. The core is notified and starts a new one.
 - The receiver replaces its state only after verifying the digest, and notifies its core in the same call.
+
+A transfer is a sequence of numbered *parts*: a header, the chunks, and a digest. The *core* is the group's Raft
+protocol state, ``Group.raw``.
 """
 
 from __future__ import annotations
@@ -67,6 +70,11 @@ class _AckStatus(IntEnum):
 
 @dataclass(slots=True)
 class _Outgoing:
+    """A transfer that this node is sending, as the leader in ``term``.
+
+    ``progress_at`` is when the receiver last acknowledged a new part, and ``sent_at`` when a part was last sent.
+    """
+
     group: Group
     to: NodeId
     term: Term
@@ -86,11 +94,18 @@ class _Outgoing:
 
     @property
     def is_current(self) -> bool:
+        """Whether this node still leads the term in which the transfer started."""
         return self.group.raw.is_leader and self.group.raw.term == self.term
 
 
 @dataclass(slots=True)
 class _Incoming:
+    """A transfer that this node is receiving.
+
+    ``message`` is the SNAPSHOT message to pass to the core at the end. ``received`` counts the parts so far, and
+    ``progress_at`` is when the last one arrived.
+    """
+
     sender: NodeId
     transfer: int
     message: Message
@@ -260,12 +275,14 @@ class Snapshots:
         outgoing.group.raw.report_snapshot(outgoing.to, ok=False)
 
     def _release(self, transfer: int) -> _Outgoing:
+        """Remove and return an outgoing transfer, closing its export. The core is not notified."""
         outgoing = self._outgoing.pop(transfer)
         outgoing.export.close()
         self._set_bulk()
         return outgoing
 
     def _set_bulk(self) -> None:
+        """Make the transport keep a snapshot connection to exactly the current receivers."""
         self._transport.set_bulk({each.to for each in self._outgoing.values()})
 
     # -------------------------------------------------------------- receiving
@@ -287,6 +304,7 @@ class Snapshots:
     def _receive_begin(
         self, group: Group, sender: NodeId, transfer: int, data: bytes
     ) -> _AckStatus:
+        """Start importing a transfer, unless the snapshot is not needed or too many are arriving."""
         term, meta = _decode_begin(data)
         message = Message(
             MessageType.SNAPSHOT, self._transport.local.node, sender, term, snapshot=Snapshot(meta)
@@ -380,7 +398,7 @@ class Snapshots:
             self._drop_incoming(gid)
 
     def close(self) -> None:
-        """Release all disk views, without notifying peers or cores."""
+        """Close all exports and forget all transfers, without notifying peers or cores."""
         for transfer in list(self._outgoing):
             self._release(transfer)
         self._queued.clear()

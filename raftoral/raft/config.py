@@ -1,4 +1,7 @@
-"""Configuration and roles of a Raft member."""
+"""Configuration and roles of a Raft member.
+
+The *host* is the code that drives the member and does its I/O. It receives its work in `Ready` batches.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,9 @@ class OnRemoval(Enum):
     """Keep leading, but refuse proposals, until a majority of the others has committed the removal."""
 
     STEP_DOWN = "step down"
+    """Become a follower immediately."""
     STAY = "stay"
+    """Remain the leader. Proposals are refused unless it is still a learner."""
 
 
 def _discard(_: str) -> None:
@@ -62,12 +67,17 @@ class Config:
     first_beat: int = 0
     random_below: Callable[[int], int]
     message_bytes_max: int = 256 * 1024
+    """Limit on the entries of one append message."""
     committed_bytes_max: int = 1024 * 1024
+    """Limit on the committed entries that are handed out for applying at one time."""
     inflight_max: int = 256
+    """Limit on unacknowledged append messages per follower."""
     inflight_bytes_max: int = 0
     uncommitted_bytes_max: int = 16 * 1024 * 1024
+    """A leader drops proposals that would take its uncommitted entries above this size."""
     kept_bytes_max: int = 64 * 1024
     check_quorum: bool = True
+    """Whether a leader steps down after an election timeout without responses from a quorum."""
     pre_vote: bool = True
     batch: bool = True
     pipelined: bool = False

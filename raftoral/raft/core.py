@@ -4,6 +4,9 @@
 I/O and uses no clock or random source of its own: ticks, random numbers and messages are passed in. The handlers
 for each message type are in `elections`, `replication` and `following`.
 
+The *host* is the code that drives the member and does its I/O; a `Ready` is one batch of work for it. In *batch
+mode* (``Config.batch``), appends are sent once per `Ready` instead of with each proposal.
+
 Invariant: a message that promises durable state (a vote, an acknowledgement) goes to `messages_after_sync`.
 
 Source: Raft paper, figure 2; thesis sections 4.2.3 (leader stickiness), 9.6 (pre-vote).
@@ -55,15 +58,18 @@ class Core:
         self.leader: NodeId = NO_NODE
         self.role = Role.FOLLOWER
         self.may_lead = True
+        """The host clears this to keep the member from campaigning."""
 
         self.membership = Membership()
         self.conf = self.membership.conf_state()
         self.progress: dict[NodeId, Progress] = {}
         self.votes: dict[NodeId, bool] = {}
         self.transferee: NodeId = NO_NODE
+        """The target of the leadership transfer in progress, or `NO_NODE`."""
         self.removal_index = NO_INDEX
         """Once this leader is removed, the commit index that the others must reach before it steps down; else 0."""
         self.pending_conf_index = NO_INDEX
+        """The last index that may hold a membership change. No further change is accepted until it is applied."""
         self.uncommitted_bytes = 0
         self.reads = ReadQueue()
 
@@ -195,6 +201,7 @@ class Core:
         self.config.log_line(f"{self.id} became leader at term {self.term}")
 
     def _reset(self, term: Term) -> None:
+        """Enter ``term`` and clear all role-specific state. The vote is kept if the term is unchanged."""
         if self.term != term:
             self.term = term
             self.vote = NO_NODE
@@ -335,7 +342,10 @@ class Core:
             )
 
     def append(self, kind: EntryKind, data: bytes, *, quiet: bool = False) -> Index:
-        """Append an entry in the current term and return its index."""
+        """Append an entry in the current term and return its index.
+
+        The commit of a ``quiet`` entry needs no message of its own: followers learn of it from later traffic.
+        """
         index = Index(self.log.last + 1)
         if self.trace is not None and kind is EntryKind.NORMAL:
             self.trace.node("Replicate", self)
@@ -422,6 +432,7 @@ class Core:
             self.progress[node] = progress
 
     def _new_progress(self, node: NodeId, *, is_new: bool) -> Progress:
+        """Return a member's initial progress. ``is_new`` means that a membership change has just added it."""
         config = self.config
         inflights = Inflights(config.inflight_max, config.inflight_bytes_max)
         if is_new:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftoral.raft.messages import Message
 
 TRANSFER: Final = b"transfer"
-"""Context of a vote request caused by a leadership transfer. Such a request overrides the leader's lease."""
+"""Context of a vote request caused by a leadership transfer. Voters consider it even if they have a live leader."""
 
 
 class Campaign(Enum):
@@ -136,8 +136,8 @@ def on_vote_response(core: Core, message: Message) -> None:
 def _learn_commit(core: Core, message: Message) -> bool:
     """Adopt the commit index from a rejected vote. Return True if that ends the campaign.
 
-    A committed membership change may have made this member's own vote sufficient, while removing every member
-    that could have announced the commit in another way.
+    A committed membership change may have removed every other member that could announce the commit. This member
+    must then step back and apply the change, after which its own vote may be enough to win.
     """
     if not core.log.matches(message.commit, message.log_term):
         return False

@@ -69,7 +69,7 @@ def on_append(core: Core, message: Message) -> None:
     if last_new is not None:
         core.send(MessageType.APPEND_RESPONSE, message.from_, index=last_new)
         return
-    # Up to that index the leader has no term above log_term, so skip our entries with higher terms.
+    # Up to message.index the leader has no term above message.log_term, so skip our entries with higher terms.
     hint, term = log.find_conflict_by_term(Index(min(message.index, log.last)), message.log_term)
     core.send(
         MessageType.APPEND_RESPONSE,

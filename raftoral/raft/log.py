@@ -4,6 +4,9 @@
 each `Ready` and reports back through `stored_to`. Recent entries stay in memory after they are stored and
 applied, so that sending them to a follower needs no disk read.
 
+The *host* is the code that does this member's I/O, and a `Ready` is one batch of work for it. An entry is *stable*
+once the host has reported it stored, and *offered* once it has been handed out in a `Ready`.
+
 Invariant: a committed entry is never replaced.
 
 Source: Raft paper, sections 5.3 and 5.4; thesis section 10.2.1.
@@ -356,12 +359,14 @@ class RaftLog:
             self._entries_first = Index(self._entries_first + count)
 
     def _skip_matching(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+        """Return ``entries`` from the first one that the log does not already hold."""
         for offset, entry in enumerate(entries):
             if not self.matches(entry.index, entry.term):
                 return entries[offset:]
         return ()
 
     def _replace_from(self, entries: tuple[Entry, ...]) -> None:
+        """Append ``entries``, first discarding any existing entries at or after their first index."""
         index = entries[0].index
         if index <= self.last:
             self._truncate(index)

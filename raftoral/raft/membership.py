@@ -31,7 +31,14 @@ class ConfChangeError(UsageError):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The voters and learners of a group. `outgoing` is non-empty in a joint configuration."""
+    """The voters and learners of a group. `outgoing` is non-empty in a joint configuration.
+
+    - ``voters``: the voters; in a joint configuration, the new ones.
+    - ``outgoing``: the old voters of a joint configuration.
+    - ``learners``: members that receive the log but do not count towards a quorum.
+    - ``learners_next``: outgoing voters that become learners when the joint configuration is left.
+    - ``auto_leave``: whether the leader leaves the joint configuration without being asked.
+    """
 
     voters: frozenset[NodeId] = frozenset()
     outgoing: frozenset[NodeId] = frozenset()
@@ -116,7 +123,7 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """The result of a legal change: the new membership, and the members whose progress is kept.
+    """The result of a legal change: the new membership, and the members whose replication progress is kept.
 
     A member that is not in ``kept`` is new, or was removed and added again, so its progress is unknown.
     """
@@ -134,7 +141,9 @@ class _Draft:
         self.learners = set(before.learners)
         self.learners_next = set(before.learners_next)
         self.known = set(before.members)
+        """The members so far, including outgoing voters."""
         self.kept = set(before.members)
+        """The original members that have not been removed, so their replication progress stays valid."""
 
     def add_voter(self, node: NodeId) -> None:
         self.known.add(node)

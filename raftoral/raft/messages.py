@@ -112,6 +112,7 @@ class ConfOp(IntEnum):
     ADD_VOTER = 0
     REMOVE = 1
     UPDATE = 2
+    """Leaves the membership unchanged."""
     ADD_LEARNER = 3
 
 

@@ -1,7 +1,8 @@
 """`RawNode`, the interface to the Raft core: messages, ticks and proposals in, `Ready` out.
 
-The host does all I/O. Each piece of work appears in exactly one `Ready`, and the next `Ready` is available after
-`advance`. State must reach the disk before the messages that depend on it are sent; see `Ready`.
+The *host*, the code that drives a `RawNode`, does all I/O. Each piece of work appears in exactly one `Ready`, and
+the next `Ready` is available after `advance`. State must reach the disk before the messages that depend on it are
+sent; see `Ready`. In *batch mode* (``Config.batch``), appends are sent once per `Ready`, not per proposal.
 
 Source: the interface follows etcd's RawNode; thesis section 10.2.1 for what may be sent before the sync.
 """
@@ -80,8 +81,10 @@ class Ready(NamedTuple):
     messages: list[Message]
     messages_after_sync: list[Message]
     read_states: list[ReadState]
+    """The results of earlier `RawNode.read_index` requests."""
     must_sync: bool
     term: Term
+    """The member's term when this batch was taken."""
     log_end: tuple[Index, Term] | None
     """Index and term of the last entry, or None if the whole log was already stable. See `RawNode.stored`."""
 
@@ -92,6 +95,9 @@ class ProgressView:
 
     ``inflight`` counts unacknowledged appends. ``commit_known`` is the commit index that the follower has
     confirmed in heartbeat responses.
+
+    ``match`` is the last index known to be stored on the follower, and ``next`` the next one to send. ``active``
+    means that it has responded since the last quorum check.
     """
 
     match: Index
@@ -141,6 +147,7 @@ class RawNode:
         self._soft_state = SoftState(NO_NODE, Role.FOLLOWER)
         self._pending_ready: Ready | None = None
         self._loopback: list[Message] = []
+        """This member's responses to itself, which `advance` steps once the pending `Ready` is synced."""
 
     # -------------------------------------------------------------- state
     @property
@@ -333,7 +340,7 @@ class RawNode:
         replication.abort_transfer(self._core)
 
     def forget_leader(self) -> None:
-        """Forget the current leader, so that this follower can vote without waiting for the lease to expire."""
+        """Forget the current leader, so that this follower can vote without waiting for an election timeout."""
         if self._core.role is Role.FOLLOWER:
             self._core.leader = NO_NODE
 

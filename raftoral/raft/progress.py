@@ -81,6 +81,8 @@ class Progress:
     - ``next``: the next index to send.
     - ``commit_sent``: the highest commit index sent to the follower.
     - ``commit_known``: the commit index that its heartbeat responses have confirmed.
+    - ``active``: the follower has responded since the leader's last quorum check.
+    - ``pending_snapshot``: in SNAPSHOT, the index of the snapshot being sent.
     - ``paused``: appends are suspended until an append response or a heartbeat response arrives.
     """
 

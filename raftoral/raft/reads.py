@@ -43,11 +43,13 @@ class ReadQueue:
     def __init__(self) -> None:
         self._round = 0
         self._waiting: deque[tuple[int, Index, ReadRequest]] = deque()
+        """Each pending read as (round that will confirm it, read index, request)."""
         self.acknowledged: dict[NodeId, Index] = {}
         """The last round that each node has acknowledged."""
         self.early: list[ReadRequest] = []
         """Reads that arrived before the first commit of this term, while the commit index may be stale."""
         self.needs_round = False
+        """Whether a read is waiting for a round that has not been started."""
 
     def add(self, request: ReadRequest, commit: Index) -> None:
         """Queue ``request`` for the next round, to be served at index ``commit``."""

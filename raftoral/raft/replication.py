@@ -3,6 +3,10 @@
 The functions operate on the state in `Core` and in each follower's `Progress`. Invariant: only entries of the
 current term are committed by counting replicas; earlier entries commit along with them.
 
+In *batch mode* (``Config.batch``), appends are only marked as due, and `flush` sends them when the next `Ready`, a
+batch of I/O work, is taken. A follower's *window* limits its unacknowledged appends. A *read round* is a numbered
+heartbeat broadcast that confirms leadership for the pending reads.
+
 Source: Raft paper, sections 5.3, 5.4.2 and 7; thesis sections 3.10, 6.4 and 10.2.1.
 """
 
@@ -315,7 +319,7 @@ def _respond_to_read(core: Core, index: Index, request: ReadRequest) -> None:
     if request.requester == core.id:
         core.read_states.append(ReadState(index, request.context))
     else:
-        # The reader waits for this index to commit, even if it belongs to a quiet entry.
+        # The reader waits for this index to commit, so announce that commit even if the entry was proposed as quiet.
         core.awaited_index = max(core.awaited_index, index)
         if core.config.batch:
             send_commit(core, request.requester)

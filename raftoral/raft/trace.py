@@ -76,7 +76,7 @@ class Tracer:
         self.change_applied(core, membership)
 
     def node(self, name: str, core: Core) -> None:
-        """Write a local step, which involves no message."""
+        """Write the event ``name`` for a local step, which involves no message."""
         if name == "BecomeFollower" and core.id in self._restarting:
             self._restarting.discard(core.id)
             stored = self._stored[core.id]
@@ -134,6 +134,7 @@ class Tracer:
     def _event(
         self, name: str, core: Core, *, conf: list[list[str]] | None = None, **extra: Any
     ) -> None:
+        """Write one event. ``conf`` overrides the core's configuration, and ``extra`` adds fields."""
         event = {
             "name": name,
             "nid": str(core.id),
@@ -147,6 +148,7 @@ class Tracer:
 
 
 def _message(message: Message) -> dict[str, Any]:
+    """Return the trace's form of a message, adapted to the model as the module docstring describes."""
     count, commit, reject = len(message.entries), message.commit, message.reject
     if message.snapshot is not None:
         count = commit = message.snapshot.meta.index
@@ -174,6 +176,7 @@ def _conf(membership: Membership) -> list[list[str]]:
 
 
 def _applied(membership: Membership) -> dict[str, Any]:
+    """Return the ``prop`` field of an `ApplyConfChange` event."""
     voters = _nodes(membership.voters)
     return {"cc": {"newconf": voters} if voters else {}}
 

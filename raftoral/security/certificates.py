@@ -93,7 +93,7 @@ def issue(
     """Issue a key and a certificate for the node named ``node``, and return their folder.
 
     ``hosts`` are the names and addresses by which others join the node, in addition to `DEFAULT_HOSTS`. With
-    ``scopes``, the certificate is for an API client instead, and no node accepts it from a peer.
+    ``scopes`` (API permissions), the certificate is for an API client instead, and no node accepts it from a peer.
 
     Raises `UsageError` if a name or host is invalid, if ``folder`` has no CA, or if the node already has a
     certificate and ``force`` is not set.
@@ -169,6 +169,7 @@ def _new_builder(
 
 
 def _key_usage(*, issues: bool) -> x509.KeyUsage:
+    """Return the key usage of a CA if ``issues`` is set, otherwise that of a node or client."""
     return x509.KeyUsage(
         digital_signature=not issues,
         content_commitment=False,
@@ -208,6 +209,7 @@ def _alternative_name(host: str) -> x509.GeneralName:
 def _load_authority(
     folder: Path, now: datetime
 ) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
+    """Return the CA's key and certificate. Raises `UsageError` if they are missing, mismatched or expired."""
     if not (folder / "ca.key").exists() or not (folder / "ca.crt").exists():
         raise UsageError(
             f"{folder} holds no certificate authority (ca.key and ca.crt); create one with `raftoral "

@@ -1,4 +1,8 @@
-"""The `Codec` protocol and its built-in implementation: AES-256-GCM with a key ring in a file."""
+"""The `Codec` protocol and its built-in implementation: AES-256-GCM with a key ring in a file.
+
+A *key ring* is a JSON file with encryption keys, oldest first, each under a random id. It also holds one *digest
+key* for HMACs, which never changes and so identifies the ring.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ class Codec(Protocol):
         ...
 
     async def decode(self, data: bytes) -> bytes:
-        """Invert `encode`. If this raises, the run waits and the call is retried."""
+        """Invert `encode`. If this raises, the workflow run waits and the call is retried."""
         ...
 
     def digest(self, data: bytes) -> bytes:
@@ -51,7 +55,7 @@ class Codec(Protocol):
 class KeyRing:
     """A `Codec` that uses a key file from `raftoral keys create`. Any key in the file can decrypt.
 
-    `encode` uses the last key. A node that is given the ring itself uses the newest key that every node has. The
+    `encode` uses the last key. A node whose codec is a plain `KeyRing` uses the newest key that all nodes have. The
     file is reloaded when it changes. Raises `UsageError` if it is not a valid key file.
     """
 
@@ -59,6 +63,7 @@ class KeyRing:
         self._path = Path(path)
         self._file_stamp: tuple[int, ...] = ()
         self._keyed: dict[bytes, hmac.HMAC] = {}
+        """An initialized HMAC for each key, to copy for each use."""
         self._salts: dict[bytes, Iterator[bytes]] = {}
         """For each key, an iterator that yields its id and current salt as often as the salt may still be used."""
         self._ciphers: dict[bytes, AESGCM] = {}
@@ -83,7 +88,7 @@ class KeyRing:
         return key in self._keys
 
     def encrypt(self, key: bytes, data: bytes) -> bytes:
-        """Return ``data`` encrypted with a key that `ids` has just returned."""
+        """Return ``data`` encrypted with the key whose id is ``key``, which `ids` must just have returned."""
         while (salted := next(self._salts.get(key) or iter(()), None)) is None:
             self._salts[key] = repeat(key + os.urandom(NONCE_BYTES), VALUES_PER_SALT)
         # The nonce is random, not a counter: a forked process has the same salt.
@@ -131,6 +136,7 @@ class KeyRing:
         return mac.digest()
 
     def _refresh(self) -> None:
+        """Reload the file if it has changed. Raises `CodecFailed` if it is unreadable or holds another ring."""
         try:
             stat = self._path.stat()
             file_stamp = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
@@ -227,6 +233,7 @@ def _replace(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
 
 
 def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
+    """Return a key file's digest key, and its encryption keys by id. Raises `UsageError` if it is unusable."""
     try:
         ring = json.loads(read_text(path))
         digest_key = bytes.fromhex(ring["digest"])
@@ -241,6 +248,7 @@ def _read(path: Path) -> tuple[bytes, dict[bytes, bytes]]:
 
 
 def _write(path: Path, digest_key: bytes, keys: dict[bytes, bytes]) -> None:
+    """Create and sync a key file with mode 0600. Raises `UsageError` if it exists or cannot be written."""
     pairs = [[key_id.hex(), key.hex()] for key_id, key in keys.items()]
     try:
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:

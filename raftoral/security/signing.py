@@ -1,7 +1,7 @@
 """Sign and verify deployments, so that a node can accept new code only from holders of a private key.
 
-The key pair is Ed25519, in two PEM files. A signature covers the stored bytes of all definitions together, so no
-part of a deployment can be omitted or replaced.
+A *deployment* is a set of serialized workflow definitions. A signature covers all of them together, so none can be
+omitted or replaced. The key pair is Ed25519, in two PEM files.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 RECORD_BYTES: Final = 16 * 1024
-_HANDSHAKE, _ALERT = 0x16, 0x15
+_HANDSHAKE, _ALERT = 0x16, 0x15  # TLS record types: the first byte of a record
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,11 @@ def client_context(folder: str | Path) -> ssl.SSLContext:
 
 
 class Tls:
-    """A node's loaded certificates. Creates a `Channel` for each connection."""
+    """A node's loaded certificates. Creates a `Channel` for each connection.
+
+    ``name`` is the node name in its certificate. ``until`` and ``authority_until`` are the expiry times of that
+    certificate and of the CA's.
+    """
 
     def __init__(self, files: TlsFiles, now: datetime, mode: str = "require") -> None:
         """Load the files. Raises `UsageError` if one is missing, expired at ``now``, or does not match the others.
@@ -197,6 +201,8 @@ class Channel:
         """``server_name`` is the name to verify, or None at the listening end.
 
         ``mismatch_message`` is the error message if the certificate has a different name.
+
+        ``revoked`` holds the serial numbers to refuse. ``optional`` lets the other end use plaintext instead.
         """
         self._revoked, self._optional, self._serial = revoked, optional, ""
         self.secured = False
@@ -256,6 +262,7 @@ class Channel:
                 self._tls.unwrap()
 
     def _read(self, pieces: list[bytes]) -> None:
+        """Continue the handshake if it is unfinished, then append all available plaintext to ``pieces``."""
         if not self.secured:
             self._tls.do_handshake()
             self._identify_peer()
@@ -273,6 +280,7 @@ class Channel:
         self.peer, self.secured, self._serial = node, True, serial_of(certificate)
 
     def _run_step(self, step: Callable[[], object]) -> None:
+        """Run a TLS operation, ignoring that it may need more input. Raises `NotTrusted` on any other TLS error."""
         try:
             step()
         except ssl.SSLWantReadError:
@@ -325,6 +333,7 @@ def _load_chain(context: ssl.SSLContext, files: TlsFiles) -> None:
 
 
 def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
+    """Return a TLS 1.3 context that presents the certificate in ``files`` and requires one from the peer."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
@@ -349,6 +358,7 @@ _OTHER_CA: Final = (
     "its certificate is from another CA; all nodes of a cluster need certificates from the same "
     "`raftoral certs init`"
 )
+# By OpenSSL's X509_V_ERR code.
 _VERIFY_MESSAGES: Final = {
     7: _OTHER_CA,  # a CA with the same name but a different key
     9: "its certificate is not valid yet; compare the clocks of the machines",

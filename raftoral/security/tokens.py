@@ -1,4 +1,4 @@
-"""API tokens and their scopes. The requester generates a token; the cluster receives only its digest."""
+"""API tokens and their scopes. A client generates its token; the cluster stores only the digest."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 SCOPES: Final = ("read", "values", "act", "operate", "admin")
-"""No scope includes another one."""
+"""The permissions that a token can grant. No scope includes another one."""
 
 
 def new_token() -> str:

@@ -153,6 +153,7 @@ class BackupReader:
         return data
 
     def _decode_record(self, body: bytes, *kinds: type) -> list[Any]:
+        """Decode a part's body. Raises `CorruptionError` unless its fields have exactly the types ``kinds``."""
         try:
             record = unpack_record(body)
         except CorruptionError:

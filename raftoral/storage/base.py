@@ -1,5 +1,8 @@
 """`NodeStore`: a node's identity and the stores of all its groups, on one `Disk`.
 
+A `Disk` is an ordered key-value engine, and a group is one Raft group. Small records are *sealed*: encoded with a
+checksum, not encrypted.
+
 Invariants:
 
 - Each `flush` writes one atomic batch for all groups.
@@ -26,11 +29,11 @@ if TYPE_CHECKING:
     from raftoral.storage.disk import Batch, Disk
 
 RELEASED: Final = "released"
-"""The last field of an identity record. Folders of commit a8fbda7 have format 1 but lack this field."""
+"""The last field of an identity record. The legacy layout (commit a8fbda7) also has format 1, but lacks it."""
 
 
 class MigrationNeeded(UsageError):
-    """The folder was written by commit a8fbda7; see `raftoral.runtime.migration`."""
+    """The folder has the legacy layout of commit a8fbda7; see `raftoral.runtime.migration`."""
 
     @classmethod
     def of(cls, path: str | None) -> MigrationNeeded:
@@ -72,7 +75,7 @@ class NodeStore:
         self.appended: dict[GroupId, GroupStore] = {}
         """The dirty groups that have new log entries. Internal to this package."""
         self.state_can_wait = True
-        """Whether only log entries and state machine writes are buffered. Internal to this package."""
+        """Whether `sync_logs` may write the logs alone: no vote, membership change or other record is buffered."""
         self._unsynced = False
         self._failure: StorageFailed | None = None
         self._identity = self._read_identity()
@@ -138,12 +141,12 @@ class NodeStore:
         return True
 
     def last_stopped(self) -> str:
-        """Return the node's last incarnation that stopped cleanly, or an empty string."""
+        """Return the id of the node's last incarnation (process start) that stopped cleanly, or an empty string."""
         data = self._disk.get(records.STOPPED_KEY)
         return "" if data is None else str(records.unseal(records.STOPPED_KEY, data, self.path)[0])
 
     def mark_stopped(self, incarnation: str) -> None:
-        """Record that this incarnation is stopping cleanly, and sync."""
+        """Record that ``incarnation``, the id of this process start, is stopping cleanly, and sync."""
         batch = self._disk.batch()
         batch.put(records.STOPPED_KEY, records.seal(records.STOPPED_KEY, [incarnation]))
         self.write(batch, sync=True)
@@ -228,7 +231,7 @@ class NodeStore:
         """Like ``flush(sync=True)``, but defer the state machines' writes to a later flush if possible.
 
         After a crash those writes are recovered from the logs. Deferring them means that a key that every entry
-        changes is written once for many rounds.
+        changes is written once for many syncs.
         """
         if not (self.state_can_wait and self.appended):
             self.flush(sync=True)

@@ -28,7 +28,7 @@ class Level(IntEnum):
     FULL = 2
     """Groups that depend on the node accept no new work. Work in progress continues."""
     LAST = 3
-    """The rest is reserved for a clean shutdown: the node steps aside, or its groups stop writing."""
+    """Only the reserve for a clean shutdown is left: the node stops, or else its groups stop writing."""
 
 
 class DiskSpace(NamedTuple):
@@ -67,10 +67,10 @@ def disk_space_of(path: str) -> DiskSpace:
 
 
 def group_level(voters: int, reachable: Sequence[Level]) -> Level | None:
-    """Return a group's level: that of the fullest disk in its best majority.
+    """Return a Raft group's level: that of the fullest disk among the majority with the most space.
 
-    ``reachable`` holds the levels of the reachable voters, out of ``voters`` in total. Returns None if they are
-    not a majority.
+    ``reachable`` holds the levels of the reachable voters, out of ``voters`` in total. Returns None if they are not
+    a majority.
     """
     majority = voters // 2 + 1
     return sorted(reachable)[majority - 1] if len(reachable) >= majority else None

@@ -3,8 +3,8 @@
 Two small files live next to the database:
 
 - `lock` is held by one process, and records its pid and where it listens.
-- `synced` holds the sequence number of the last synced write. A database that reopens with fewer writes has lost
-  data that it reported as durable.
+- `synced` holds the *sync mark*, the sequence number of the last synced write. A database that reopens with fewer
+  writes has lost data that it reported as durable.
 
 The mark in `synced` is written after each sync, so it is never too high. It alternates between two slots, so a
 torn write leaves the other intact. The file itself is synced only once per second, so it adds no latency. After a
@@ -67,7 +67,7 @@ class FolderInUse(UsageError):
 
     @classmethod
     def by(cls, path: str, process: str, note: str) -> FolderInUse:
-        """Return the error for a folder."""
+        """Return the error for the folder at ``path``, with the holder's details from its lock file."""
         error = cls(
             f"the folder {path} is in use by process {process or '(unknown)'}; "
             "stop that process, or give this node a folder of its own"
@@ -222,6 +222,7 @@ class Folder:
                 )
 
     def _read_mark(self) -> int:
+        """Return the highest number in an intact slot. If there is none, release the folder and raise an error."""
         numbers: list[int] = []
         is_complete = os.fstat(self._mark).st_size >= _MARK_BYTES
         for offset in _SLOT_OFFSETS if is_complete else ():

@@ -9,6 +9,9 @@ the same time whatever its size.
 
 The last index and term are also stored outside the log, so that a lost tail is detected when the group is opened.
 
+The state machine's writes pass through three layers: the transaction `GroupStore.machine`, the buffer of *staged*
+writes, and the disk. Small records are *sealed*: encoded with a checksum, not encrypted.
+
 Source: Raft paper, sections 5 and 7; Alagappan et al., "Protocol-Aware Recovery" (FAST 2018).
 """
 
@@ -61,6 +64,7 @@ class GroupStore:
         self._staged = Overlay(self._machine)
         self.machine = Overlay(self._staged)
         self._pending: dict[bytes, list[Any]] = {}
+        """The buffered metadata records: the fields of each, by its key tag in `records`."""
         self._load()
 
     def abandon(self) -> None:
@@ -120,6 +124,7 @@ class GroupStore:
         self._set(records.BASE, [0, 0])
 
     def _read_hard(self) -> HardState:
+        """Return the stored hard state, or else the term and vote kept from an earlier membership."""
         fields = self._read(records.HARD)
         if fields is None:
             # This node may have been in the group before, in which case its old vote still applies.
@@ -346,11 +351,13 @@ class GroupStore:
         self._pending.clear()
 
     def _set(self, tag: bytes, fields: list[Any]) -> None:
+        """Buffer the metadata record with the key tag ``tag``, so that the next sync includes it."""
         self._pending[tag] = fields
         self._dirty[self.group] = self
         self._node.state_can_wait = False
 
     def _read(self, tag: bytes) -> list[Any] | None:
+        """Return the fields of the stored metadata record with the key tag ``tag``, or None."""
         key = self._prefix + tag
         data = self._disk.get(key)
         return None if data is None else records.unseal(key, data, self._disk.path)
@@ -359,7 +366,7 @@ class GroupStore:
 class _MachineRange:
     """The stored part of a state machine's key range. Keys exclude the range's prefix.
 
-    Small values are cached, because applying each entry reads the clock, counters and the record of its run.
+    Small values are cached, because applying each entry reads the same few keys, such as the clock and counters.
     """
 
     prefix: bytes
@@ -370,6 +377,7 @@ class _MachineRange:
         self._range_cache = RangeCache()
 
     def forget(self) -> None:
+        """Clear the caches."""
         self.cache.clear()
         self._range_cache.clear()
 
@@ -383,6 +391,7 @@ class _MachineRange:
         return value
 
     def collect(self, writes: Mapping[bytes, bytes | None], batch: Batch) -> None:
+        """Add ``writes`` to ``batch`` and update the caches. A value of None is a deletion."""
         self._range_cache.write(writes)
         for key, value in writes.items():
             if value is None:
@@ -406,6 +415,7 @@ class _MachineRange:
     def between(
         self, low: bytes, high: bytes | None, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the stored pairs with low <= key < high, bypassing the caches. A ``high`` of None means no bound."""
         end = prefix_end(self.prefix) if high is None else self.prefix + high
         assert end is not None, "a machine's range never ends in 0xff"
         cut = len(self.prefix)

@@ -1,4 +1,4 @@
-"""Open a store written by commit a8fbda7 and swap in its migrated copy. Imported only for a migration.
+"""Open a legacy store, one written by commit a8fbda7, and swap in its migrated copy.
 
 The new store is built in ``migrating/new``; until it is complete, the original is untouched. Renaming ``db`` to
 ``migrating/db`` commits the migration. Every later step can be repeated after a crash. The last one renames
@@ -25,7 +25,7 @@ ORIGINAL: Final = "before-migration"
 
 
 class LegacyStore(RocksNodeStore):
-    """A store of a8fbda7. Its logs and Raft state use the current encoding, but its state machines do not."""
+    """A legacy store. Its logs and Raft state use the current encoding, but its state machines do not."""
 
     def _read_identity(self) -> Identity | None:
         key = records.IDENTITY_KEY
@@ -34,7 +34,7 @@ class LegacyStore(RocksNodeStore):
 
 
 def is_committed(folder: Path) -> bool:
-    """Return whether only `finish` is left to do."""
+    """Return whether the migration of the data folder ``folder`` is committed, so that only `finish` is left."""
     return (folder / MIGRATING / "db").exists()
 
 
@@ -52,7 +52,10 @@ def discard_draft(folder: Path) -> None:
 
 
 def commit(folder: Path) -> None:
-    """Move the original aside. Both stores are closed, and the new one is synced."""
+    """Commit the migration by moving the original database into ``migrating``.
+
+    Both stores must be closed, and the new one synced. The files ``synced`` and ``join`` are copied along.
+    """
     work = folder / MIGRATING
     for name in ("synced", "join"):
         if (folder / name).exists():
@@ -83,6 +86,7 @@ def finish(folder: Path) -> Path:
 
 
 def _move(source: Path, target: Path) -> None:
+    """Rename ``source`` to ``target`` and sync both parent folders."""
     source.replace(target)
     for parent in (target.parent, source.parent):
         sync_folder(parent)

@@ -3,6 +3,9 @@
 `StoredLog` tracks which entries exist and which still have to be written, and never returns a corrupt entry. The
 caller decides what to append or compact, and when to write.
 
+An `Entry` is the tuple (term, index, kind, data), and is read by position here. `records.seal_entry` encodes one
+with a checksum.
+
 Source: Raft paper, sections 5 and 7.
 """
 

@@ -72,6 +72,7 @@ class MemoryDisk(MemoryView):
     def __init__(self) -> None:
         super().__init__(MemoryKeyValue())
         self._undo: list[list[tuple[bytes, bytes | None]]] = []
+        """For each unsynced batch, oldest first, the previous values of the keys that it wrote."""
         self._failing: str | None = None
         self._writes_left = 0
 
@@ -130,6 +131,7 @@ class MemoryDisk(MemoryView):
             self.pairs.put(key, value)
 
     def _may_fail(self) -> None:
+        """Raise `StorageFailed` if the failure requested with `fail` is due; otherwise count down to it."""
         if self._failing is None:
             return
         if self._writes_left == 0:

@@ -1,9 +1,12 @@
 """An in-memory cache of the first keys of frequently scanned key ranges.
 
-RocksDB keeps a deleted key as a tombstone until a compaction, and a scan steps over each one. Queues, mailboxes,
-outboxes and the indexes of live runs are emptied from the end at which they are read, so each scan would cost
-time proportional to everything that has ever passed through. A `Front` holds every key of its range up to an
-edge, and the disk is read only beyond that edge.
+RocksDB keeps a deleted key as a tombstone until a compaction, and a scan steps over each one. Queue-like ranges are
+emptied from the end at which they are read, so each scan would cost time proportional to everything that has ever
+passed through.
+
+A *range* is all keys with one prefix. Its *front* is the cached part: every key from the end at which scans start up
+to a moving boundary, the *edge*. The disk is read only beyond the edge. Short prefixes are indexes of a whole Raft
+group; long ones belong to a single workflow run.
 
 The cache is neither stored nor replicated, and a scan yields the same pairs without it.
 """
@@ -48,7 +51,11 @@ class StoredKeys(Protocol):
 
 
 class Front:
-    """All keys with ``low <= key < high``. One bound is an end of the range, and the other is the edge."""
+    """The cached part of a range: all its keys with ``low <= key < high``.
+
+    A front starts empty at ``end``, the end of the range where scans begin. The other bound is the edge: ``high``
+    for forward scans, ``low`` for ``reverse`` ones.
+    """
 
     __slots__ = ("high", "keys", "low", "reverse", "uses", "values", "writes")
 
@@ -59,6 +66,7 @@ class Front:
         self.values: dict[bytes, bytes | None] = {}
         """The cached values. None marks a value that is too large to cache."""
         self.uses = 0
+        """The number of recent scans. The least used fronts are evicted first."""
         self.writes = 0
         """Counts the writes to the range, so that a suspended scan does not cache stale data."""
 
@@ -99,6 +107,7 @@ class RangeCache:
         self._shapes: dict[bytes, set[tuple[int, bool]]] = {}
         """The lengths and directions of the fronts' prefixes, by their first byte."""
         self._scans: tuple[dict[bytes, int], dict[bytes, int]] = ({}, {})
+        """Scan counts of uncached prefixes: one dict for short prefixes, and one for long ones."""
 
     def clear(self) -> None:
         """Drop all fronts, because the stored keys were replaced."""
@@ -140,6 +149,7 @@ class RangeCache:
         return count > SCANS_BEFORE_CACHING
 
     def _add(self, prefix: bytes, front: Front) -> Front:
+        """Register and return a new front, first evicting the less used half if the cache is full."""
         if len(self._fronts) >= FRONTS_MAX:
             by_use = sorted(self._fronts, key=lambda name: -self._fronts[name].uses)
             self._retain(by_use[: FRONTS_MAX // 2])
@@ -147,7 +157,7 @@ class RangeCache:
         return front
 
     def _retain(self, names: list[tuple[bytes, bool]]) -> None:
-        """Drop all other fronts, and halve the use counts of these so that old uses count for less."""
+        """Keep only the fronts in ``names``, each a (prefix, reverse), and halve their use counts to age them."""
         before, self._fronts, self._shapes = self._fronts, {}, {}
         for name in names:
             front = before.pop(name)
@@ -179,6 +189,7 @@ def _scan_with_front(
         return
 
     def is_at(edge: bytes) -> bool:
+        """Return whether the front is unwritten since the scan began and ends at ``edge``, so it may be extended."""
         return front.writes == writes and edge == (front.low if reverse else front.high)
 
     edge = high if reverse else low

@@ -19,11 +19,14 @@ A group's key is its id (4 bytes) followed by a one-letter tag:
 Group id 2**32 - 1 holds the node's own records:
 
     I             identity
-    S             the last incarnation that stopped cleanly: [incarnation]
+    S             the last incarnation (process start) that stopped cleanly: [incarnation]
     V + group id  [term, vote] in a group that the node has left and may rejoin
     X             present once the node has left its cluster: []
 
 A record is crc32 (4 bytes) + a msgpack list. An entry is crc32 + term (8) + kind (1) + data.
+
+To *seal* is to encode in this way, without encryption. ``path`` is always the store's folder, for error messages, or
+None for a store in memory.
 """
 
 from __future__ import annotations

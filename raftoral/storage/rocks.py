@@ -15,7 +15,7 @@ bits in, and truncating, a write-ahead log of 20 synced records (RocksDB as of r
 
 No mode is enough on its own: the engine sees a single file, in which a length may be corrupt and a torn sector
 may hold anything. We use point in time, which accepts every torn tail. To distinguish a torn tail from a damaged
-log, `folder` stores the number of the last synced write outside the database. A database that reopens with fewer
+log, `Folder` stores the number of the last synced write outside the database. A database that reopens with fewer
 writes has lost acknowledged data and is refused. Before the database is opened, `wal` truncates any damage that
 every mode would crash on or skip.
 """
@@ -185,6 +185,7 @@ class RocksView:
         self._path = path
         self._pairs: RdictIter | None = database.iter()
         self._seeks = 0
+        """Counts the seeks of the shared iterator, so that a suspended scan notices that it was moved."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of ``key``, or None."""
@@ -261,6 +262,7 @@ class RocksNodeStore(NodeStore):
 def _scan(
     path: str, source: Rdict, low: bytes, high: bytes, *, reverse: bool
 ) -> Generator[tuple[bytes, bytes]]:
+    """Yield the pairs with low <= key < high from a new iterator. ``path`` is for error messages."""
     # No lower bound is set: in rocksdict 0.3.29 that call sets the upper one.
     bounds = ReadOptions()
     bounds.set_iterate_upper_bound(high)
@@ -285,6 +287,7 @@ def _scan(
 
 
 def _open(folder: Folder) -> Rdict:
+    """Open the folder's database. Raises `CorruptionError` if it has lost writes that were synced."""
     try:
         truncate_logs(Path(folder.database))
         options = _options(create=folder.synced == 0)

@@ -46,6 +46,7 @@ class SnapshotExport:
     """A group's state machine as of ``meta``, in chunks. Close it when done, because it pins disk space."""
 
     def __init__(self, view: View, machine: bytes, meta: SnapshotMeta) -> None:
+        """``machine`` is the key prefix of the state machine in ``view``."""
         self.meta = meta
         self._view: View | None = view
         self._machine = machine
@@ -55,6 +56,7 @@ class SnapshotExport:
         """Yield non-empty chunks of up to 256 KiB. Iterating again restarts from the beginning."""
         assert self._view is not None, "the export is closed"
         self._hash = sha256()
+        # Strip the 5-byte prefix of each key: the group id and the range's tag.
         for chunk in encode_chunks(self._view.scan(self._machine, tag_end(self._machine)), 5):
             self._hash.update(chunk)
             yield chunk
@@ -82,7 +84,10 @@ class SnapshotImport:
         spare: bytes,
         install: Callable[[SnapshotMeta], bool],
     ) -> None:
-        """Pairs are written under the prefix ``spare``. ``install`` activates that range if it is needed."""
+        """Clear the key prefix ``spare``, under which the imported pairs will be written.
+
+        ``install`` makes that range the group's active one, or returns False if the snapshot is not needed.
+        """
         self.meta = meta
         self._disk = disk
         self._write = write
@@ -157,6 +162,7 @@ class SnapshotImport:
             )
 
     def _clear(self) -> None:
+        """Delete everything in the spare range, without a sync."""
         batch = self._disk.batch()
         batch.delete_range(self._spare, tag_end(self._spare))
         self._write(batch, sync=False)

@@ -14,7 +14,7 @@ Truncation: RocksDB 9.8 (rocksdict 0.3.29) mishandles two kinds of damage.
   preallocated block but not an earlier one, recovery would continue past the gap.
 
 Each log is truncated before the first such record, which is where point-in-time recovery must stop. Only record
-headers are examined. The sync mark in `folder` then reveals whether any synced write was lost.
+headers are examined. `Folder`, which records the last synced write, then reveals whether any such write was lost.
 
 Source: RocksDB's wiki, "Write Ahead Log File Format".
 """
@@ -38,6 +38,7 @@ _HEADER: Final = 7
 """Checksum (4), length (2, little endian), type (1)."""
 
 _RECYCLED: Final = frozenset({5, 6, 7, 8, 11})
+"""The record types that RocksDB uses only in recycled (reused) log files."""
 
 
 class Preallocator:

@@ -1,4 +1,4 @@
-"""The `Transport` interface between `groups` and the network, and a node's handshake identity.
+"""The `Transport` interface between the Raft groups and the network, and a node's handshake identity.
 
 Every transport runs in the node's event loop and guarantees the following:
 

@@ -3,6 +3,9 @@
 A connection holds a bounded write queue and any incomplete incoming frame. Its owner, the transport, decides
 which peers may connect and handles their frames. Only handshake frames are accepted until the other end is known
 to belong to this cluster.
+
+The *dialling* end opens the connection and sends a HELLO frame with its identity and wall clock (``wall``). The
+*listening* end responds with its own HELLO, or with REFUSED. A *bulk* connection carries only snapshots.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ QUEUE_BYTES_MAX: Final = 8 * 1024 * 1024
 
 HANDSHAKE_TIMEOUT_S: Final = 3.0
 UNKNOWN_TIMEOUT_S: Final = 1.0
+"""With TLS, how long a handshake waits for this node to learn the name that belongs to the peer's id."""
 
 
 class _State(Enum):
@@ -74,6 +78,7 @@ class Connection(asyncio.Protocol):
         self._expected = expected
         self._channel = channel
         self._unknown: tuple[Local, Millis] | None = None
+        """The peer's HELLO and wall clock, saved while the handshake is in the UNKNOWN state."""
         self._state = _State.HANDSHAKE
         self._decoder = Decoder()
         self._socket: asyncio.Transport | None = None
@@ -237,6 +242,7 @@ class Connection(asyncio.Protocol):
 
     # -------------------------------------------------------------- receiving
     def _on_frame(self, frame: Frame) -> None:
+        """Dispatch a frame on an open connection. Raises `PeerError` if its kind is not allowed here."""
         kind = frame.kind
         if kind is Kind.RAFT and self.peer != NO_NODE and not self.is_bulk:
             self._owner.on_frame(self.peer, frame)
@@ -302,6 +308,7 @@ class Connection(asyncio.Protocol):
                 self._on_dialler_hello(hello, PROTOCOL_VERSION, wall)
 
     def _accept(self, hello: Local, wall: Millis) -> None:
+        """At the listening end, check the peer's certificate, then respond with HELLO and open, or refuse."""
         reason = self._identity_mismatch(hello, is_caller=False)
         if reason is not None:
             self._refuse(reason)
@@ -330,6 +337,10 @@ class Connection(asyncio.Protocol):
                 self.handshake_done.set_result(None)
 
     def _identity_mismatch(self, hello: Local, *, is_caller: bool) -> str | None:
+        """Return why ``hello`` does not match the peer's certificate, or None if it does or there is no TLS.
+
+        ``is_caller`` means that this node dialled without an id, so the peer's id need not be known here.
+        """
         if self._channel is None:
             return None
         known = None if hello.node == NO_NODE else self._owner.name_of(hello.node)

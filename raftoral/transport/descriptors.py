@@ -1,7 +1,7 @@
 """The process's file descriptor limit, and the share of it that connections may use.
 
-Each of a node's two listeners may use a quarter. So half is always left for the application and the database,
-which stops the node if it cannot open a file.
+Each of a node's two listeners (for peers and for the API) may use a quarter. So half is always left for the
+application and the database. The node stops if its database cannot open a file.
 """
 
 from __future__ import annotations

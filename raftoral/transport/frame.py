@@ -5,6 +5,8 @@ sender, because the connection's handshake establishes both.
 
 Each size limit is checked before the bytes that it covers are buffered or parsed. Malformed input always raises
 `PeerError`, never another exception. The interface (feed bytes, then fetch the next event) follows h11.
+
+``group`` is the id of a Raft group. Frames that concern no single group carry `MANAGEMENT`, which is 0.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class Kind(IntEnum):
     SNAPSHOT = 9  # transfer id, part number, kind of part, bytes
     SNAPSHOT_ACK = 10  # transfer id, parts received, verdict
     BULK = 11  # like HELLO, but opens a connection for SNAPSHOT frames only
-    IDLE = 12  # [group, term, commit index], ...; from format 3 on
+    IDLE = 12  # [group, term, commit index], ...; only once the cluster's data format is 3 or later
 
 
 _KINDS: Final = tuple(Kind)
@@ -149,6 +151,7 @@ class Decoder:
         return frame
 
     def _frame(self, record: memoryview) -> Frame:
+        """Decode and check the record of any frame other than a RAFT frame."""
         try:
             fields = unpack_record(record)
         except CorruptionError as error:

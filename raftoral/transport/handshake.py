@@ -17,6 +17,7 @@ from raftoral.transport.base import NAME_LENGTH_MAX, Local
 from raftoral.transport.frame import PROTOCOL_VERSION, Frame, Kind, fields_of, frame_of
 
 UNIDENTIFIED_MAX: Final = 64
+"""The most connections from unidentified peers that a node accepts at a time."""
 STARTING: Final = "the called node is still starting"
 
 
@@ -40,6 +41,9 @@ def rejection(
     """Return the reason to reject a dialling node, or None. Conflicts with connected peers are not checked here.
 
     ``unidentified_count`` is the number of unidentified connections, including this one.
+
+    ``mine`` is this node's identity. ``hello`` and ``version`` are the identity and protocol version that the other
+    node sent. ``is_bulk`` means that it is opening a connection for snapshots only.
     """
     match hello:
         case _ if version != PROTOCOL_VERSION:

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _LISTENING: Final = "0A"
+"""The code of the LISTEN state in /proc/net/tcp."""
 
 
 def describe_listener(port: int) -> str | None:

@@ -108,7 +108,7 @@ class Rpc:
             self._pending.pop(request_id, None)
 
     async def call_local(self, node: NodeId, method: str, body: Value, timeout: float) -> Value:
-        """Call a handler of this node. Request and response pass through the codec, as in a remote call."""
+        """Call a handler of this node. Request and response are encoded and decoded, as in a remote call."""
         served = self._methods.get(method)
         if served is None:
             raise _no_such_call(method)
@@ -196,10 +196,12 @@ class Rpc:
 
 
 def _round_trip(message: Value) -> Value:
+    """Encode and decode ``message``, as sending it to a peer would."""
     return unpack_message(pack_message(message, CALL_BYTES_MAX))
 
 
 def _reply_frame(request_id: int, outcome: Value | RaftoralError) -> Frame:
+    """Build a REPLY frame. An error is sent in two encodings: as named fields, and as a legacy record."""
     if isinstance(outcome, RaftoralError):
         # Releases up to 0.3 read only the record, and ignore the value beside it.
         fields = pack_message(errors.to_fields(outcome), CALL_BYTES_MAX)
@@ -230,6 +232,7 @@ def _error_from_fields(data: bytes) -> RaftoralError:
 
 
 def _error_record(error: RaftoralError) -> list[Any]:
+    """Encode an error as the legacy record that releases up to 0.3 read: its code, then positional fields."""
     match error:
         case NotLeader():
             return [error.code, error.leader or 0]

@@ -1,6 +1,6 @@
 """The TCP transport: one listener, and one connection per peer that all groups share.
 
-It accepts, checks and redials connections, and never inspects the frames of groups.
+It accepts, checks and redials connections, and never inspects the frames of the Raft groups.
 
 Of two nodes, the one with the higher id dials, and both use that connection. The lower id waits briefly at
 startup before it dials too, and its connection yields to one that the higher id dialled. After a connection is
@@ -82,6 +82,7 @@ class TcpTransport:
         self.has_stopped: Callable[[NodeId], object] = _ignore
         """Returns whether a node was stopped on purpose, in which case failing to reach it logs no warning."""
         self.refusals: dict[NodeId | str, str] = {}
+        """The latest reason why there is no connection, by node id or, for an unidentified peer, by host."""
         self.rpc = Rpc()
         self.wall = wall
         self._local = local
@@ -95,7 +96,9 @@ class TcpTransport:
         self._peers: dict[NodeId, str] = {}
         self._dialling: dict[NodeId, asyncio.Task[None]] = {}
         self._open: dict[NodeId, Connection] = {}
+        """The main (not bulk) connection to each connected peer."""
         self._refusing: set[NodeId] = set()
+        """The peers whose port has refused a connection since they were last connected."""
         self._pauses: dict[NodeId, asyncio.Event] = {}
         """Set when the peer connects. This ends the redial backoff, so that the next loss is noticed immediately."""
         self._bulk_wanted: frozenset[NodeId] = frozenset()
@@ -104,6 +107,7 @@ class TcpTransport:
         self._bulk_in: dict[NodeId, Connection] = {}
         self._unflushed: set[Connection] = set()
         self._encoded: tuple[Frame | None, bytes] = None, b""
+        """The last frame sent and its encoding, for reuse if the same frame goes to another peer."""
         self._all: set[Connection] = set()
         self._readable = select.poll()
         self._closed = False
@@ -277,6 +281,7 @@ class TcpTransport:
                 )
 
     async def _dial(self, node: NodeId, *, is_bulk: bool = False) -> None:
+        """Keep a connection to ``node`` until cancelled, redialling with backoff whenever there is none."""
         if not is_bulk and node > self._local.node:
             await self._pause(node, PATIENCE_S)
         pause_ms = REDIAL_FIRST_MS
@@ -341,6 +346,7 @@ class TcpTransport:
         return connection
 
     def _channel_to(self, host: str, node: NodeId | None) -> Channel | None:
+        """Return the TLS channel for dialling ``node``, or any node at ``host`` if it is None; None for plaintext."""
         if self._tls is None or self._tls.mode == "accept":
             return None
         if node is None:

@@ -21,6 +21,7 @@ from raftoral.transport.addresses import ip_of
 
 log = logging.getLogger(__name__)
 
+# From the Linux headers: NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST and TCP_ESTABLISHED.
 _SOCK_DIAG: Final = 4
 _BY_FAMILY: Final = 20
 _REQUEST: Final = 1
@@ -28,6 +29,7 @@ _ESTABLISHED: Final = 1
 _ANY_STATE: Final = 0xFFFF_FFFF
 _NO_COOKIE: Final = 0xFFFF_FFFF
 
+# A request is a struct nlmsghdr (_HEADER) and a struct inet_diag_req_v2 (_QUERY, _ENDPOINTS and _REST).
 _HEADER: Final = struct.Struct("=IHHII")
 _QUERY: Final = struct.Struct("=BBBxI")
 _ENDPOINTS: Final = struct.Struct("!HH16s16s")

@@ -6,14 +6,17 @@ A backup is a consistent cut through the groups:
 2. Once all leaders have done so, one member of each group exports its state at exactly that entry.
 3. The leaders resume. Runs keep executing throughout; their next commits wait for a few milliseconds.
 
-The backup therefore contains the causes of everything in it: the child that a parent waits for, and the parent
+The backup therefore contains the causes of everything in it: the child run that a parent waits for, and the parent
 that a child reports to. This holds even if the causal link between two groups goes through a client.
 
 Correctness does not depend on clocks. A member exports its state only if a quorum confirms, after all leaders
 have responded, that nothing was committed after that entry. Otherwise the whole procedure is retried.
 
-The states are then read chunk by chunk, at the caller's pace. While the caller keeps reading, the node that takes
+The exports are then read chunk by chunk, at the caller's pace. While the caller keeps reading, the node that takes
 the backup renews the exports on all nodes.
+
+An *export* is a named, read-only view of one group's state, which a node keeps open until it is dropped or expires.
+Group 0 (`MANAGEMENT`) holds the cluster's metadata, and the other Raft groups hold the workflow runs.
 
 Source: a consistent cut as in Chandy and Lamport, "Distributed Snapshots" (1985), with suspended senders instead
 of markers.
@@ -71,7 +74,10 @@ class _Export:
 
 @dataclass(frozen=True, slots=True)
 class _ExportRef:
-    """A reference to a group's exported state: the node that holds it, and its name there."""
+    """A reference to a group's exported state: the node that holds it, and its name there.
+
+    ``place`` is the group and the log entry at which it was exported.
+    """
 
     place: GroupHeader
     node: NodeId
@@ -80,7 +86,11 @@ class _ExportRef:
 
 @dataclass(slots=True)
 class _Backup:
-    """A backup that is being streamed. ``refs`` are the states that are still to be read."""
+    """A backup that is being streamed.
+
+    ``refs`` are the exports still to be read. ``read_at`` is when the caller last read, and ``is_dropped`` is set
+    once it has stalled for `UNREAD_S`.
+    """
 
     refs: list[_ExportRef]
     read_at: float
@@ -91,6 +101,7 @@ class Backups:
     """Takes backups, and serves this node's part in the backups that other nodes take."""
 
     def __init__(self, routing: Routing, host: Host, unique: Callable[[], str]) -> None:
+        """Register the backup calls. ``unique`` returns a new name for an export."""
         self._routing = routing
         self._host = host
         self._unique = unique
@@ -142,7 +153,7 @@ class Backups:
 
     # -------------------------------------------------------------- the stream
     async def _parts(self, head: Head, refs: list[_ExportRef]) -> AsyncGenerator[bytes]:
-        """Yield the parts of the file. Each state is dropped, and removed from ``refs``, once it is read."""
+        """Yield the parts of the file. Each export is dropped, and removed from ``refs``, once it is read."""
         writer = BackupWriter()
         yield writer.head(head)
         while refs:
@@ -155,7 +166,7 @@ class Backups:
         yield writer.end()
 
     async def _fetch(self, ref: _ExportRef, number: int) -> bytes:
-        """Fetch one chunk of a state, retrying for up to `FETCH_TIMEOUT_S` if its node is unavailable."""
+        """Fetch one chunk of an export, retrying for up to `FETCH_TIMEOUT_S` if its node is unavailable."""
         now, call = asyncio.get_running_loop().time, self._routing.call
         deadline = now() + FETCH_TIMEOUT_S
         while True:
@@ -181,7 +192,7 @@ class Backups:
             return cast("bytes", chunk)
 
     async def _keep_renewing(self, backup: _Backup) -> None:
-        """Renew the states of a backup while it is being read, and drop them if reading stalls."""
+        """Renew the exports of a backup while it is being read, and drop them if reading stalls."""
         now = asyncio.get_running_loop().time
         while now() - backup.read_at < UNREAD_S:
             await asyncio.sleep(UNREAD_S / 6)
@@ -234,6 +245,7 @@ class Backups:
         raise Unavailable(f"no member of group {group} can be reached")
 
     async def _export_at(self, node: NodeId, place: GroupHeader) -> _ExportRef:
+        """Make ``node`` export a group at exactly the entry that ``place`` names."""
         name = await self._routing.call(node, "backup.take", [place.group, place.index, place.term])
         return _ExportRef(place, node, cast("str", name))
 
@@ -266,7 +278,7 @@ class Backups:
         return name
 
     async def _serve_read(self, name: str) -> Value:
-        """Return the next chunk of a state, or empty bytes after the last one."""
+        """Return the next chunk of an export, or empty bytes after the last one."""
         state = self._exports.get(name)
         if state is None:
             raise Unavailable("this node no longer has that state; start the backup again")
@@ -288,12 +300,13 @@ class Backups:
         return state.last
 
     async def _serve_renew(self, *names: str) -> Value:
+        """Postpone the expiry of the named exports."""
         for name in self._exports.keys() & names:
             self._exports[name].read_at = asyncio.get_running_loop().time()
         return None
 
     async def _serve_digest(self, name: str) -> Value:
-        """Return the digest of a state and drop it. Uses at most a tenth of the event loop's time."""
+        """Read an export to its end, drop it and return its digest. Uses at most a tenth of the event loop's time."""
         now = asyncio.get_running_loop().time
         while True:
             started_at = now()

@@ -2,6 +2,10 @@
 
 The folder is built under a temporary name and renamed once it is complete and synced, so a partial folder is
 never mistaken for a node's data.
+
+Group 0 (`MANAGEMENT`) is the Raft group with the cluster's metadata; the other groups hold the workflow runs. A run
+whose latest steps may be lost is marked as *restored*, so that it waits for a user before it executes an
+``at_most_once`` step.
 """
 
 from __future__ import annotations
@@ -75,6 +79,7 @@ def _write_store(
     name: str,
     complete: Collection[GroupId],
 ) -> Identity:
+    """Import the groups into a new store in ``draft``, with the new node as their only voter."""
     store = RocksNodeStore(draft)
     try:
         for place, chunks in groups:
@@ -107,14 +112,14 @@ def _mark_restored(store: NodeStore, complete: Collection[GroupId]) -> None:
     for group in groups:
         group_store = store.group(group)
         live = () if group in complete else restored_runs.mark_runs(group_store.machine)
-        # A complete group may have sent a start to an incomplete one, and will now resend it.
+        # Even a complete group may have asked an incomplete one to start a run, and will now ask again.
         for _ in chain(live, restored_runs.mark_starts(group_store.machine, now)):
             group_store.stage()
             store.flush(sync=False)
 
 
 def _import_group(store: NodeStore, place: GroupHeader, chunks: Iterable[bytes]) -> None:
-    """Import the state of one group as a snapshot."""
+    """Import the state of one group as a snapshot, at the index and term that ``place`` gives."""
     meta = SnapshotMeta(place.index, place.term, ConfState())
     importer = store.group(place.group).importer(meta)
     digest = sha256()

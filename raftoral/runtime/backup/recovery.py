@@ -5,6 +5,8 @@ folders are left unchanged, so that a wrong decision can be reversed.
 
 Every entry in a log is treated as committed, since there is no majority left to confirm it. This may add commands
 that were never acknowledged to a client, but drops no acknowledged entry that the copy holds.
+
+Group 0 (`MANAGEMENT`) is the Raft group with the cluster's metadata; the other groups hold the workflow runs.
 """
 
 from __future__ import annotations
@@ -70,11 +72,14 @@ class Recovery:
         self._stack = ExitStack()
         self._stores: dict[Path, NodeStore] = {}
         self._places: dict[GroupId, GroupHeader] = {}
+        """Where each group's new log starts: `COUNTER_GAP` past the copy, to skip indexes the lost cluster used."""
         self._states: dict[GroupId, Overlay] = {}
+        """Each group's recovered state, as in-memory writes on top of its best copy."""
         try:
             for folder in folders:
                 self._open(folder)
             self.found = self._compare()
+            """The best copy of each group, group 0 first."""
         except BaseException:
             self._stack.close()
             raise
@@ -104,6 +109,7 @@ class Recovery:
         self._stores[folder] = store
 
     def _compare(self) -> list[BestCopy]:
+        """Load and return the best copy of group 0, then of each group that it lists."""
         copies: dict[GroupId, list[tuple[Term, Index, Path]]] = {}
         for folder, node in self._stores.items():
             for group in node.groups():
@@ -122,7 +128,10 @@ class Recovery:
         ]
 
     def _load_best_copy(self, group: GroupId, copies: list[tuple[Term, Index, Path]]) -> BestCopy:
-        """Choose the best copy of a group and apply its whole log, in memory only."""
+        """Choose the best copy of a group and apply its whole log, in memory only.
+
+        ``copies`` holds the last term, last index and folder of each surviving copy.
+        """
         if not copies:
             self._states[group] = Overlay(MemoryKeyValue())
             self._places[group] = GroupHeader(group, Index(COUNTER_GAP), Term(1))
@@ -138,6 +147,7 @@ class Recovery:
         return BestCopy(group, folder, machine.clock(state), runs, len(copies), len(voters))
 
     def _groups(self) -> Iterator[tuple[GroupHeader, Iterator[bytes]]]:
+        """Yield each group's header and state chunks, after making its runs resend requests to other groups."""
         for group, state in self._states.items():
             place = self._places[group]
             if group != MANAGEMENT:

@@ -1,6 +1,8 @@
 """Check, create and revoke API tokens, and check and revoke certificates.
 
-A check reads the node's own replica of group 0, so it also works during an election. A node that has not
+Tokens and revocations are stored in group 0 (`MANAGEMENT`), the Raft group that holds the cluster's metadata.
+
+A check reads the node's own replica, ``topology``, so it also works during an election. A node that has not
 confirmed for five minutes that its replica is current accepts nothing, because it may have missed a revocation.
 """
 
@@ -45,21 +47,24 @@ class Access:
         routing.serve("access.confirm", self._confirm)
 
     async def add(self, digest: str, name: str, scopes: list[str], lifetime_ms: int) -> TokenView:
-        """Store the digest of a new token."""
+        """Store the digest of a new token in group 0, and return the token's view."""
         await self._routing.propose(
             MANAGEMENT, AddToken(digest, name, scopes, lifetime_ms).encode()
         )
         return next(each for each in await self.all() if digest.startswith(each.id))
 
     async def all(self) -> list[TokenView]:
-        """Return all tokens, the oldest first."""
+        """Catch up with group 0, then return all tokens, oldest first."""
         await self._routing.barrier(MANAGEMENT)
         return sorted(
             map(self._view, tokens.tokens(self._routing.topology)), key=lambda each: each.created_at
         )
 
     async def revoke(self, identifier: str, is_certificate: bool) -> list[int]:
-        """Revoke a token or a certificate; return the nodes that have not confirmed it within two seconds."""
+        """Revoke a token or a certificate; return the nodes that have not confirmed it within two seconds.
+
+        ``identifier`` is the token's id or, with ``is_certificate``, the certificate's serial number.
+        """
         await self._routing.propose(MANAGEMENT, Revoke(identifier, is_certificate).encode())
 
         async def request_confirmation(node: NodeId) -> object:
@@ -131,6 +136,7 @@ class Access:
         )
 
     async def _require_recent(self, seconds: float) -> None:
+        """Catch up with group 0 unless that succeeded in the last ``seconds``. Raises `Unavailable` on failure."""
         if self._loop.time() - self._confirmed_at >= seconds and not await self._confirm():
             raise Unavailable(
                 "this node is cut off from its cluster, so it cannot authenticate requests; use another "

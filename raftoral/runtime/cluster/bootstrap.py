@@ -1,9 +1,9 @@
 """Choose the node that bootstraps a cluster, when identical processes without data start together.
 
-These are pure rules, without clock, disk or network. Each node promises to wait for one *founder*, and stores its
-promise before announcing it. Only seeds can be founders, since all nodes contact the seeds. Seeds are identified
-by address, and a node promises the smallest address that responds. A node bootstraps once enough nodes have
-promised to wait for it: the expected number of nodes, including a majority of the seeds.
+These are pure rules, without clock, disk or network. The *founder* is the node that creates the cluster. It must be
+a *seed*, one of the ``--join`` addresses, since all nodes contact those. Each node *promises* to wait for the seed
+with the smallest address that responds, and stores its promise before announcing it. A seed bootstraps once the
+expected number of nodes, including a majority of the seeds, have promised to wait for it.
 
 This cannot create two clusters:
 
@@ -56,7 +56,7 @@ def may_bootstrap(
 ) -> bool:
     """Return whether enough nodes, including this one, are waiting for it to bootstrap.
 
-    ``others`` are the nodes that contacted this one recently.
+    ``others`` are the nodes that contacted this one recently. ``expect`` is the number of nodes required.
     """
     announcements = (me, *others, *(each for each in seeds if each is not None))
     waiting = {each.address for each in announcements if each.promised == me.address}

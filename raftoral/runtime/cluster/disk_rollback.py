@@ -41,6 +41,7 @@ class RollbackDetector:
         self._queries: dict[NodeId, asyncio.Task[None]] = {}
         self._reports: set[asyncio.Task[None]] = set()
         self._proof: CorruptionError | None = None
+        """The error for `tick` to raise, once a peer's record has proved a rollback."""
         routing.serve_peer("log.remember", self._serve_remember)
         routing.serve_peer("log.remembered", self._serve_remembered)
 
@@ -88,6 +89,7 @@ class RollbackDetector:
             await self._routing.call(node, "log.remember", [positions])
 
     async def _serve_remember(self, node: NodeId, positions: list[tuple[int, int, int]]) -> Value:
+        """Store the [group, index, term] positions that ``node`` reports, and drop those of former members."""
         for group, index, term in positions:
             member = self._host.groups.get(GroupId(group))
             if member is None:
@@ -100,6 +102,7 @@ class RollbackDetector:
 
     # -------------------------------------------------------------- querying
     async def _query(self, node: NodeId) -> None:
+        """Fetch a peer's records of this node and compare them with our logs. A later tick retries a failed call."""
         try:
             response = await self._routing.call(node, "log.remembered", [])
         except UsageError:
@@ -119,6 +122,7 @@ class RollbackDetector:
         ]
 
     def _compare(self, peer: NodeId, group: GroupId, index: Index, term: Term) -> None:
+        """Set `_proof` if our log at startup lacked the entry (index, term) that ``peer`` remembers us having."""
         member = self._host.groups.get(group)
         last_at_start = self._last_at_start.get(group)
         if member is None or not last_at_start:

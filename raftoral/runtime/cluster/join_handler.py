@@ -1,8 +1,10 @@
 """Serve requests to join the cluster. This is the server side of `joining`, and runs on every node.
 
-Group 0 assigns one node id per nonce. With TLS, a node can join only under the name in its certificate. A node
-that has lost its disk joins like a new one. It is assigned a new id, because it has forgotten its votes, and it
-takes over all group memberships of the silent node with the same name.
+Group 0 (`MANAGEMENT`), the Raft group with the cluster's metadata, assigns the node ids. A request carries a random
+nonce, and repeating it returns the same id. With TLS, a node can join only under the name in its certificate.
+
+A node that has lost its disk joins like a new one. It is assigned a new id, because it has forgotten its votes, and
+it takes over all group memberships of the silent node with the same name.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ class JoinHandler:
         self._host = host
 
     async def _serve_join(self, _sender: NodeId, body: Value) -> Value:
+        """Register the caller in group 0, and return [cluster id, its node id, its name, all nodes]."""
         host = await self._require_cluster()
         match body:
             case [str(nonce), str(name), str(address), str(http)]:
@@ -113,7 +116,7 @@ class JoinHandler:
         return cluster
 
     async def _require_cluster(self) -> Host:
-        """Return the host. Raises `Unavailable` until this node is in a cluster with at least one member."""
+        """Catch up with group 0 and return the host. Raises `Unavailable` until the cluster has a member."""
         host = self._host
         if host is not None:
             await host.read_barrier(MANAGEMENT, timeout=5.0)

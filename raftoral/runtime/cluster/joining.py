@@ -3,6 +3,9 @@
 Group 0 assigns each node its id once, by consensus. The nonce of the join request is stored on disk first, so
 repeating the request after a crash returns the same id. The promise to wait for a founder (see
 `raftoral.runtime.cluster.bootstrap`) is also stored before any other node learns of it.
+
+Group 0 is the Raft group that holds the cluster's metadata. The *seeds* are the ``--join`` addresses, and the
+*founder* is the node that creates the cluster.
 """
 
 from __future__ import annotations
@@ -95,7 +98,7 @@ async def join(
             # A node of an older release lacks the `cluster.meet` call, but may still be in a cluster.
             if isinstance(response, SeedInfo | UsageError):
                 try:
-                    # Only releases that have that call accept the last two fields.
+                    # Only releases with `cluster.meet` accept the two extra fields.
                     extra = [NEWEST, config.in_memory] if isinstance(response, SeedInfo) else []
                     request = [nonce, config.name, config.reachable_at, config.http, *extra]
                     return await _request_id(seed, store, transport, request)
@@ -134,7 +137,7 @@ async def _request_id(
 def _advance_bootstrap(
     seeds: Seeds, responses: Mapping[str, SeedInfo | RaftoralError], config: NodeConfig
 ) -> bool:
-    """Update this node's promise from the seeds' responses, and return whether it should bootstrap now."""
+    """Update and store this node's promise from the seeds' responses; return whether to bootstrap now."""
     assert seeds.me is not None, "only called for a node that may bootstrap"
     assert config.expect is not None
     announcements = [

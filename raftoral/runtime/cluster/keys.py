@@ -2,6 +2,9 @@
 
 The replicated rules are in `raftoral.machines.encryption_keys`. Until an upgrade from release 0.3 is finished,
 nothing is reported and the last key in the file is used.
+
+Group 0 (`MANAGEMENT`) is the Raft group with the cluster's metadata; ``topology`` is this node's replica of it. A
+key becomes *active* once it is the newest one in the key files of all nodes, and then stays active.
 """
 
 from __future__ import annotations
@@ -36,14 +39,20 @@ class Keys:
         self._routing = routing
         self._ring: KeyRing | None = None
         self._applied = -1
+        """Group 0's applied index at the last `_reload`."""
         self._active: set[bytes] = set()
         self._safe: set[bytes] = set()
         """The active keys that every node has reported."""
         self._reported: encryption_keys.Report | None = None
         self._is_due = False
+        """Whether a key can be activated now, which takes a report even if this node's keys are unchanged."""
 
     def use(self, codec: Codec, plain_cells: Collection[str]) -> None:
-        """Install this node's codec. For a `KeyRing` the cluster chooses the key; a custom codec chooses its own."""
+        """Install this node's codec. For a `KeyRing` the cluster chooses the key; a custom codec chooses its own.
+
+        ``plain_cells`` names the workflow checkpoints that are stored in plaintext. The codec is wrapped in a
+        `Sealer`, which encrypts and decrypts stored values.
+        """
         if type(codec) is KeyRing:
             self._ring = codec
             codec = _SharedRing(codec, self)
@@ -93,6 +102,7 @@ class Keys:
                 log.debug("the keys of this node are not reported yet: %s", error)
 
     def _pending_report(self) -> ReportKeys | None:
+        """Return the command to propose, or None if none is due or the cluster does not track keys."""
         topology, node = self._routing.topology, self._routing.node
         if not management.codec_mark(topology):
             return None
@@ -103,6 +113,7 @@ class Keys:
         return ReportKeys(node, *own) if own != self._reported or self._is_due else None
 
     def _own_report(self) -> encryption_keys.Report:
+        """Return the kind of codec that this node has (none, custom or key file), with the file's key ids."""
         try:
             self._routing.encryption.sealer()
         except CodecFailed:

@@ -1,7 +1,8 @@
 """Failure detection: distinguish dead peers from busy ones.
 
-A short silence triggers an election, because a needless election is cheap. A takeover repeats activities and
-fails `at_most_once` steps, so it needs stronger evidence: a refused connection, or a much longer silence.
+A short silence triggers an election, because a needless election is cheap. A *takeover* moves a peer's workflow runs
+to other nodes, which repeats activities and fails `at_most_once` steps. So it needs stronger evidence: a refused
+connection, or a much longer silence.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ class Liveness:
 
         Time during which this node was itself paused or isolated does not count, since it says nothing about the
         peers.
+
+        ``voters`` are the voters among ``members``. A sole voter never counts as isolated.
         """
         now = asyncio.get_running_loop().time()
         elapsed = 0.0 if self._observed_at is None else now - self._observed_at

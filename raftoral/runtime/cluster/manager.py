@@ -1,10 +1,13 @@
 """Reconcile this node's groups with the desired state in group 0, one step at a time.
 
+Group 0 (`MANAGEMENT`) is the Raft group with the cluster's metadata; ``topology`` is this node's replica of it.
+The other groups are *execution groups*, which hold the workflow runs.
+
 After every change, and once per second, the manager compares the desired state with the actual one. It then:
 
 - opens the groups that this node belongs to, and closes those that it has left;
 - moves the groups that this node leads towards their desired membership (see `members`);
-- assigns those groups their slots;
+- assigns those groups their slots, the hash buckets of run ids;
 - reassigns the runs of members that are dead or leaving.
 
 An *incarnation* is one start of a node's process. A node *publishes* its incarnation in each group, which marks it
@@ -54,7 +57,7 @@ RETAIN_LIMIT: Final = 100
 """Maximum migrated runs whose retention one entry sets. Each run takes about ten keys."""
 
 FORGET_EVERY_TICKS: Final = 100
-"""Ten seconds."""
+"""Ten seconds: the interval between purges of expired runs."""
 
 FORGET_LIMIT: Final = 1_000
 """Maximum keys that one entry deletes, so that it applies quickly. A run of ten steps has about fifteen."""
@@ -104,9 +107,11 @@ class Manager:
         self._overdue: set[NodeId] = set()
         """The leaving nodes whose grace period has expired."""
         self._to_republish: set[GroupId] = set()
+        """The groups in which `republish` has yet to take effect."""
         self._supports_planned = False
-        """Whether the cluster's format lets a takeover say that it is planned, and name the incarnation."""
+        """Whether the cluster's data format supports the ``planned`` and ``incarnation`` fields of `TakeOver`."""
         self._closed_since: dict[GroupId, float] = {}
+        """When this node first saw that it must report a group's data as deleted; see `_report_closed`."""
         self.stops = False
         """Whether this node is stopping, so that its groups must not assign it runs."""
         self._ticks = 0
@@ -131,7 +136,10 @@ class Manager:
             self._quiet_at = changes if management_conf.members() == {self._node} else None
 
     def republish(self) -> None:
-        """Make the groups offer this node their parked runs again, and forget which code it lacked."""
+        """Schedule publishing again in every group, so that this node is offered parked (stalled) runs again.
+
+        The groups also forget which workflow code this node lacked.
+        """
         self._to_republish = {*self._host.groups}
         self._observed = None
 
@@ -155,7 +163,7 @@ class Manager:
         present = list(management.nodes(topology))
         if not present:
             return
-        # A forgotten node stays a peer while it is in group 0, so that it can learn of its removal.
+        # A departed node stays a peer while it is a member of group 0, so that it can learn of its removal.
         members = self._host.groups[MANAGEMENT].raw.conf.members()
         leavers = [
             each for each in management.departed_nodes(topology).values() if each.id in members
@@ -187,7 +195,10 @@ class Manager:
                 self._reconcile_group(group, management.cluster(topology), eligible, departing)
 
     def _update_grace_periods(self, topology: Reader, leaving: list[NodeId]) -> None:
-        """Track the grace periods. Every node does this, so that they do not restart with a new leader."""
+        """Update which leaving nodes are out of time to hand over their runs.
+
+        Every node tracks this, so that the periods do not restart with a new leader.
+        """
         now = asyncio.get_running_loop().time()
         self._leaving_since = {node: self._leaving_since.get(node, now) for node in leaving}
         default_ms = millis_of(self._config.leave_grace)
@@ -238,7 +249,11 @@ class Manager:
         eligible: set[NodeId],
         leaving: list[NodeId],
     ) -> None:
-        """Take the steps that are due in one execution group. ``eligible`` are its members that can own runs."""
+        """Take the steps that are due in one execution group. ``eligible`` are its members that can own runs.
+
+        ``formed`` is the cluster's id and its number of execution groups, or None before it is formed. ``leaving``
+        are the nodes that are leaving the cluster or this group.
+        """
         reader = self._host.groups[group].state
         incarnations = runs.members(reader)
         if self.stops:
@@ -306,7 +321,11 @@ class Manager:
         *,
         planned: bool = False,
     ) -> bytes:
-        """Encode a `TakeOver` that names the known incarnation, since a newer `Publish` may be in flight."""
+        """Encode a `TakeOver`, which marks ``node`` down and moves up to ``limit`` of its runs to ``successors``.
+
+        ``planned`` means that the node stops or leaves on purpose. The command names the known incarnation, so that
+        it has no effect if a newer `Publish` commits first.
+        """
         newer = (planned, incarnations[node][0]) if self._supports_planned else (False, "")
         return TakeOver(node, successors, limit, *newer).encode()
 
@@ -351,7 +370,7 @@ class Manager:
                         node,
                     )
                 if is_up or (owns and successors):
-                    # Without heirs, take no runs: they would be parked, even if a `Publish` commits just before.
+                    # Without successors, move no runs: they would be parked, even if a `Publish` commits just before.
                     limit = TAKE_OVER_LIMIT if successors else 0
                     command = self._encode_takeover(
                         incarnations, node, successors, limit, planned=not lost
@@ -360,6 +379,7 @@ class Manager:
                     self._tasks.propose_now(group, f"lost-{node}", command)
 
     def _delete_expired(self, group: GroupId) -> None:
+        """Start a task that purges expired runs, or that first sets the retention of migrated runs that lack one."""
         command, limit = Forget(FORGET_LIMIT).encode(), FORGET_LIMIT
         if retention.lacks_retention(self._host.groups[group].state):
             kept = (self._config.retention, self._config.id_retention)

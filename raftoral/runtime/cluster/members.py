@@ -1,5 +1,9 @@
 """Add and remove group members until each group matches its desired membership.
 
+Group 0 (`MANAGEMENT`) is the Raft group with the cluster's metadata; ``topology`` is this node's replica of it.
+The other groups are *execution groups*, which hold the workflow runs. A group's *placement* is its membership as
+last recorded in group 0.
+
 On every tick, in each group that this node leads, `Members` takes the next step. It derives that step only from
 group 0 and the group itself, so it does not matter which node leads or led before.
 
@@ -18,7 +22,7 @@ A leaving node goes through these stages:
 2. It is assigned no new runs, and hands over those that it owns (see `raftoral.runtime.execution.executor`).
 3. It is removed from the execution groups.
 4. It is demoted to a learner in group 0.
-5. It is forgotten, which it learns from the log of group 0.
+5. It is *forgotten*: group 0 records it as gone, which it learns from that group's log.
 6. It is removed from group 0.
 
 If other nodes have disks, an in-memory node that is silent for a minute is removed automatically in the same way.
@@ -188,10 +192,13 @@ class Members:
     def _removal_op(
         self, topology: Reader, group: GroupId, status: Status, node: NodeId
     ) -> ConfOp | None:
-        """Return the next change towards removing a node from a group, or None if it must wait."""
+        """Return the next change towards removing a node from a group, or None if it must wait.
+
+        In group 0, this also proposes `ForgetNode` once the node is only a learner there and in no other group.
+        """
         if group != MANAGEMENT:
             reader = self._host.groups[group].state
-            # While it is up, a start in flight may assign it a run, whose attempt it could not settle.
+            # While it is marked up, it may still be assigned a run, whose results it could not record once removed.
             may_get_runs = node in runs.members_up(reader) and self._is_responsive(node)
             return None if may_get_runs or any(runs.owned_ids(reader, node)) else ConfOp.REMOVE
         if management.is_gone(topology, node):
@@ -289,6 +296,7 @@ class Members:
         return False
 
     def _report_promoted(self, topology: Reader, group: GroupId) -> None:
+        """Report to group 0 that the node being added to ``group`` has become a voter, if it has."""
         node = management.incoming_node(topology, group)
         if node in self._host.groups[group].raw.conf.voters:
             self._tasks.propose(MANAGEMENT, f"promoted-{group}", Promoted(group, node).encode())
@@ -316,7 +324,7 @@ class Members:
             self._tasks.propose(MANAGEMENT, "move", plan.move.encode())
 
     def recently_heard(self, topology: Reader) -> list[NodeId]:
-        """Return the nodes that are due a share of the replicas: those silent for at most ten minutes."""
+        """Return the nodes that should hold replicas: those not leaving and heard from within ten minutes."""
         nodes = management.staying_nodes(topology)
         return [each for each in nodes if self._silent_s(each) < HEARD_WITHIN_S]
 
@@ -357,6 +365,7 @@ class Members:
         return min(self._host.heard(node), self._now() - self._started_at)
 
     def _tenure_s(self, group: GroupId) -> float:
+        """Return for how many seconds this node has led ``group``."""
         return self._now() - self._leads_since[group]
 
     @staticmethod

@@ -1,9 +1,9 @@
 """Map node ids to names, for a transport that checks certificates.
 
-The local replica of group 0 is authoritative, but not always sufficient. A new member has no replica yet. A node
-that was down for a long time may be dialled by a leader that joined since, and only that leader's appends could
-update it. So for ids that the replica lacks, this module also uses the names from the join response and names
-fetched from trusted peers.
+The names are in group 0 (`MANAGEMENT`), the Raft group with the cluster's metadata. The local replica is
+authoritative, but not always sufficient. A new member has no replica yet. A node that was down for a long time may
+be dialled by a leader that joined since, and only that leader's appends could update the replica. So for ids that
+the replica lacks, this module also uses the names from the join response and names fetched from trusted peers.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ class Names:
     """Implements the transport's `name_of`, and queries peers about unknown ids."""
 
     def __init__(self, host: Host, transport: Network, learned: dict[NodeId, str]) -> None:
+        """Install the transport's name callbacks. ``learned`` holds the names from the join response."""
         self._host = host
         self._transport = transport
         self._learned = dict(learned)

@@ -6,6 +6,9 @@ automatically when space is freed.
 
 A node stops only if its groups can continue without it. It then hands over leadership and shuts down while there
 is still space to do so cleanly.
+
+A disk's `Level` says how short of space it is. A Raft group's level is that of the fullest disk among its reachable
+majority with the most space.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ RESTARTS_WITHIN_S: Final = 60.0
 class Condition(NamedTuple):
     """The report of one node. Certificate expiry times are in milliseconds since 1970, or 0 without TLS.
 
-    ``stops`` means that the node is being stopped on purpose, so its silence is not a failure.
+    ``authority_until`` is the expiry of the CA's certificate. ``stops`` means that the node is being stopped on
+    purpose, so its silence is not a failure.
     """
 
     disk: DiskSpace = DiskSpace()
@@ -59,8 +63,10 @@ class NodeReports:
         self._host = host
         self._measure = measure
         self._reported: dict[NodeId, Condition] = {}
+        """The condition that this node last sent to each peer."""
         self._tasks: set[asyncio.Task[object]] = set()
         self._has_measured = False
+        """Whether `check_room` has already measured the disk in this loop iteration."""
         self._is_stepping_aside = False
         self._hand_overs = 0
         self._stop_error: StorageFailed | None = None
@@ -144,6 +150,7 @@ class NodeReports:
         return True
 
     async def _serve_condition(self, node: NodeId, *fields: Value) -> Value:
+        """Record the condition that ``node`` sent, and respond with a fresh measurement of ours."""
         self._record(node, [*fields])
         return _to_wire(self._measure_local())
 
@@ -212,6 +219,7 @@ def _to_wire(condition: Condition) -> list[Value]:
 
 
 def _has_changed(reported: Condition, current: Condition) -> bool:
+    """Return whether ``current`` differs enough from ``reported`` to be sent to a peer again."""
     changed = abs(reported.disk.free - current.disk.free)
     return (
         reported.disk.level != current.disk.level

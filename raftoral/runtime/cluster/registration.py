@@ -1,5 +1,8 @@
 """The last step of startup: register this node's current addresses and its workflows in group 0.
 
+Group 0 (`MANAGEMENT`) is the Raft group with the cluster's metadata; the *execution groups* hold the workflow
+runs. The *founder* is the node that created the cluster.
+
 Every request is retried until there is a response, however long that takes.
 """
 
@@ -36,9 +39,9 @@ PAUSE_SECONDS: Final = 0.05
 
 
 async def register_node(host: Host, me: Identity, config: NodeConfig, groups: int) -> None:
-    """Wait until group 0 has an up-to-date record of this node. ``groups`` is its number of execution groups.
+    """Record this node's current addresses in group 0. The founder first records the cluster and itself.
 
-    Raises `UsageError` if group 0 refuses a command.
+    ``groups`` is the number of execution groups on this node. Raises `UsageError` if group 0 refuses a command.
     """
     if me.node == FOUNDER:
         # A founder may have been stopped before its first commands were committed. Later on it hands some of its
@@ -64,10 +67,12 @@ def _add_founder(me: Identity, config: NodeConfig) -> AddNode:
 
 
 async def wait_for_replicas(host: Host, expect: int, report_waiting: Callable[[str], None]) -> None:
-    """Wait until the cluster has ``expect`` nodes and each local group has as many voters, or all its replicas.
+    """Wait until the cluster has ``expect`` nodes, and each local group that many voters or its full set.
 
     A founder starts alone, so anything that it acknowledged earlier would exist only on its disk. Further voters
     are not awaited: one that joined and died immediately would block all nodes that join later.
+
+    ``report_waiting`` is called with the reason for each delay.
     """
     while True:
         group_zero = host.groups[MANAGEMENT]
@@ -107,6 +112,7 @@ async def deploy_all(definitions: Iterable[Definition], service: DefinitionServi
 
 
 async def _propose_with_retry(host: Host, command: Command) -> None:
+    """Propose a command in group 0, retrying while it is unavailable. Raises `UsageError` if it is refused."""
     request = partial(host.propose, MANAGEMENT, command.encode(), timeout=REQUEST_TIMEOUT_S)
     result = await _retry_unavailable(request)
     if result[0] == "refused":

@@ -3,6 +3,9 @@
 A cluster keeps running while it is upgraded node by node. Until the upgrade is finished, nodes write only what
 the previous release can read too, so each of them can be rolled back.
 
+A *format* is a cluster-wide number that limits what nodes may write; each release reads formats up to its own
+`NEWEST`. The current one is stored in group 0 (`MANAGEMENT`), the Raft group with the cluster's metadata.
+
 Invariant: no node writes a format until every node has durably locked out the releases that cannot read it.
 
 Nodes exchange their releases through calls rather than through group 0, because an older node could not read such
@@ -55,7 +58,10 @@ class Releases:
         routing.serve("release.use", self._serve_use)
 
     def tick(self) -> None:
-        """Query newly connected nodes. Raises `ReleaseTooOld` if this node cannot read the cluster's format."""
+        """Adopt the cluster's format in the local store, and query newly connected nodes for their release.
+
+        Raises `ReleaseTooOld` if this node cannot read that format.
+        """
         current = management.cluster_format(self._routing.topology)
         if current > NEWEST:
             raise ReleaseTooOld(
@@ -141,6 +147,7 @@ class Releases:
         await self._routing.propose(MANAGEMENT, command.encode())
 
     def _target_format(self) -> int:
+        """Return the newest format that any current node is known to read."""
         # Include this node, which group 0 may not have recorded yet.
         nodes = {
             self._routing.node,
@@ -149,6 +156,7 @@ class Releases:
         return max(release.format for node, release in self.known.items() if node in nodes)
 
     def _newest(self) -> str:
+        """Return the name of the known release with the newest format."""
         return max(self.known.values(), key=lambda release: release.format).name
 
     def _refusal(self, command: bytes) -> RaftoralError | None:
@@ -185,6 +193,7 @@ class Releases:
         return [*THIS_RELEASE]
 
     async def _serve_use(self, number: int) -> Value:
+        """Durably raise the local store's format to ``number``, which locks out releases that cannot read it."""
         if number > NEWEST:
             raise UsageError(
                 f"this node runs release {__version__}, which does not read format {number}"

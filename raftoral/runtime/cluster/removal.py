@@ -3,6 +3,9 @@
 The leaders of the groups carry out the removal asynchronously (see `raftoral.runtime.cluster.members`). A request
 is refused, with advice, if it would leave a group without a responding majority. It is also refused if a group
 has no such majority now, since the group needs one to remove the node.
+
+Group 0 (`MANAGEMENT`) is the Raft group with the cluster's metadata; ``topology`` is this node's replica of it. The
+other groups are *execution groups*, which hold the workflow runs.
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ class Removal:
     async def request(self, id_or_name: int | str, grace: timedelta | None = None) -> NodeId | None:
         """Mark a node as leaving in group 0. Return its id, or None if it has already left.
 
-        Repeating the request changes only the ``grace`` period for the node's attempts. Raises:
+        ``grace`` is how long the node's running activities have to finish; None selects the configured default.
+        Repeating the request changes only that period. Raises:
 
         - `UnknownNode` if there is no such node.
         - `UsageError` if it is the last node, or if a group has no majority or would lose it.

@@ -1,10 +1,12 @@
 """Query the seed nodes for their cluster or, if they have none yet, for the founder that they wait for.
 
-Nodes use this call before they share a cluster. Every process may be given the same seeds, so a seed may be this
-node itself.
+The *seeds* are the ``--join`` addresses. Every process may be given the same ones, so a seed may be this node
+itself. A *newcomer* is a node without a cluster. It *promises* to wait for one *founder*, the seed that is to create
+the cluster.
 
-An address that a node of our own cluster reports overrides the one in group 0, until group 0's record changes.
-This is needed after all machines have moved, when every stored address is wrong.
+Node addresses are stored in group 0, the Raft group with the cluster's metadata. An address that a node of our own
+cluster reports overrides the stored one, until that record changes. This is needed after all machines have moved,
+when every stored address is wrong.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ NEWCOMERS_MAX: Final = 256
 
 
 class SeedInfo(NamedTuple):
-    """A node's response to a query. For a newcomer, ``cluster`` is empty and ``node`` is 0."""
+    """A node's response to a query. For a newcomer, ``cluster`` is empty and ``node`` is 0.
+
+    ``promised`` is the address of the founder that a newcomer waits for, or empty.
+    """
 
     cluster: str
     node: int
@@ -51,7 +56,9 @@ class Seeds:
         self._config = config
         self._newcomers: dict[str, tuple[float, Newcomer]] = {}
         self._moved: dict[NodeId, str] = {}
+        """The addresses that seeds of our own cluster have reported for themselves."""
         self._stored: dict[NodeId, str] = {}
+        """Group 0's addresses at the last call of `correct_addresses`."""
         transport.serve(METHOD, self._serve, allow_unidentified=True)
 
     async def query(self) -> dict[str, SeedInfo | RaftoralError]:
@@ -79,6 +86,7 @@ class Seeds:
             return error
 
     async def _serve(self, _sender: NodeId, body: Value) -> Value:
+        """Record the caller if it is a newcomer, and respond with the fields of this node's `SeedInfo`."""
         match body:
             case [str(address), str(promised)] if (
                 max(len(address), len(promised)) <= NAME_LENGTH_MAX
@@ -93,7 +101,7 @@ class Seeds:
         return [local.cluster, local.node, self._config.reachable_at, promised]
 
     def recent_newcomers(self) -> list[Newcomer]:
-        """Return the newcomers that queried this node recently."""
+        """Drop the newcomers that have not queried this node for `RECENT_S`, and return the rest."""
         since = self._now() - RECENT_S
         self._newcomers = {at: each for at, each in self._newcomers.items() if each[0] > since}
         return [newcomer for _, newcomer in self._newcomers.values()]

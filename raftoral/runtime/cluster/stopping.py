@@ -1,5 +1,8 @@
 """Graceful shutdown: let activities finish, then hand runs and leadership over to other nodes.
 
+A *run* is one execution of a workflow, and an *attempt* one execution of an activity in it. Each Raft group's
+`Executor` drives the runs that this node owns there.
+
 This module closes nothing. The node remains a member and serves requests throughout.
 
 Invariant: this node owns a run for as long as one of its attempts is running here, so that no other node starts
