@@ -140,12 +140,12 @@ def _split_into_frames(body: list[Any]) -> list[Frame]:
     if len(body) == 1:
         return [Frame(Kind.RAFT, MANAGEMENT, body)]
     cuts, size = [0], 0
-    for at, (_, message) in enumerate(body):
+    for position, (_, message) in enumerate(body):
         length = _MESSAGE_BYTES + len(message.context)
         for entry in message.entries:
             length += len(entry.data) + ENTRY_OVERHEAD_BYTES
         if size and size + length > _FRAME_PAYLOAD:
-            cuts.append(at)
+            cuts.append(position)
             size = 0
         size += length
     ends = [*cuts[1:], len(body)]

@@ -68,7 +68,9 @@ class Sleep:
         if self._frames is not None:
             return self._frames.items()
         frames = {
-            peer: Frame(Kind.IDLE, MANAGEMENT, [[gid, *at] for gid, at in listed.items()])
+            peer: Frame(
+                Kind.IDLE, MANAGEMENT, [[gid, *position] for gid, position in listed.items()]
+            )
             for peer, listed in self._sent.items()
         }
         # An empty list is sent once, so that the followers wake without waiting for a timeout.
@@ -81,23 +83,28 @@ class Sleep:
     ) -> list[tuple[GroupId, Message]]:
         """Process an IDLE frame, and return the equivalent heartbeats for the groups in ``awake``."""
         if frame.body != self._bodies.get(sender):
-            before, now = self._received.get(sender, {}), _decode_idle(frame)
-            self._unlisted += [gid for gid, at in before.items() if now.get(gid) != at]
-            self._bodies[sender], self._received[sender] = frame.body, now
+            before, current = self._received.get(sender, {}), _decode_idle(frame)
+            self._unlisted += [
+                gid for gid, position in before.items() if current.get(gid) != position
+            ]
+            self._bodies[sender], self._received[sender] = frame.body, current
         self._received_at[sender] = tick
         listed = self._received[sender]
         return [
-            (gid, Message(MessageType.HEARTBEAT, self._node, sender, at[0], commit=at[1]))
+            (
+                gid,
+                Message(MessageType.HEARTBEAT, self._node, sender, position[0], commit=position[1]),
+            )
             for gid in awake
-            if (at := listed.get(gid)) is not None
+            if (position := listed.get(gid)) is not None
         ]
 
     # -------------------------------------------------------------- at each heartbeat
     def overdue(self, tick: int) -> list[GroupId]:
         """Return the groups to wake: those that their leader no longer lists, or that have a silent member."""
         to_wake, self._unlisted = self._unlisted, []
-        for peer, at in self._received_at.items():
-            if tick - at > MISSED_BEATS * self._beat_ticks and peer in self._bodies:
+        for peer, received_at in self._received_at.items():
+            if tick - received_at > MISSED_BEATS * self._beat_ticks and peer in self._bodies:
                 del self._bodies[peer]
                 to_wake += self._received.pop(peer)
         for peer, listed in self._sent.items():
@@ -140,14 +147,14 @@ class Sleep:
         raw = group.raw
         if raw.is_alone:
             return True
-        at = raw.term, raw.commit
+        position = raw.term, raw.commit
         if raw.is_leader:
             peers = raw.conf.members() - {self._node}
             if not (self.with_peers and raw.is_settled) or any(map(self._is_silent, peers)):
                 return False
             for peer in sorted(peers):
-                self._sent.setdefault(peer, {})[group.gid] = at
-        elif self._received.get(raw.leader, {}).get(group.gid) != at:
+                self._sent.setdefault(peer, {})[group.gid] = position
+        elif self._received.get(raw.leader, {}).get(group.gid) != position:
             return False
         self._asleep[group.gid] = raw.leader, group.fellow_voters
         self._frames = None

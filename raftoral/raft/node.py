@@ -210,8 +210,12 @@ class RawNode:
             and not (core.transferee or core.removal_index)
             and all(
                 node == core.id
-                or (each.active and each.commit_known == core.log.last and each.state is _REPLICATE)
-                for node, each in core.progress.items()
+                or (
+                    progress.active
+                    and progress.commit_known == core.log.last
+                    and progress.state is _REPLICATE
+                )
+                for node, progress in core.progress.items()
             )
         )
 

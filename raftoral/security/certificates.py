@@ -141,8 +141,8 @@ def inspect(path: str | Path) -> CertificateInfo:
     certificate = _load_certificate(Path(path))
     names: list[str] = []
     with suppress(x509.ExtensionNotFound):
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-        names = found.value.get_values_for_type(x509.DNSName)
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        names = extension.value.get_values_for_type(x509.DNSName)
     return CertificateInfo(
         node_of(names), certificate.not_valid_after_utc, f"{certificate.serial_number:x}"
     )

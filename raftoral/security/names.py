@@ -42,8 +42,8 @@ def is_reserved(host: str) -> bool:
 
 def node_of(dns_names: Iterable[str]) -> str | None:
     """Return the node that a certificate's DNS names identify, or None unless there is exactly one."""
-    found = {each for each in dns_names if is_reserved(each)}
-    if len(found) != 1:
+    node_names = {each for each in dns_names if is_reserved(each)}
+    if len(node_names) != 1:
         return None
-    name = found.pop().removesuffix(SUFFIX)
+    name = node_names.pop().removesuffix(SUFFIX)
     return name if _NAME.fullmatch(name) else None

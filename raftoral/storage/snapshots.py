@@ -194,32 +194,32 @@ class PairParser:
         """Yield the pairs that ``chunk`` completes. Raises `PeerError` if the stream is malformed."""
         buffer = self._buffer
         buffer += chunk
-        at = 0
+        offset = 0
         if not self._started and buffer:
             if buffer[0] != _FORMAT:
                 raise PeerError(
                     f"the snapshot has format {buffer[0]}, but this release reads format {_FORMAT}"
                 )
             self._started = True
-            at = 1
-        while len(buffer) - at >= _LENGTHS.size:
-            key_length, value_length = _LENGTHS.unpack_from(buffer, at)
+            offset = 1
+        while len(buffer) - offset >= _LENGTHS.size:
+            key_length, value_length = _LENGTHS.unpack_from(buffer, offset)
             if key_length + value_length > PAIR_BYTES_MAX:
                 raise PeerError(
                     f"the snapshot has an oversized pair of {key_length + value_length:,} bytes"
                 )
-            key_at = at + _LENGTHS.size
-            value_at = key_at + key_length
-            end = value_at + value_length
+            key_start = offset + _LENGTHS.size
+            value_start = key_start + key_length
+            end = value_start + value_length
             if end > len(buffer):
                 break
-            key = bytes(buffer[key_at:value_at])
+            key = bytes(buffer[key_start:value_start])
             if self._previous is not None and key <= self._previous:
                 raise PeerError("a snapshot's keys are not in order")
             self._previous = key
-            yield key, bytes(buffer[value_at:end])
-            at = end
-        del buffer[:at]
+            yield key, bytes(buffer[value_start:end])
+            offset = end
+        del buffer[:offset]
 
     def check_end(self) -> None:
         """Raise `PeerError` unless the stream may end here."""

@@ -86,13 +86,13 @@ def recoverable_length(data: bytes) -> int:
 
     After a corrupt length this misreads payload as headers. That is harmless, because recovery stops before there.
     """
-    at = 0
-    while at + _HEADER <= len(data):
-        left = _BLOCK - at % _BLOCK
+    offset = 0
+    while offset + _HEADER <= len(data):
+        left = _BLOCK - offset % _BLOCK
         if left < _HEADER:
-            at += left  # the rest of the block is too short for a header
+            offset += left  # the rest of the block is too short for a header
             continue
-        if data[at + 6] in _RECYCLED or not any(data[at : at + _HEADER]):
-            return at
-        at += _HEADER + int.from_bytes(data[at + 4 : at + 6], "little")
+        if data[offset + 6] in _RECYCLED or not any(data[offset : offset + _HEADER]):
+            return offset
+        offset += _HEADER + int.from_bytes(data[offset + 4 : offset + 6], "little")
     return len(data)

@@ -124,14 +124,14 @@ class Decoder:
             raise self._error
         if self._pending:
             return None
-        buffer, at = self._buffer, self._at
-        if len(buffer) - at < _HEADER_BYTES:
-            self._missing = _HEADER_BYTES - len(buffer) + at
+        buffer, offset = self._buffer, self._at
+        if len(buffer) - offset < _HEADER_BYTES:
+            self._missing = _HEADER_BYTES - len(buffer) + offset
             return None
-        length, checksum = _HEADER.unpack_from(buffer, at)
+        length, checksum = _HEADER.unpack_from(buffer, offset)
         if length > FRAME_BYTES_MAX:
             raise self._fail(f"a frame of {length:,} bytes; the limit is {FRAME_BYTES_MAX:,}")
-        start = at + _HEADER_BYTES
+        start = offset + _HEADER_BYTES
         end = start + length
         if end > len(buffer):
             self._missing = end - len(buffer)

@@ -323,8 +323,8 @@ class TcpTransport:
 
         ``node`` is the node that must respond; None accepts any. ``address`` may be a result of `resolve_all`.
         """
-        name, _, at = address.rpartition("/")
-        host, port = split_address(at)
+        name, _, endpoint = address.rpartition("/")
+        host, port = split_address(endpoint)
         loop = asyncio.get_running_loop()
         connection = Connection(
             self, local, node, channel=self._channel_to(name or host, node), is_bulk=is_bulk

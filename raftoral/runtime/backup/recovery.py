@@ -157,9 +157,9 @@ class Recovery:
 
 def _apply(store: GroupStore, machine: StateMachine, state: Overlay) -> None:
     """Apply the log's unapplied entries to ``state``."""
-    end, at = Index(store.last_index() + 1), Index(store.applied + 1)
-    while at < end:
-        for _, index, kind, data in store.entries(at, end, READ_BYTES_MAX):
+    end, next_index = Index(store.last_index() + 1), Index(store.applied + 1)
+    while next_index < end:
+        for _, index, kind, data in store.entries(next_index, end, READ_BYTES_MAX):
             if kind is EntryKind.NORMAL and data:
                 machine.apply(index, *split_timestamp(data), state)
-            at = Index(index + 1)
+            next_index = Index(index + 1)

@@ -275,23 +275,23 @@ class Members:
         removal in group 0 closes the group. Until then, an election without this leader would still use the old
         configuration, and might need the removed node's vote.
         """
-        members = self._host.groups[group]
-        present = sorted(members.raw.conf.members())
+        replica = self._host.groups[group]
+        present = sorted(replica.raw.conf.members())
         placement = management.last_placement(topology, group)
         if placement is not None and placement[1] == present:
             return True
-        seen, since = self._changed.get(group, (None, members.store.applied))
+        seen, since = self._changed.get(group, (None, replica.store.applied))
         if seen != present:
-            since = members.store.applied
+            since = replica.store.applied
             self._changed[group] = present, since
-        status = members.raw.status()
+        status = replica.raw.status()
         confirmed = [
             node
             for node, progress in status.progress.items()
             if node in status.conf.voters and (node == self._node or progress.commit_known >= since)
         ]
         if 2 * len(confirmed) > len(status.conf.voters):
-            command = Placed(group, members.store.applied, present)
+            command = Placed(group, replica.store.applied, present)
             self._tasks.propose(MANAGEMENT, f"placed-{group}", command.encode())
         return False
 

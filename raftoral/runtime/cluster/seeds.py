@@ -78,8 +78,8 @@ class Seeds:
         body: Value = None if me is None else [*me]
         try:
             match await self._transport.call(address, METHOD, body, CALL_TIMEOUT_S):
-                case [str(cluster), int(node), str(at), str(promised), *_]:
-                    return SeedInfo(cluster, node, at, promised)
+                case [str(cluster), int(node), str(advertised), str(promised), *_]:
+                    return SeedInfo(cluster, node, advertised, promised)
                 case _:
                     return PeerError(f"{address} sent a malformed response")
         except RaftoralError as error:

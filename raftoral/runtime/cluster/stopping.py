@@ -95,7 +95,7 @@ def _drain_executors(manager: Manager, executors: Mapping[GroupId, Executor]) ->
 def _hand_over_leadership(host: Host) -> bool:
     """Hand over leadership, so that no group has to wait for an election timeout. Return True when done."""
     hands_over = False
-    for number, group in host.groups.items():
+    for group_id, group in host.groups.items():
         group.raw.may_lead = False
-        hands_over |= host.step_aside(number)
+        hands_over |= host.step_aside(group_id)
     return not hands_over
