@@ -77,15 +77,15 @@ def crash_at_every_event(
     return baseline
 
 
-def crash_trial(trial: CheckedTest, compiled: Compiled, baseline: Verdict) -> Iterator[str]:
-    """Rerun a test block once for each event of ``baseline`` (the crash-free run), with a crash after that event.
+def crash_trial(trial: CheckedTest, compiled: Compiled, whole: Verdict) -> Iterator[str]:
+    """Rerun a test block once for each event of ``whole`` (the crash-free run), with a crash after that event.
 
-    Yields one string per run: how its history or duration differs from ``baseline``, or empty if neither does. A
+    Yields one string per run: how its history or duration differs from ``whole``, or empty if neither does. A
     lost attempt is repeated with the same outcome and end time. An at-most-once step ends in ``Interrupted``,
     which is allowed.
     """
-    for number, (run, event) in enumerate(baseline.settled, 1):
-        report = _compare_verdicts(baseline, run_trial(trial, compiled, crash_behind=number))
+    for number, (run, event) in enumerate(whole.settled, 1):
+        report = _compare_verdicts(whole, run_trial(trial, compiled, crash_behind=number))
         where = f"after a crash following event {number} ({describe(event)} of {run})"
         yield f"{where}\n{report}" if report else ""
 

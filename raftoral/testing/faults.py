@@ -42,9 +42,9 @@ _SIMPLEST: Final[dict[str, Any]] = {
 
 
 def fault_trial(
-    trial: CheckedTest, compiled: Compiled, baseline: Verdict, coverage: Coverage | None = None
+    trial: CheckedTest, compiled: Compiled, whole: Verdict, coverage: Coverage | None = None
 ) -> Iterator[str]:
-    """Rerun a test block for each attempt of ``baseline`` and each error that the attempt can fail with.
+    """Rerun a test block for each attempt of ``whole`` and each error that the attempt can fail with.
 
     The errors are those that the activity declares, plus Unavailable. Yields one string per run: a description of
     the problem, or empty if the run completes or fails with a declared or built-in error.
@@ -59,7 +59,7 @@ def fault_trial(
         for unit in units
         if (unit.name, unit.version) == (trial.workflow, trial.version)
     )
-    for number, name in enumerate(baseline.attempts):
+    for number, name in enumerate(whole.attempts):
         for failure in failures.get(name, ()):
             verdict = run_trial(trial, compiled, fault=Fault(number, failure), coverage=coverage)
             problem = _undeclared_failure(verdict, {*declared, *ERRORS})

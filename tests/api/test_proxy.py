@@ -168,7 +168,7 @@ def test_the_documented_configuration(site, monkeypatch):
         assert next(client.watch(child)).id == child
         client.signal(child, "open", {"note": "go"})
         assert run.result(30) == "a\u2028b\x85c: go"
-    with httpx.Client(verify=client_context(files), trust_env=False) as web:
+    with httpx.Client(verify=client_context(files), trust_env=False, timeout=90) as web:
         signed = web.post(f"{url}/session", json={"token": site.token})
         assert "Secure" in signed.headers["set-cookie"]
         path, auth = f"/runs/{quote(child, safe='')}", {"authorization": f"Bearer {site.token}"}

@@ -355,7 +355,8 @@ MOVED = {
     "machines.access:Token": "machines.tokens:Token",
     "machines.again:Known": "machines.retry.reuse:ReusableStep",
     "machines.counting:Cause": "machines.counters:Cause",
-    "machines.removed:Removed": "machines.purged_runs:Removed",
+    "machines.removed:Removed": "machines.purged_runs:Tombstone",
+    "storage.backup:Place": "storage.backup:GroupHeader",
 }
 """The present names of classes that the records of earlier releases list under another one."""
 
