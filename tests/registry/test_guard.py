@@ -22,7 +22,7 @@ from raftoral.registry.guard import guard_function
 from raftoral.registry.python import start_python
 from raftoral.replay.effects import Compute
 from raftoral.replay.history import RunStarted
-from tests.registry import guard_function as sample
+from tests.registry import guarded as sample
 
 if TYPE_CHECKING:
     from raftoral.replay.effects import Workflow
