@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftoral.errors import UsageError
-from tests.repl.test_workbench import PATTERNS, edit, opened, typed
+from tests.repl.workbench import PATTERNS, edit, opened, typed
 
 PYTHON = """
 from dataclasses import dataclass

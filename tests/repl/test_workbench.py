@@ -15,16 +15,14 @@ from raftoral.lang.inspecting import Typed
 from raftoral.replay import history as h
 from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral_repl.app import Pipe, interact
-from raftoral_repl.commands import execute
 from raftoral_repl.hints import pending_steps
 from raftoral_repl.opening import Cluster, Sources, run_tests
 from raftoral_repl.session import Session
 from raftoral_repl.suggest import suggest
 from tests.bench.processes import Cluster as Nodes
+from tests.repl.workbench import PATTERNS, ROOT, edit, opened, typed
 
-ROOT = Path(__file__).parents[2]
 SAMPLE = ROOT / "repl" / "sample"
-PATTERNS = ROOT / "workflows" / "patterns"
 OTHER_INPUT = {"25_versions.py": {"steps": []}}
 ORDER = 'new order(id: "o-1", total: 900EUR)'
 APPROVE = 'signal approved(by: "ann")'
@@ -41,28 +39,9 @@ def _sample(_folder):
             del sys.modules[name]
 
 
-def edit(file, old, new):
-    """Change a file as an editor does."""
-    assert old in Path(file).read_text()
-    Path(file).write_text(Path(file).read_text().replace(old, new))
-
-
-def opened(file, *lines):
-    """Return a session on a file, after some commands."""
-    session = Session(Sources(Cluster("")))
-    session.open(file)
-    typed(session, *lines)
-    return session
-
-
 def literal(code, value, wait):
     """Return a step's value as a `.rwf` expression."""
     return "".join(code.inspector.literal(Typed(value, code.result_type(wait))))
-
-
-def typed(session, *lines):
-    """Return the output of the last command."""
-    return ["\n".join(each.text for each in execute(session, line)) for line in ["#", *lines]][-1]
 
 
 @pytest.mark.parametrize("file", ["order.rwf", "order.py"])

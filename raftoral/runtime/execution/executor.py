@@ -227,7 +227,10 @@ class Executor:
             previous = cached.core.run
             if previous.owner != self._node or (cached.core.idle() and not cached.lost_attempt):
                 continue
-            if previous.name == amended_workflow or (missed := self._missed_events(cached)) is None:
+            if (
+                previous.name == amended_workflow
+                or (missed := _missed_events(self._port.reader, cached)) is None
+            ):
                 self._lost_attempts[cached.id] = previous.epoch
             else:
                 kept.append((self.cached.pop(cached.id), *missed))
@@ -244,21 +247,6 @@ class Executor:
         self._load_all()
         for run_id in [each for each in self._lost_attempts if not self.is_live(each)]:
             del self._lost_attempts[run_id]
-
-    def _missed_events(self, cached: CachedRun) -> tuple[Run, list[bytes]] | None:
-        """Return a run's record from a snapshot and the events that it skipped, or None if it must be rebuilt."""
-        reader, previous = self._port.reader, cached.core.run
-        run = runs.find(reader, cached.id)
-        if run is None or not run.live or cached.core.replay is None:
-            return None
-        if (run.epoch, run.generation) != (previous.epoch, previous.generation):
-            return None
-        events = runs.history(reader, cached.id, previous.length)
-        if extend_chain(previous.chain, events) != run.chain:
-            return None
-        if run.beside != previous.beside:
-            events = [*events, *runs.events_outside_history(reader, run)]
-        return run, events
 
     def close(self) -> None:
         """Close all replays and cancel all attempts. Work that was not settled will run again."""
@@ -760,6 +748,22 @@ class Executor:
     def is_free(self) -> bool:
         """Return whether this node can stop: it has no work in flight and no runs to hand over in this group."""
         return not self.attempts_in_flight() and self._evacuation.is_complete()
+
+
+def _missed_events(reader: Reader, cached: CachedRun) -> tuple[Run, list[bytes]] | None:
+    """Return a run's record from a snapshot and the events that it skipped, or None if it must be rebuilt."""
+    previous = cached.core.run
+    run = runs.find(reader, cached.id)
+    if run is None or not run.live or cached.core.replay is None:
+        return None
+    if (run.epoch, run.generation) != (previous.epoch, previous.generation):
+        return None
+    events = runs.history(reader, cached.id, previous.length)
+    if extend_chain(previous.chain, events) != run.chain:
+        return None
+    if run.beside != previous.beside:
+        events = [*events, *runs.events_outside_history(reader, run)]
+    return run, events
 
 
 class _NodeEnvironment:

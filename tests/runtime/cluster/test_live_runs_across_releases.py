@@ -7,7 +7,7 @@ import pytest
 from raftoral.formats import NEWEST, RELEASES
 from tests.bench.processes import Cluster
 from tests.runtime import hanging
-from tests.runtime.cluster.test_releases import EARLIER, _environment, _replace, _upgrade
+from tests.runtime.cluster.releases import EARLIER, release_environment, restart_with, run_upgrade
 from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
@@ -22,7 +22,7 @@ def test_live_and_hanging_runs_continue_before_and_after_the_upgrade_is_finished
     tmp_path, old_format
 ):
     """Three real nodes are replaced one by one."""
-    old = _environment(EARLIER[old_format], tmp_path / "release")
+    old = release_environment(EARLIER[old_format], tmp_path / "release")
     with Cluster(tmp_path, app=Path(hanging.__file__), environment=old) as cluster:
         first = cluster.members[0]
 
@@ -60,7 +60,7 @@ def test_live_and_hanging_runs_continue_before_and_after_the_upgrade_is_finished
         assert "paused" in statuses("job")
 
         for member in cluster.members:
-            _replace(cluster, member, {})
+            restart_with(cluster, member, {})
         cluster.wait_full()
         assert cluster.get(first, "/v1/status")["format"] == old_format
         until(lambda: show("counter")["status"] == "completed", 60)
@@ -69,6 +69,6 @@ def test_live_and_hanging_runs_continue_before_and_after_the_upgrade_is_finished
         until(lambda: statuses("job") == {"completed"}, 60)
         finish("early")
 
-        assert _upgrade(first, "--finish").returncode == 0
+        assert run_upgrade(first, "--finish").returncode == 0
         until(lambda: cluster.get(first, "/v1/status")["format"] == NEWEST, 60)
         finish("late")

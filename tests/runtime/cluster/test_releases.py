@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import io
-import subprocess
-import sys
-import tarfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Self
 from urllib.parse import quote
 
@@ -27,20 +22,21 @@ from raftoral.lang.verify import decode as decode_program
 from raftoral.machines import management
 from raftoral.runtime.cluster.releases import Release
 from tests.bench import app
-from tests.bench.processes import Cluster, Member, free_port
+from tests.bench.processes import Cluster, free_port
+from tests.runtime.cluster.releases import (
+    EARLIER,
+    release_environment,
+    restart_with,
+    run_upgrade,
+)
 from tests.waiting import until, until_async
 
 if TYPE_CHECKING:
+    from pathlib import Path
     from types import TracebackType
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
 
-EARLIER = {
-    1: "de5885096ac063b2b33c14b701f403faa1aab007",
-    2: "fb21dc366f0eaf1f093e64e74963256c457186ec",
-    3: "f486139a2cb7e365a2eb417b04be82f8bdded3ae",
-}
-"""The released commit of each earlier format."""
 
 FAMILY = """
 workflow child version 1 () { signal never()  await never }
@@ -51,21 +47,6 @@ workflow parent version 1 () -> string {
     return id
 }
 """
-
-ROOT = Path(__file__).parents[3]
-
-
-def _environment(commit: str, folder: Path) -> dict[str, str]:
-    """Unpack a commit into ``folder``, and return the environment in which a process runs it."""
-    command = ["git", "-C", str(ROOT), "archive", commit, "raftoral", "grammar", "workflows"]
-    try:
-        archive = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"commit {commit[:7]} is missing: this clone lacks the full history")
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(folder, filter="data")
-    # Safe: what is in the working folder of the process would come first otherwise.
-    return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
 
 
 class Load:
@@ -116,22 +97,6 @@ class Load:
         raise AssertionError(f"run {number} does not end")
 
 
-def _replace(
-    cluster: Cluster, member: Member, release: dict[str, str], *arguments: str, kill: bool = False
-) -> None:
-    """Start a node again with another release, as an operator would: once the cluster is whole."""
-    cluster.wait_full()
-    member.kill() if kill else member.stop()
-    member.environment, member.arguments = release, arguments
-    member.start()
-    member.wait_ready(cluster.client)
-
-
-def _upgrade(member: Member, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "raftoral", "upgrade", "--node", member.url, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-
-
 def _use_mixed_cluster(cluster: Cluster, old_format: int) -> None:
     """Through every node: close children, send requests that are refused, and read runs of all groups."""
     members, reasons = cluster.members, set()
@@ -180,29 +145,29 @@ def test_a_cluster_is_upgraded_and_goes_back_under_load_until_the_upgrade_is_fin
 
     With four nodes, each group is missing from one of them, so reads cross between releases.
     """
-    old, new = _environment(EARLIER[old_format], tmp_path / "release"), {}
+    old, new = release_environment(EARLIER[old_format], tmp_path / "release"), {}
     cluster = Cluster(tmp_path, size=4, environment=old)
     first, second, third, fourth = cluster.members
     third.environment = new  # It joins an old cluster, and installs its snapshots.
     with cluster, Load(cluster) as load:
-        _replace(cluster, second, new, "--zone", "b", kill=True)
+        restart_with(cluster, second, new, "--zone", "b", kill=True)
         cluster.wait_full()
         _use_mixed_cluster(cluster, old_format)  # Each group has members of both releases.
-        refused = _upgrade(second, "--finish")
+        refused = run_upgrade(second, "--finish")
         assert (refused.returncode, "node 1 (node-1) runs" in refused.stderr) == (2, True), refused
         release = "before 0.3" if old_format == OLDEST else f"{RELEASES[old_format]}.0"
-        shown = _upgrade(second)
+        shown = run_upgrade(second)
         assert f"node 1 (node-1) runs release {release}: stop it, install" in shown.stdout, shown
-        _replace(cluster, first, new, "--zone", "a")
-        _replace(cluster, fourth, new, "--zone", "d")
+        restart_with(cluster, first, new, "--zone", "a")
+        restart_with(cluster, fourth, new, "--zone", "d")
         # All nodes run the new release, and one is rolled back.
-        _replace(cluster, third, old)
-        _replace(cluster, third, new, "--zone", "c")
+        restart_with(cluster, third, old)
+        restart_with(cluster, third, new, "--zone", "c")
         assert cluster.get(first, "/v1/status")["format"] == old_format
         if old_format == OLDEST:
             assert _zones(cluster) == ""
         cluster.wait_full()
-        shown = _upgrade(third, "--finish")
+        shown = run_upgrade(third, "--finish")
         assert (shown.returncode, "nothing to upgrade" in shown.stdout) == (0, True), shown
         until(lambda: _zones(cluster) == "abcd")
         third.stop()

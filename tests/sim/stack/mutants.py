@@ -12,7 +12,7 @@ from raftoral.owner.core import RunOwner
 from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.members import Members
-from raftoral.runtime.execution.executor import Executor
+from raftoral.runtime.execution import executor
 from raftoral.runtime.monitoring import health
 from raftoral.storage.base import NodeStore
 from tests.sim.mutants import Mutant
@@ -74,7 +74,7 @@ def _all_planned(_right: object) -> object:
 ROUTINE_MUTANTS: Final = (
     Mutant("take a busy node for dead", Liveness, "is_dead", _silent_is_dead),
     Mutant("take a closed connection for a refused one", Host, "is_refused", _closed_is_refused),
-    Mutant("end attempts with a snapshot", Executor, "_missed_events", _returning(None)),
+    Mutant("end attempts with a snapshot", executor, "_missed_events", _returning(None)),
     Mutant("cut off attempts for a move", Manager, "_take_over", _hurry_moves),
     Mutant("ignore the grace of a removal", management, "leave_grace", _returning(None)),
     Mutant("count a stop as a crash", owners, "is_stopping", _returning(False)),

@@ -1,0 +1,54 @@
+"""Running node processes of earlier releases, and upgrading them."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from tests.bench.processes import Cluster, Member
+
+
+EARLIER = {
+    1: "de5885096ac063b2b33c14b701f403faa1aab007",
+    2: "fb21dc366f0eaf1f093e64e74963256c457186ec",
+    3: "f486139a2cb7e365a2eb417b04be82f8bdded3ae",
+}
+"""The released commit of each earlier format."""
+ROOT = Path(__file__).parents[3]
+
+
+def release_environment(commit: str, folder: Path) -> dict[str, str]:
+    """Unpack a commit into ``folder``, and return the environment in which a process runs it."""
+    command = ["git", "-C", str(ROOT), "archive", commit, "raftoral", "grammar", "workflows"]
+    try:
+        archive = subprocess.run(command, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"commit {commit[:7]} is missing: this clone lacks the full history")
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extractall(folder, filter="data")
+    # Safe: what is in the working folder of the process would come first otherwise.
+    return {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+
+
+def restart_with(
+    cluster: Cluster, member: Member, release: dict[str, str], *arguments: str, kill: bool = False
+) -> None:
+    """Start a node again with another release, as an operator would: once the cluster is whole."""
+    cluster.wait_full()
+    member.kill() if kill else member.stop()
+    member.environment, member.arguments = release, arguments
+    member.start()
+    member.wait_ready(cluster.client)
+
+
+def run_upgrade(member: Member, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run `raftoral upgrade` against a node."""
+    command = [sys.executable, "-m", "raftoral", "upgrade", "--node", member.url, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
