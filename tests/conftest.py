@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from raftoral.runtime.base.encryption import PRIVATE_LOGS, Encryption
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -60,3 +62,15 @@ def _quiet() -> Iterator[None]:
     root.handlers[:] = handlers
     root.setLevel(level)
     logging.getLogger("raftoral").setLevel(logging.NOTSET)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _unredacted_logs() -> Iterator[None]:
+    """Remove the log filters of simulated encrypted nodes, which a crash leaves installed."""
+    filters = {name: logging.getLogger(name).filters[:] for name in PRIVATE_LOGS}
+    yield
+    for name, before in filters.items():
+        logger = logging.getLogger(name)
+        for each in [*logger.filters]:
+            if isinstance(each, Encryption) and each not in before:
+                logger.removeFilter(each)
