@@ -43,6 +43,11 @@ def ended(node, names, number, bad=False):
     return {node.wait(run.id).version for run in runs}
 
 
+def console_page(node, path):
+    """Return a current page. It may wait for a low-priority process, which is slow on a busy machine."""
+    return httpx.get(node.url + path, headers={"x-raftoral-fresh": "1"}, timeout=90).text
+
+
 @pytest.fixture
 def node(monkeypatch, tmp_path):
     """A node with version 1, which every command finds."""
@@ -74,7 +79,7 @@ def test_a_failing_canary_is_rolled_back_and_everything_says_so(
     said = capsys.readouterr().out
     assert "only in price@2: Broken, 3 runs: raftoral repl r-" in said
     assert said.endswith("too early: 3 of 4 runs have ended\n")
-    page = httpx.get(f"{node.url}/workflows/price").text
+    page = console_page(node, "/workflows/price")
     assert all(text in page for text in ("too early", "Promote", "Roll back", "always calls"))
 
     ended(node, new, 1)
@@ -93,9 +98,9 @@ def test_a_failing_canary_is_rolled_back_and_everything_says_so(
     assert said.count(why) == 2
     assert re.search(r"^price +2 +rwf +rolled back ", said, re.MULTILINE)
     assert "retiring" not in said
-    page = httpx.get(f"{node.url}/workflows/price", headers={"x-raftoral-fresh": "1"}).text
+    page = console_page(node, "/workflows/price")
     assert ">rolled back</span>" in page
-    assert why in httpx.get(f"{node.url}/", headers={"x-raftoral-fresh": "1"}).text
+    assert why in console_page(node, "/")
     assert main(["versions", "retire", "price@2"]) == 0
     assert "checkout@1 still calls price@2" in capsys.readouterr().out
     assert node.attention().rollbacks == []

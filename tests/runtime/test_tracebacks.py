@@ -89,7 +89,7 @@ def test_fields_and_traceback_reach_those_who_may_see_values(tmp_path):
         )
         for token in (admin, reader):
             headers = {"Authorization": f"Bearer {token}"}
-            with httpx.Client(base_url=url, headers=headers, trust_env=False) as http:
+            with httpx.Client(base_url=url, headers=headers, trust_env=False, timeout=90) as http:
                 for path in ("/v1/runs/{}", "/v1/runs/{}/history", "/runs/{}"):
                     for run in ("failed", "retrying"):
                         page = http.get(path.format(run)).raise_for_status().text

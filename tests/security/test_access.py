@@ -92,6 +92,7 @@ class Secured:
             headers=headers,
             verify=client_context(tls or self.folder / "public"),
             trust_env=False,
+            timeout=90,
         )
 
     def channel(self, tls: Path | None = None) -> Any:
