@@ -401,7 +401,7 @@ class OutboxDone(Command):
 
 @command
 class RefuseStart(Command):
-    """Record that a start for which nobody waits was refused, with the name and the message of the error.
+    """Record that a start with no waiting caller was refused, with the name and the message of the error.
 
     The other fields are as in `StartRun`, but ``version`` may be 0 and ``input`` is unchecked. Idempotent.
     """

@@ -177,7 +177,7 @@ def _enqueue(
 ) -> str:
     """Enqueue a call; return the name of its queue.
 
-    It is call ``number`` of ``session``. ``key`` selects its lane, and ``since`` is when it began to wait.
+    It is call ``number`` of ``session``. ``key`` selects its lane, and ``since`` is when it started waiting.
     """
     check_key(queue)
     check_slot(context.txn, queue)

@@ -1,4 +1,4 @@
-"""Record a start that was refused while nobody waited for it: that of a detached child, or of a schedule.
+"""Record a start that was refused with no caller waiting: that of a detached child, or of a schedule.
 
 The record is a run that has failed with `START_REFUSED`, so it is shown, listed, counted and purged like any other.
 It has no code and no owner, and it does not reserve its id: the next start with that id replaces it.

@@ -197,7 +197,7 @@ class Replay(Scheduler):
         return self.where(self._branch_of.get(path))
 
     def wait_location(self, path: str) -> tuple[int, Position]:
-        """Return the source line (0 if unknown) and the history position at which the wait for a step began."""
+        """Return the source line (0 if unknown) and the history position at which the wait for a step started."""
         branch = outer = self._branch_of.get(path, self.root)
         location = self.line_of(path)
         # A branch that is a single effect has no line of its own, so use that of its group.

@@ -56,7 +56,7 @@ class Branch:
     - ``variables``: the `contextvars` context in which its code runs.
 
     ``join`` is the group that it belongs to, and ``index`` its number there. ``blocked_since`` is the history
-    position at which its current wait began. *Lockstep* is the debugger's mode, in which code never runs ahead of
+    position at which its current wait started. *Lockstep* is the debugger's mode, in which code never runs ahead of
     the history.
     """
 

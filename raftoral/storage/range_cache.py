@@ -189,7 +189,7 @@ def _scan_with_front(
         return
 
     def is_at(edge: bytes) -> bool:
-        """Return whether the front is unwritten since the scan began and ends at ``edge``, so it may be extended."""
+        """Return whether the front is unwritten since the scan started and ends at ``edge``, so it may be extended."""
         return front.writes == writes and edge == (front.low if reverse else front.high)
 
     edge = high if reverse else low
