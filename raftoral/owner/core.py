@@ -3,7 +3,7 @@
 `RunOwner.step` takes an input, such as committed events, a finished attempt or an expired timer. `RunOwner.ready`
 returns the actions to perform: the settlement to propose, the attempts to start and stop, the wake-up times, and
 whether to hand the run over. The node, `raftoral.testing` and the simulator each perform these actions in their
-own way, and make no decisions themselves.
+own way, and make no decisions themselves. `raftoral.owner.protocol` defines the inputs and the actions.
 
 Terms:
 
@@ -25,23 +25,41 @@ Invariants:
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass, replace
-from itertools import zip_longest
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias, assert_never
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
 
 from raftoral.convert import result_as
 from raftoral.errors import InvalidInput, LimitExceeded, RaftoralError
 from raftoral.ids import Millis, NodeId, Position
-from raftoral.machines import callbacks, mail, owners, queued_runs, restored_runs, runs
+from raftoral.machines import callbacks, queued_runs, restored_runs, runs
 from raftoral.machines.commands import MarkCallback, SetAside, Settle
 from raftoral.machines.retry import reuse
-from raftoral.owner import decisions, stalls
+from raftoral.owner import capacity, decisions, mailboxes, stalls
 from raftoral.owner.in_flight import InFlight
+from raftoral.owner.losses import OwnerLosses
+from raftoral.owner.protocol import (
+    NOTHING,
+    WITHHELD,
+    AttemptEnded,
+    AttemptHeld,
+    AttemptInterrupted,
+    Committed,
+    Decrypted,
+    HeartbeatReported,
+    Input,
+    MailArrived,
+    OwnerChanged,
+    OwnerEnvironment,
+    Parked,
+    PartDone,
+    PermitChanged,
+    Ready,
+    SettlementRefused,
+    StepRefused,
+    TimeReached,
+)
 from raftoral.replay.context import ActivityContext
 from raftoral.replay.history import (
-    HISTORY_BYTES_MAX,
-    HISTORY_EVENTS_MAX,
     ActivityEnded,
     AttemptClaimed,
     AttemptFailed,
@@ -53,7 +71,6 @@ from raftoral.replay.history import (
     encode_result,
     extend_chain,
     is_inside,
-    is_kind,
 )
 from raftoral.replay.packing import is_same_call
 from raftoral.replay.remembered import Memory
@@ -69,9 +86,7 @@ from raftoral.replay.waits import (
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
-    from contextlib import AbstractContextManager
 
-    from raftoral.kv import Reader
     from raftoral.machines.runs import Run
     from raftoral.replay.context import Pulse
     from raftoral.replay.history import Event
@@ -97,26 +112,8 @@ PART_SEPARATOR: Final = "\0"
 ATTEMPT_EVENTS: Final = (ActivityEnded, AttemptFailed, HeartbeatNoted, Remembered)
 """Events that record the work of an attempt. They are proposed again if their settlement is rejected."""
 
-FAILURE_EVENTS_MAX: Final = 500
-FAILURE_BYTES_MAX: Final = HISTORY_BYTES_MAX // 32
-"""How much of a history failed attempts may take. Later ones are stored outside it."""
-
-LARGE_FAN_OUT: Final = HISTORY_EVENTS_MAX // 4
-"""A fan-out with more items needs its whole history for results, so all its failed attempts are stored outside."""
-
-PARTS_EVENTS_MAX: Final = HISTORY_EVENTS_MAX * 9 // 10
-PARTS_BYTES_MAX: Final = HISTORY_BYTES_MAX * 9 // 10
-"""Parts may fill a history only up to here, so that the workflow can still proceed or continue as new."""
-
 RETRY_MS: Final = 50
 """The delay before a rejected settlement is rebuilt."""
-
-TAKEOVER_LAG_MS: Final = 900
-"""How long a replaced owner may still start attempts because it has not yet applied the takeover.
-
-After a retry delay, an owner starts no attempt until it has applied an entry whose timestamp is at most this long
-before the end of the delay.
-"""
 
 RETRYABLE_CODES: Final = frozenset(
     {
@@ -131,228 +128,6 @@ RETRYABLE_CODES: Final = frozenset(
     }
 )
 """Rejection codes after which a settlement is rebuilt. After any other code the run is handed over."""
-
-
-WITHHELD: Final = "the reason is not stored, since the run is encrypted"
-"""Stored in the log of an encrypted run instead of a reason that may quote values."""
-
-
-class Decrypted(Protocol):
-    """Provides the plaintext of the stored data that the owner of an encrypted run reads."""
-
-    def event(self, stored: bytes) -> bytes:
-        """Return the plaintext of a stored event."""
-        ...
-
-    def payload(self, stored: Value) -> Value:
-        """Return the plaintext payload of a signal or an update."""
-        ...
-
-    def call(self, plain: bytes) -> bytes:
-        """Return the form in which the group identifies this call."""
-        ...
-
-
-class OwnerEnvironment(Protocol):
-    """The services that a `RunOwner` needs from its driver."""
-
-    @property
-    def reader(self) -> Reader:
-        """The group's applied state."""
-        ...
-
-    def now(self) -> Millis:
-        """Return the group's clock."""
-        ...
-
-    def random_below(self, below: int) -> int:
-        """Return a random number from 0 to ``below`` - 1."""
-        ...
-
-    def is_limited(self, wait: ComputeWait) -> bool:
-        """Return whether an attempt of the step needs a permit from a queue."""
-        ...
-
-    def paced(self, events: Sequence[bytes]) -> Iterable[bytes]:
-        """Return the events to replay. A watchdog may restart its time limit for each of them."""
-        ...
-
-    def guarded(self) -> AbstractContextManager[object]:
-        """Return the context manager in which the owner runs workflow code, such as an update handler."""
-        ...
-
-
-# ------------------------------------------------------------------ inputs
-# `Committed` and `AttemptEnded` are not frozen: every step creates them, and freezing triples that cost.
-@dataclass(slots=True)
-class Committed:
-    """``events`` were appended to the history at position ``base``. ``run`` is the updated record."""
-
-    run: Run
-    base: Position
-    events: Sequence[bytes]
-
-
-@dataclass(slots=True)
-class AttemptEnded:
-    """The attempt at ``path`` ended with a value in stored form, or with an exception.
-
-    ``typed`` is set if the value was checked against a type, in which case it may contain floats. ``packed`` is
-    the serialized value, if the caller already has it.
-    """
-
-    path: str
-    outcome: Value | BaseException
-    typed: bool = False
-    packed: bytes = b""
-
-
-@dataclass(frozen=True, slots=True)
-class HeartbeatReported:
-    """The running attempt at ``path`` reported its progress, which is passed on to the next attempt."""
-
-    path: str
-    details: Value
-
-
-@dataclass(frozen=True, slots=True)
-class PartDone:
-    """A part of the running attempt at ``path`` has a result. `Ready.parts` reports when it is settled."""
-
-    path: str
-    part: str
-    value: Value
-
-
-@dataclass(frozen=True, slots=True)
-class AttemptHeld:
-    """The attempt at ``path`` has no outcome.
-
-    Either the node could not start it, or it had ``begun`` and the application cancelled it unexpectedly.
-    """
-
-    path: str
-    begun: bool
-
-
-@dataclass(frozen=True, slots=True)
-class StepRefused:
-    """This process cannot run the step at ``path``, for ``reason``, but another process may be able to.
-
-    This does not count as an outcome of the step. ``ran`` is set if the activity's code was called.
-    """
-
-    path: str
-    reason: str
-    ran: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class AttemptInterrupted:
-    """This node had to stop the running attempt at ``path``, because its permit may have expired."""
-
-    path: str
-
-
-@dataclass(frozen=True, slots=True)
-class PermitChanged:
-    """The next attempt at ``path`` was granted its permit (``held``), or lost its place in the queue."""
-
-    path: str
-    held: bool
-
-
-@dataclass(frozen=True, slots=True)
-class TimeReached:
-    """The wait at ``path`` must be processed again, usually because its wake-up time has been reached."""
-
-    path: str
-
-
-@dataclass(frozen=True, slots=True)
-class MailArrived:
-    """A signal or an update with this name reached the mailbox."""
-
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class SettlementRefused:
-    """The settlement from an earlier `Ready` was rejected with ``code``.
-
-    ``overtaken`` is set if the group had a newer epoch or a longer history than this node has applied.
-
-    ``round`` is that of the `Ready`, and ``why`` is the group's message.
-    """
-
-    settle: Settle
-    round: int
-    code: str
-    why: str
-    overtaken: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Parked:
-    """The group recorded a bug in the run's code, or cleared it so that the run can continue."""
-
-    run: Run
-
-
-@dataclass(frozen=True, slots=True)
-class OwnerChanged:
-    """The run has a new epoch, and possibly a new owner."""
-
-    run: Run
-
-
-Input: TypeAlias = (
-    Committed
-    | AttemptEnded
-    | HeartbeatReported
-    | PartDone
-    | AttemptHeld
-    | StepRefused
-    | AttemptInterrupted
-    | PermitChanged
-    | TimeReached
-    | MailArrived
-    | SettlementRefused
-    | Parked
-    | OwnerChanged
-)
-
-
-# ------------------------------------------------------------------ outputs
-class Ready(NamedTuple):
-    """The actions that the driver must perform for one run, in this order.
-
-    - ``parts``: the path and name of each part whose attempt may continue, with an error if it was not settled.
-    - ``drop``: attempts whose outcome no longer counts, and steps that no longer need a permit.
-    - ``stop``: attempts of cancelled branches, each with whether it may be interrupted.
-    - ``begin``: attempts to start.
-    - ``queue``: attempts that need a permit first, each with the time at which its step was requested.
-    - ``wake``: paths to process again, and when.
-    - ``settle``: the settlement to propose, in round ``round``.
-    - ``aside``: commands that add nothing to the history: they set invalid signals aside, and mark callbacks.
-    - ``park``: a bug in the run's code to report to the group, or an empty string if the run can continue again.
-    - ``hand_over``: the reason why another node should own the run.
-    """
-
-    settle: Settle | None = None
-    round: int = 0
-    begin: Sequence[ComputeWait] = ()
-    queue: Sequence[tuple[ComputeWait, Millis]] = ()
-    stop: Sequence[tuple[str, bool]] = ()
-    drop: Sequence[str] = ()
-    wake: Sequence[tuple[str, Millis]] = ()
-    hand_over: str = ""
-    park: str | None = None
-    aside: Sequence[SetAside | MarkCallback] = ()
-    parts: Sequence[tuple[str, str, RaftoralError | None]] = ()
-
-
-NOTHING: Final = Ready()
 
 
 class RunOwner:
@@ -373,7 +148,6 @@ class RunOwner:
         "_fired",
         "_in_flight",
         "_losses",
-        "_losses_loaded_at",
         "_marked",
         "_me",
         "_parts",
@@ -460,10 +234,7 @@ class RunOwner:
         """The steps that this process cannot run, each with the reason."""
         self._caught_up: str | None = None
         """The value of `Run.behind` that the last settlement reported as caught up."""
-        self._losses: tuple[Millis, ...] | None = None
-        """The times at which the run lost an owner. None until they are loaded."""
-        self._losses_loaded_at = 0
-        """The length of the history when ``_losses`` was loaded. Later steps were requested after all those losses."""
+        self._losses = OwnerLosses(env)
         self._answers: dict[str, bytes] = {}
         """Uncommitted answers by path. A path with the suffix `HEARTBEAT_SUFFIX` holds a heartbeat."""
         self._unsent: dict[str, None] = {}
@@ -516,7 +287,12 @@ class RunOwner:
                 if wait.cancelling or wait.effect.options.once:
                     self._marked[path] = None  # It ends without a result.
                 else:
-                    event = self._omit_if_full(wait, decisions.interrupted_event(wait, self.now()))
+                    event = capacity.omit_if_full(
+                        self.replay,
+                        self._answers.values(),
+                        wait,
+                        decisions.interrupted_event(wait, self.now()),
+                    )
                     self._add_answer(path, encode(event))
             case PermitChanged(path, held):
                 if path in self._permits:
@@ -572,34 +348,28 @@ class RunOwner:
         try:
             floats = ended.typed or isinstance(outcome, BaseException)
             return encode(
-                self._omit_if_full(wait, decisions.attempt_event(wait, outcome, self)),
+                capacity.omit_if_full(
+                    self.replay,
+                    self._answers.values(),
+                    wait,
+                    decisions.attempt_event(wait, outcome, self),
+                ),
                 floats=floats,
             )
         except (InvalidInput, LimitExceeded) as error:
             failure = decisions.unstorable_failure(wait, outcome, error)
-            return encode(self._omit_if_full(wait, decisions.attempt_event(wait, failure, self)))
-
-    def _omit_if_full(self, wait: ComputeWait, event: ActivityEnded | AttemptFailed) -> Event:
-        """Return the event of an attempt, marked as omitted if the history has no room for more failures."""
-        replay = self.replay
-        if (
-            replay is None
-            or isinstance(event, ActivityEnded)
-            or not decisions.may_omit(wait, event)
-        ):
-            return event
-        if replay.failures < FAILURE_EVENTS_MAX and replay.fan_out_of(wait.path) <= LARGE_FAN_OUT:
-            sizes = [len(data) for data in self._answers.values() if is_kind(data, AttemptFailed)]
-            if (
-                replay.failures + len(sizes) < FAILURE_EVENTS_MAX
-                and replay.failure_bytes + sum(sizes) < FAILURE_BYTES_MAX
-            ):
-                return event
-        return event._replace(omitted=True)
+            return encode(
+                capacity.omit_if_full(
+                    self.replay,
+                    self._answers.values(),
+                    wait,
+                    decisions.attempt_event(wait, failure, self),
+                )
+            )
 
     def mark_all(self) -> None:
         """Mark every wait of the run for processing."""
-        self._losses = None
+        self._losses.times = None
         if self.replay is not None:
             self._mark(self.replay.waits)
 
@@ -665,25 +435,15 @@ class RunOwner:
         except (InvalidInput, LimitExceeded) as error:
             self._parts[key] = error
             return
-        refusal = self.capacity_error(len(event))
+        refusal = capacity.part_error(self.run, self._answers, len(event))
         if refusal is None:
             self._add_answer(key, event)
         else:
             self._parts[key] = refusal
 
-    def capacity_error(self, size: int = 0) -> LimitExceeded | None:
-        """Return an error if the history cannot hold another part with an event of ``size`` bytes, else None."""
-        events, size = self.run.length + len(self._answers), size + self.run.size
-        if self._answers:
-            size += sum(map(len, self._answers.values()))
-        capacity = self.run.capacity
-        if events < capacity * PARTS_EVENTS_MAX and size <= capacity * PARTS_BYTES_MAX:
-            return None
-        return LimitExceeded(
-            f"with {self.run.length:,} events and {self.run.size:,} bytes the history takes no more parts of "
-            "activities: return what is done so far, and go on in a new generation (`ContinueAsNew`, "
-            "`restart with`)"
-        )
+    def capacity_error(self) -> LimitExceeded | None:
+        """Return an error if the history cannot hold another part, else None."""
+        return capacity.part_error(self.run, self._answers)
 
     def _discard_in_flight(self) -> None:
         """Mark all events in flight for proposing again, with the answer that takes from a mailbox first."""
@@ -761,7 +521,7 @@ class RunOwner:
         is_healthy = (
             replay is not None
             and not (replay.bugs or self.slow or self.stall)
-            and self._losses == ()
+            and self._losses.times == ()
         )
         bug = "" if is_healthy else self.bug()
         if bug and self.run.encrypted and bug != self.stall:
@@ -814,7 +574,7 @@ class RunOwner:
                     self._marked[wait.path] = None  # Defer it: the answer may be different by then.
                 elif type(wait) is not UpdateWait:
                     self._apply_decision(wait, self._decide(wait), actions)
-                elif self._arrival(wait) is not None:
+                elif self._has_mail(wait):
                     self._takers[wait.path] = None  # Run its handler only once, further down.
             if self._takers and not self._taking and not self._in_flight.has_answer:
                 self._receive_oldest(replay, actions)
@@ -867,7 +627,9 @@ class RunOwner:
             return ""
         message = next(iter(self.replay.bugs.values()))[0] if self.replay.bugs else ""
         message = message or self.stall
-        return message or ("" if self._losses == () else self._crash_loop_reason(self.replay))
+        if message or self._losses.times == ():
+            return message
+        return self._losses.crash_loop_reason(self.run, self.replay)
 
     def describe_overdue_work(self) -> str:
         """Describe what this owner should do right away, or return an empty string if there is nothing.
@@ -912,32 +674,6 @@ class RunOwner:
                 return restored_runs.park_reason(wait.effect.call.activity, wait.path)
         return ""
 
-    def _crash_loop_reason(self, replay: Replay) -> str:
-        """Return a park reason if a step appears to crash one owner after another, else an empty string."""
-        if len(self._lost_owners()) < decisions.OWNERS_MAX:
-            return ""
-        waits = [wait for wait in replay.waits.values() if isinstance(wait, ComputeWait)]
-        for wait in waits:
-            self._count_lost(wait)
-        planned = owners.planned_losses(self._env.reader, self.run) if waits else ()
-        reasons = (
-            decisions.crash_loop_reason(each, self._losses_count_from(each), planned)
-            for each in waits
-        )
-        return next(filter(None, reasons), "")
-
-    def _losses_count_from(self, wait: ComputeWait) -> Millis:
-        """Return the time from which lost owners count against a step: its last progress or the run's last resume."""
-        reader, run = self._env.reader, self.run
-        if len(wait.owners_lost) < decisions.OWNERS_MAX:
-            return run.resumed_at  # Too few to park the run, so save reading its parts.
-        for position in sorted(wait.parts.values(), reverse=True):
-            at = runs.settled_at(reader, run, position)
-            event = decode(runs.event(reader, run, position))
-            if at < wait.owners_lost[0] or not (isinstance(event, Remembered) and event.stray):
-                return max(run.resumed_at, at)
-        return run.resumed_at
-
     def _hand_over(self, why: str) -> Ready:
         """Stop acting for the run, and return the action that passes it to another node."""
         self.stuck = self.stuck or ("" if self.missing else why)
@@ -973,8 +709,9 @@ class RunOwner:
     def _decide(self, wait: Wait) -> decisions.Decision:
         """Return the next action for a wait. For a signal or an update, this may run workflow code."""
         if isinstance(wait, ComputeWait):
-            if self._losses != ():
-                self._count_lost(wait)
+            if self._losses.times != ():
+                assert self.replay is not None
+                self._losses.count(self.run, self.replay, wait)
             return decisions.decide(wait, self)
         is_refused = self._refusals is not None and self._refusals.length == self.run.length
         if is_refused and self.run.cancel_asked and _is_unawaited(self.replay, wait):
@@ -985,56 +722,6 @@ class RunOwner:
         # The handler and the conversion of the payload run workflow code.
         with self._env.guarded():
             return decisions.decide(wait, self)
-
-    def _count_lost(self, wait: ComputeWait) -> None:
-        """Count the attempts of a step that never finished because their owner was lost."""
-        if not self._lost_owners() or wait.effect.options.once:
-            return
-        position = wait.claimed_at if self.is_limited(wait) else wait.since
-        if position is None:
-            return  # The step has only waited in its queue.
-        requested_at = runs.settled_at(self._env.reader, self.run, position)
-        since = max(requested_at, self._earliest_start(wait) - TAKEOVER_LAG_MS)
-        losses = decisions.unless_paused(
-            self._lost_owners(), requested_at, self._pause_intervals(position)
-        )
-        lost = tuple(at for at in losses if at >= since)
-        if len(self._lost_owners()) < owners.LOSSES_KEPT:
-            # Losses that were counted before the last failure must not count twice.
-            counted = wait.lost - len(wait.owners_lost)
-            uncounted = len(losses) - counted
-            lost = lost[max(0, len(lost) - uncounted) :]
-        wait.count_lost(lost)
-        if position < self._losses_loaded_at and requested_at - 1 in self._lost_owners():
-            # A restart is dated a millisecond early, so it may have followed the request after all.
-            wait.unsure = True
-
-    def _pause_intervals(self, since: Position) -> list[tuple[float, float]]:
-        """Return the start and end times of the pauses that overlap a step requested at position ``since``."""
-        assert self.replay is not None
-        run, reader, positions = self.run, self._env.reader, self.replay.pauses
-        intervals: list[tuple[float, float]] = []
-        for paused, resumed in zip_longest(positions[::2], positions[1::2]):
-            if resumed is None or resumed > since:
-                # A run that starts in a queue is paused by the entry that creates it.
-                is_first = paused < since or (paused == 1 and run.queue and not run.generation)
-                paused_at = -math.inf if is_first else runs.settled_at(reader, run, paused)
-                resumed_at = math.inf if resumed is None else runs.settled_at(reader, run, resumed)
-                intervals.append((paused_at, resumed_at))
-        return intervals
-
-    def _lost_owners(self) -> tuple[Millis, ...]:
-        """Return the times at which the run lost an owner, loading them on first use."""
-        if self._losses is None:
-            self._losses = owners.owner_loss_times(self._env.reader, self.run)
-            self._losses_loaded_at = self.run.length
-        return self._losses
-
-    def _earliest_start(self, wait: ComputeWait) -> Millis:
-        """Return the earliest time at which an attempt of the step could have started."""
-        if wait.not_before is not None:
-            return wait.not_before
-        return runs.settled_at(self._env.reader, self.run, wait.since)
 
     def _apply_decision(self, wait: Wait, decision: decisions.Decision, actions: _Actions) -> None:
         """Carry out a decision: record its answer, or add what the driver must do to ``actions``."""
@@ -1113,20 +800,12 @@ class RunOwner:
             wait
             for path in self._takers | self._marked
             if isinstance(wait := replay.waits.get(path), SignalWait | UpdateWait)
-            and (
-                path in self._takers
-                or (path not in self._answers and self._arrival(wait) is not None)
-            )
+            and (path in self._takers or (path not in self._answers and self._has_mail(wait)))
         ]
-        if len(waits) > 1:
-            mailboxes = {_mailbox_of(wait): wait for wait in waits}
-            arrivals = {name: self._arrival(wait) or 0 for name, wait in mailboxes.items()}
-            waits.sort(key=lambda wait: arrivals[_mailbox_of(wait)])
-        return waits
+        return mailboxes.by_arrival(self._env.reader, self.run.id, waits)
 
-    def _arrival(self, wait: SignalWait | UpdateWait) -> int | None:
-        """Return the log index of the oldest message for a wait, or None if there is none."""
-        return mail.oldest_log_index(self._env.reader, self.run.id, _mailbox_of(wait))
+    def _has_mail(self, wait: SignalWait | UpdateWait) -> bool:
+        return mailboxes.arrival(self._env.reader, self.run.id, wait) is not None
 
     def _add_answer_event(self, wait: Wait, event: Event) -> None:
         """Encode and queue the answer to a wait, and track it if it is a claim or a fired timer."""
@@ -1174,30 +853,11 @@ class RunOwner:
         settle = Settle(self.run.id, self.run.epoch, base, tip, stored, caught_up)
         if self._fired:
             fired = [path for _, path in events if path is not None and path in self._fired]
-            return replace(settle, empty=self._rival_mailboxes(replay, fired))
+            return replace(
+                settle,
+                empty=mailboxes.rivals_of_timers(self._env.reader, self.run.id, replay, fired),
+            )
         return settle
-
-    def _rival_mailboxes(self, replay: Replay, fired: Sequence[str]) -> list[str]:
-        """Return the mailboxes that must be empty for the ``fired`` timers to commit.
-
-        A message that reaches the log first wins against a timer. This concerns the mailbox of a wait that times
-        out, and the currently empty mailboxes that a timer's sibling branches wait on.
-        """
-        names, groups = set[str](), set[str]()
-        for path in fired:
-            if isinstance(wait := replay.waits.get(path), SignalWait):
-                names.add(_mailbox_of(wait))
-            if group := path.rpartition("/")[0].rpartition("/")[0]:
-                groups.add(f"{group}/")
-        prefixes = tuple(groups)
-        beside = {
-            _mailbox_of(wait)
-            for wait in (replay.waits.values() if prefixes else ())
-            if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes)
-        }
-        reader, run_id = self._env.reader, self.run.id
-        names.update([name for name in beside - names if mail.is_empty(reader, run_id, name)])
-        return sorted(names)
 
     def _needs_catch_up(self) -> bool:
         """Return whether the group still needs a report that the checkpoints are up to date; see `Run.behind`."""
@@ -1349,15 +1009,15 @@ class RunOwner:
 
         That time is in the future for a step that is waiting to be retried.
         """
-        self._losses = None  # Reload them: this node is not notified when the owner restarts.
-        waits = [] if self.replay is None else list(self.replay.waits.values())
+        self._losses.times = None  # Reload them: this node is not notified when the owner restarts.
+        if self.replay is None:
+            return []
         steps = []
-        for wait in waits:
+        for wait in list(self.replay.waits.values()):
             if isinstance(wait, ComputeWait):
-                self._count_lost(wait)
-                steps.append(
-                    (wait, max(self._earliest_start(wait), *wait.owners_lost[-1:], Millis(0)))
-                )
+                self._losses.count(self.run, self.replay, wait)
+                earliest = self._losses.earliest_start(self.run, wait)
+                steps.append((wait, max(earliest, *wait.owners_lost[-1:], Millis(0))))
         return steps
 
     def needs_reload(self) -> bool:
@@ -1419,11 +1079,6 @@ class _Actions(NamedTuple):
     drop: list[str]
     wake: list[tuple[str, Millis]]
     aside: list[SetAside | MarkCallback]
-
-
-def _mailbox_of(wait: SignalWait | UpdateWait) -> str:
-    kind = mail.SIGNAL if isinstance(wait, SignalWait) else mail.UPDATE
-    return mail.mailbox_name(kind, wait.effect.name)
 
 
 def _is_unawaited(replay: Replay | None, wait: Wait) -> bool:

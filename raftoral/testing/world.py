@@ -52,7 +52,9 @@ from raftoral.machines import (
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.context import Refused
 from raftoral.machines.execution import Execution
-from raftoral.owner.core import (
+from raftoral.owner.core import RunOwner
+from raftoral.owner.decisions import STOPPED
+from raftoral.owner.protocol import (
     NOTHING,
     AttemptEnded,
     AttemptHeld,
@@ -62,11 +64,9 @@ from raftoral.owner.core import (
     OwnerChanged,
     Parked,
     PartDone,
-    RunOwner,
     SettlementRefused,
     TimeReached,
 )
-from raftoral.owner.decisions import STOPPED
 from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt

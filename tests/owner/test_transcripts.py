@@ -20,7 +20,7 @@ from raftoral.errors import WorkflowFailed
 from raftoral.ids import NodeId, RunId
 from raftoral.machines import commands, runs
 from raftoral.machines.events import OwnerChanged, Settled, Signalled
-from raftoral.owner import core
+from raftoral.owner import protocol
 from raftoral.owner.core import RunOwner
 from raftoral.registry.python import start_python
 from raftoral.replay.describe import describe
@@ -48,10 +48,10 @@ class Story:
 
     def __init__(self) -> None:
         self.group = Group(members=2)
-        self.proposed: list[core.Ready] = []
+        self.proposed: list[protocol.Ready] = []
         self.owner: RunOwner
 
-    # -------------------------------------------------------------- `core.OwnerEnvironment`
+    # -------------------------------------------------------------- `protocol.OwnerEnvironment`
     @property
     def reader(self) -> Reader:
         """The group's state."""
@@ -105,19 +105,19 @@ class Story:
 
     def do_beat(self, path: str, value: str) -> None:
         """Have an attempt tell how far it is."""
-        self.owner.step(core.HeartbeatReported(path, value))
+        self.owner.step(protocol.HeartbeatReported(path, value))
 
     def do_permit(self, path: str, held: str = "yes") -> None:
         """Have a queue give a permit, or (``held=no``) have the place in it lost."""
-        self.owner.step(core.PermitChanged(path, held == "yes"))
+        self.owner.step(protocol.PermitChanged(path, held == "yes"))
 
     def do_cut(self, path: str) -> None:
         """Have the node stop an attempt whose permit is not sure any more."""
-        self.owner.step(core.AttemptInterrupted(path))
+        self.owner.step(protocol.AttemptInterrupted(path))
 
     def do_part(self, path: str, name: str, value: str) -> None:
         """Have an attempt come to the end of a part."""
-        self.owner.step(core.PartDone(path, name, value))
+        self.owner.step(protocol.PartDone(path, name, value))
 
     def do_ready(self) -> list[str]:
         """Ask what is to be done."""
@@ -154,14 +154,14 @@ class Story:
         """Lose the oldest proposal on its way."""
         self._refuse(self.proposed.pop(0), "proposal_dropped", "lost")
 
-    def _refuse(self, ready: core.Ready, code: str, why: str) -> None:
+    def _refuse(self, ready: protocol.Ready, code: str, why: str) -> None:
         assert ready.settle is not None
-        self.owner.step(core.SettlementRefused(ready.settle, ready.round, code, why))
+        self.owner.step(protocol.SettlementRefused(ready.settle, ready.round, code, why))
 
     def do_end(self, path: str, value: str = "done", error: str = "") -> None:
         """End an attempt."""
         outcome: Any = WorkflowFailed(error, "no luck") if error else value
-        self.owner.step(core.AttemptEnded(path, outcome))
+        self.owner.step(protocol.AttemptEnded(path, outcome))
 
     def do_signal(self, name: str, value: str = "") -> list[str]:
         """Send a signal."""
@@ -203,11 +203,11 @@ class Story:
         for event in self.group.events if hasattr(self, "owner") else ():
             match event:
                 case Settled(run, base, events):
-                    self.owner.step(core.Committed(run, base, events))
+                    self.owner.step(protocol.Committed(run, base, events))
                 case OwnerChanged(run):
-                    self.owner.step(core.OwnerChanged(run))
+                    self.owner.step(protocol.OwnerChanged(run))
                 case Signalled(_, name):
-                    self.owner.step(core.MailArrived(name))
+                    self.owner.step(protocol.MailArrived(name))
                 case _:
                     pass
         return result

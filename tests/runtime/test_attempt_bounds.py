@@ -15,7 +15,7 @@ from raftoral import (
     remember,
     workflow,
 )
-from raftoral.owner import core
+from raftoral.owner import capacity
 from raftoral.replay.history import AttemptFailed, Remembered
 from raftoral.testing.world import World
 
@@ -129,7 +129,7 @@ def test_a_part_that_cannot_be_stored_is_done_once(way):
 
 def test_a_part_for_which_the_history_has_no_room_is_done_once(monkeypatch):
     """The refusal depends on the size of the result, so it comes after the work."""
-    monkeypatch.setattr(core, "PARTS_BYTES_MAX", 5_000)
+    monkeypatch.setattr(capacity, "PARTS_BYTES_MAX", 5_000)
     calls = []
 
     async def work() -> None:
@@ -145,7 +145,7 @@ def test_a_part_for_which_the_history_has_no_room_is_done_once(monkeypatch):
 )
 def test_failures_beyond_their_share_stay_out_of_the_history(monkeypatch, limit, value, recorded):
     """A new owner still continues the count of each step."""
-    monkeypatch.setattr(core, limit, value)
+    monkeypatch.setattr(capacity, limit, value)
 
     def work() -> None:
         raise OSError

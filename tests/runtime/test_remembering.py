@@ -31,7 +31,7 @@ from raftoral import (
 from raftoral.formats import OLDEST
 from raftoral.ids import RunId
 from raftoral.machines import commands, management, runs
-from raftoral.owner import core
+from raftoral.owner import capacity
 from raftoral.replay.history import AttemptFailed, Remembered, decode
 from raftoral.testing import crash_at_every_event
 from raftoral.testing.world import World
@@ -370,7 +370,7 @@ def test_a_fork_asks_again_from_its_part_on() -> None:
 # ------------------------------------------------------------------ bounds
 def test_parts_leave_room_for_the_workflow(monkeypatch: pytest.MonkeyPatch) -> None:
     """Behind the bound nothing is done in vain, and the workflow goes on in a new generation."""
-    monkeypatch.setattr(core, "PARTS_EVENTS_MAX", 5)
+    monkeypatch.setattr(capacity, "PARTS_EVENTS_MAX", 5)
 
     @activity("crawl")
     async def crawl(at: int) -> int:

@@ -19,7 +19,7 @@ from raftoral.api.app import application
 from raftoral.groups.host import Host
 from raftoral.ids import NO_NODE, NodeId, RunId
 from raftoral.machines import commands
-from raftoral.owner import core
+from raftoral.owner import protocol
 from raftoral.owner.core import RunOwner
 from raftoral.replay.describe import describe
 from raftoral.replay.history import decode
@@ -181,7 +181,7 @@ def probe(monkeypatch: pytest.MonkeyPatch, journey: list[Journey]) -> None:
         if self.run.owner != self._me:
             return None
         what = type(happened).__name__
-        if isinstance(happened, core.Committed):
+        if isinstance(happened, protocol.Committed):
             what += f" {', '.join(describe(decode(each)) for each in happened.events)}"
         return self._me, "owner.core", f"step: {what}"
 
@@ -203,7 +203,7 @@ def probe(monkeypatch: pytest.MonkeyPatch, journey: list[Journey]) -> None:
 
     ready = RunOwner.ready
 
-    def looked(self: Any) -> core.Ready:
+    def looked(self: Any) -> protocol.Ready:
         found = ready(self)
         todo = [f"begin {wait.path}" for wait in found.begin]
         todo += [f"settle {words(found.settle.encode())[7:-1]}"] if found.settle else []

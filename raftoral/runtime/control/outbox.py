@@ -42,7 +42,7 @@ from raftoral.machines.commands import (
     RefuseStart,
 )
 from raftoral.machines.outbox import Begin, Say
-from raftoral.owner.core import WITHHELD
+from raftoral.owner.protocol import WITHHELD
 from raftoral.replay.failures import failure_of
 from raftoral.replay.history import sealed_in
 from raftoral.runtime.base.routing import refusal_of

@@ -29,7 +29,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 from raftoral.owner import decisions
-from raftoral.owner.core import StepRefused
+from raftoral.owner.protocol import StepRefused
 from raftoral.registry.calls import refusal
 from raftoral.registry.interceptors import Attempting, attempting, intercept
 from raftoral.replay.context import ActivityContext, attempt_context, for_next_attempt

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.errors import CodecFailed, Unavailable
 from raftoral.machines import runs
 from raftoral.machines.retry import reuse
-from raftoral.owner.core import Committed
+from raftoral.owner.protocol import Committed
 from raftoral.replay.history import sealed_in
 from raftoral.replay.waits import SignalWait, UpdateWait
 from raftoral.runtime.execution.vault import Vault

@@ -25,12 +25,10 @@ from raftoral.ids import NO_NODE, Index, Millis, NodeId, RunId, Version
 from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Many, Migrate, Park, SetAside, Settle
 from raftoral.machines.lifecycle import REASON_LENGTH_MAX
-from raftoral.owner.core import (
-    EVENT_FRAME_BYTES,
+from raftoral.owner.core import EVENT_FRAME_BYTES, RETRY_MS, SETTLE_BYTES_MAX
+from raftoral.owner.losses import TAKEOVER_LAG_MS
+from raftoral.owner.protocol import (
     NOTHING,
-    RETRY_MS,
-    SETTLE_BYTES_MAX,
-    TAKEOVER_LAG_MS,
     WITHHELD,
     AttemptEnded,
     AttemptHeld,

@@ -37,15 +37,8 @@ from raftoral.errors import (
 )
 from raftoral.ids import NO_NODE, Millis, NodeId
 from raftoral.machines import execution, runs
-from raftoral.owner.core import (
-    EVENTS_MAX,
-    Committed,
-    MailArrived,
-    OwnerChanged,
-    Parked,
-    RunOwner,
-    TimeReached,
-)
+from raftoral.owner.core import EVENTS_MAX, RunOwner
+from raftoral.owner.protocol import Committed, MailArrived, OwnerChanged, Parked, TimeReached
 from raftoral.replay.history import (
     ActivityEnded,
     CancelRequested,
@@ -767,7 +760,7 @@ def _missed_events(reader: Reader, cached: CachedRun) -> tuple[Run, list[bytes]]
 
 
 class _NodeEnvironment:
-    """Implements `raftoral.owner.core.OwnerEnvironment` on a node."""
+    """Implements `raftoral.owner.protocol.OwnerEnvironment` on a node."""
 
     __slots__ = ("_loader", "_port", "_watchdog", "random_below")
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from raftoral.machines.runs import Run
-    from raftoral.owner.core import Committed, Parked
+    from raftoral.owner.protocol import Committed, Parked
     from raftoral.runtime.base.sealing import Sealer
 
 log = logging.getLogger("raftoral.encryption")
@@ -43,7 +43,7 @@ INLINE_MAX: Final = 16
 
 
 class Vault:
-    """The plaintext values of one encrypted run. Implements `raftoral.owner.core.Decrypted`."""
+    """The plaintext values of one encrypted run. Implements `raftoral.owner.protocol.Decrypted`."""
 
     def __init__(self, sealer: Sealer, run: Run, on_decrypted: Callable[[], None]) -> None:
         """``on_decrypted`` is called when a background decryption ends, to prompt another `ensure_decrypted`."""

@@ -32,7 +32,7 @@ from raftoral.machines import (
 )
 from raftoral.machines.children import parent_of
 from raftoral.machines.refused_starts import START_REFUSED
-from raftoral.owner.core import WITHHELD
+from raftoral.owner.protocol import WITHHELD
 from raftoral.registry import catalog
 from raftoral.registry.definition import declared_errors
 from raftoral.replay.describe import error_line, step_name

@@ -18,7 +18,8 @@ from raftoral import (
     workflow,
 )
 from raftoral.machines import runs
-from raftoral.owner.core import NOTHING, RunOwner
+from raftoral.owner.core import RunOwner
+from raftoral.owner.protocol import NOTHING
 from raftoral.replay.history import TimerFired, is_kind
 from raftoral.security.keys import create_ring
 from tests.bench.processes import free_port

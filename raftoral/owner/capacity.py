@@ -1,0 +1,75 @@
+"""How much of a run's history failed attempts and the parts of activities may fill.
+
+Both are bounded below the history's own limit, so that the workflow keeps room for its results.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import LimitExceeded
+from raftoral.owner import decisions
+from raftoral.replay.history import (
+    HISTORY_BYTES_MAX,
+    HISTORY_EVENTS_MAX,
+    ActivityEnded,
+    AttemptFailed,
+    is_kind,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from raftoral.machines.runs import Run
+    from raftoral.replay.history import Event
+    from raftoral.replay.interpreter import Replay
+    from raftoral.replay.waits import (
+        ComputeWait,
+    )
+
+FAILURE_EVENTS_MAX: Final = 500
+FAILURE_BYTES_MAX: Final = HISTORY_BYTES_MAX // 32
+"""How much of a history failed attempts may take. Later ones are stored outside it."""
+
+LARGE_FAN_OUT: Final = HISTORY_EVENTS_MAX // 4
+"""A fan-out with more items needs its whole history for results, so all its failed attempts are stored outside."""
+
+PARTS_EVENTS_MAX: Final = HISTORY_EVENTS_MAX * 9 // 10
+PARTS_BYTES_MAX: Final = HISTORY_BYTES_MAX * 9 // 10
+"""Parts may fill a history only up to here, so that the workflow can still proceed or continue as new."""
+
+
+def omit_if_full(
+    replay: Replay | None,
+    uncommitted: Iterable[bytes],
+    wait: ComputeWait,
+    event: ActivityEnded | AttemptFailed,
+) -> Event:
+    """Return the event of an attempt, marked as omitted if the history has no room for more failures.
+
+    ``uncommitted`` are the encoded events that the owner is about to append.
+    """
+    if replay is None or isinstance(event, ActivityEnded) or not decisions.may_omit(wait, event):
+        return event
+    if replay.failures < FAILURE_EVENTS_MAX and replay.fan_out_of(wait.path) <= LARGE_FAN_OUT:
+        sizes = [len(data) for data in uncommitted if is_kind(data, AttemptFailed)]
+        if (
+            replay.failures + len(sizes) < FAILURE_EVENTS_MAX
+            and replay.failure_bytes + sum(sizes) < FAILURE_BYTES_MAX
+        ):
+            return event
+    return event._replace(omitted=True)
+
+
+def part_error(run: Run, uncommitted: Mapping[str, bytes], size: int = 0) -> LimitExceeded | None:
+    """Return an error if the history cannot hold another part with an event of ``size`` bytes, else None."""
+    events, size = run.length + len(uncommitted), size + run.size
+    if uncommitted:
+        size += sum(map(len, uncommitted.values()))
+    if events < run.capacity * PARTS_EVENTS_MAX and size <= run.capacity * PARTS_BYTES_MAX:
+        return None
+    return LimitExceeded(
+        f"with {run.length:,} events and {run.size:,} bytes the history takes no more parts of "
+        "activities: return what is done so far, and go on in a new generation (`ContinueAsNew`, "
+        "`restart with`)"
+    )

@@ -1,0 +1,124 @@
+"""Counts the attempts that ended without an outcome because their run lost its owner.
+
+Such an attempt leaves no event. The group records only when the run lost an owner, and this module derives from
+those times which steps were running.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Final
+
+from raftoral.machines import owners, runs
+from raftoral.owner import decisions
+from raftoral.replay.history import (
+    Remembered,
+    decode,
+)
+from raftoral.replay.waits import (
+    ComputeWait,
+)
+
+if TYPE_CHECKING:
+    from raftoral.ids import Millis, Position
+    from raftoral.machines.runs import Run
+    from raftoral.owner.protocol import OwnerEnvironment
+    from raftoral.replay.interpreter import Replay
+
+TAKEOVER_LAG_MS: Final = 900
+"""How long a replaced owner may still start attempts because it has not yet applied the takeover.
+
+After a retry delay, an owner starts no attempt until it has applied an entry whose timestamp is at most this long
+before the end of the delay.
+"""
+
+
+class OwnerLosses:
+    """The times at which one run lost an owner, loaded on first use."""
+
+    __slots__ = ("_env", "_loaded_at", "times")
+
+    def __init__(self, env: OwnerEnvironment) -> None:
+        self._env = env
+        self.times: tuple[Millis, ...] | None = None
+        """None until they are loaded. Set it to None to load them again."""
+        self._loaded_at = 0
+        """The length of the history when ``times`` was loaded. Later steps were requested after all those losses."""
+
+    def count(self, run: Run, replay: Replay, wait: ComputeWait) -> None:
+        """Count the attempts of a step that never finished because their owner was lost."""
+        if not self._load(run) or wait.effect.options.once:
+            return
+        position = wait.claimed_at if self._env.is_limited(wait) else wait.since
+        if position is None:
+            return  # The step has only waited in its queue.
+        requested_at = runs.settled_at(self._env.reader, run, position)
+        since = max(requested_at, self.earliest_start(run, wait) - TAKEOVER_LAG_MS)
+        losses = decisions.unless_paused(
+            self._load(run), requested_at, self._pause_intervals(run, replay, position)
+        )
+        lost = tuple(at for at in losses if at >= since)
+        if len(self._load(run)) < owners.LOSSES_KEPT:
+            # Losses that were counted before the last failure must not count twice.
+            counted = wait.lost - len(wait.owners_lost)
+            uncounted = len(losses) - counted
+            lost = lost[max(0, len(lost) - uncounted) :]
+        wait.count_lost(lost)
+        if position < self._loaded_at and requested_at - 1 in self._load(run):
+            # A restart is dated a millisecond early, so it may have followed the request after all.
+            wait.unsure = True
+
+    def crash_loop_reason(self, run: Run, replay: Replay) -> str:
+        """Return a park reason if a step appears to crash one owner after another, else an empty string."""
+        if len(self._load(run)) < decisions.OWNERS_MAX:
+            return ""
+        waits = [wait for wait in replay.waits.values() if isinstance(wait, ComputeWait)]
+        for wait in waits:
+            self.count(run, replay, wait)
+        planned = owners.planned_losses(self._env.reader, run) if waits else ()
+        reasons = (
+            decisions.crash_loop_reason(each, self._counted_from(run, each), planned)
+            for each in waits
+        )
+        return next(filter(None, reasons), "")
+
+    def earliest_start(self, run: Run, wait: ComputeWait) -> Millis:
+        """Return the earliest time at which an attempt of the step could have started."""
+        if wait.not_before is not None:
+            return wait.not_before
+        return runs.settled_at(self._env.reader, run, wait.since)
+
+    def _counted_from(self, run: Run, wait: ComputeWait) -> Millis:
+        """Return the time from which lost owners count against a step: its last progress or the run's last resume."""
+        reader = self._env.reader
+        if len(wait.owners_lost) < decisions.OWNERS_MAX:
+            return run.resumed_at  # Too few to park the run, so save reading its parts.
+        for position in sorted(wait.parts.values(), reverse=True):
+            at = runs.settled_at(reader, run, position)
+            event = decode(runs.event(reader, run, position))
+            if at < wait.owners_lost[0] or not (isinstance(event, Remembered) and event.stray):
+                return max(run.resumed_at, at)
+        return run.resumed_at
+
+    def _pause_intervals(
+        self, run: Run, replay: Replay, since: Position
+    ) -> list[tuple[float, float]]:
+        """Return the start and end times of the pauses that overlap a step requested at position ``since``."""
+        reader, positions = self._env.reader, replay.pauses
+        intervals: list[tuple[float, float]] = []
+        for paused, resumed in zip_longest(positions[::2], positions[1::2]):
+            if resumed is None or resumed > since:
+                # A run that starts in a queue is paused by the entry that creates it.
+                is_first = paused < since or (paused == 1 and run.queue and not run.generation)
+                paused_at = -math.inf if is_first else runs.settled_at(reader, run, paused)
+                resumed_at = math.inf if resumed is None else runs.settled_at(reader, run, resumed)
+                intervals.append((paused_at, resumed_at))
+        return intervals
+
+    def _load(self, run: Run) -> tuple[Millis, ...]:
+        """Return the times at which the run lost an owner, loading them on first use."""
+        if self.times is None:
+            self.times = owners.owner_loss_times(self._env.reader, run)
+            self._loaded_at = run.length
+        return self.times

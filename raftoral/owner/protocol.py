@@ -1,0 +1,244 @@
+"""What a `raftoral.owner.core.RunOwner` exchanges with its driver: its environment, its inputs and its actions.
+
+`raftoral.owner.core` defines the terms.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from contextlib import AbstractContextManager
+
+    from raftoral.errors import RaftoralError
+    from raftoral.ids import Millis, Position
+    from raftoral.kv import Reader
+    from raftoral.machines.commands import MarkCallback, SetAside, Settle
+    from raftoral.machines.runs import Run
+    from raftoral.replay.waits import (
+        ComputeWait,
+    )
+    from raftoral.values import Value
+
+WITHHELD: Final = "the reason is not stored, since the run is encrypted"
+"""Stored in the log of an encrypted run instead of a reason that may quote values."""
+
+
+class Decrypted(Protocol):
+    """Provides the plaintext of the stored data that the owner of an encrypted run reads."""
+
+    def event(self, stored: bytes) -> bytes:
+        """Return the plaintext of a stored event."""
+        ...
+
+    def payload(self, stored: Value) -> Value:
+        """Return the plaintext payload of a signal or an update."""
+        ...
+
+    def call(self, plain: bytes) -> bytes:
+        """Return the form in which the group identifies this call."""
+        ...
+
+
+class OwnerEnvironment(Protocol):
+    """The services that a `RunOwner` needs from its driver."""
+
+    @property
+    def reader(self) -> Reader:
+        """The group's applied state."""
+        ...
+
+    def now(self) -> Millis:
+        """Return the group's clock."""
+        ...
+
+    def random_below(self, below: int) -> int:
+        """Return a random number from 0 to ``below`` - 1."""
+        ...
+
+    def is_limited(self, wait: ComputeWait) -> bool:
+        """Return whether an attempt of the step needs a permit from a queue."""
+        ...
+
+    def paced(self, events: Sequence[bytes]) -> Iterable[bytes]:
+        """Return the events to replay. A watchdog may restart its time limit for each of them."""
+        ...
+
+    def guarded(self) -> AbstractContextManager[object]:
+        """Return the context manager in which the owner runs workflow code, such as an update handler."""
+        ...
+
+
+# ------------------------------------------------------------------ inputs
+# `Committed` and `AttemptEnded` are not frozen: every step creates them, and freezing triples that cost.
+@dataclass(slots=True)
+class Committed:
+    """``events`` were appended to the history at position ``base``. ``run`` is the updated record."""
+
+    run: Run
+    base: Position
+    events: Sequence[bytes]
+
+
+@dataclass(slots=True)
+class AttemptEnded:
+    """The attempt at ``path`` ended with a value in stored form, or with an exception.
+
+    ``typed`` is set if the value was checked against a type, in which case it may contain floats. ``packed`` is
+    the serialized value, if the caller already has it.
+    """
+
+    path: str
+    outcome: Value | BaseException
+    typed: bool = False
+    packed: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class HeartbeatReported:
+    """The running attempt at ``path`` reported its progress, which is passed on to the next attempt."""
+
+    path: str
+    details: Value
+
+
+@dataclass(frozen=True, slots=True)
+class PartDone:
+    """A part of the running attempt at ``path`` has a result. `Ready.parts` reports when it is settled."""
+
+    path: str
+    part: str
+    value: Value
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptHeld:
+    """The attempt at ``path`` has no outcome.
+
+    Either the node could not start it, or it had ``begun`` and the application cancelled it unexpectedly.
+    """
+
+    path: str
+    begun: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StepRefused:
+    """This process cannot run the step at ``path``, for ``reason``, but another process may be able to.
+
+    This does not count as an outcome of the step. ``ran`` is set if the activity's code was called.
+    """
+
+    path: str
+    reason: str
+    ran: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptInterrupted:
+    """This node had to stop the running attempt at ``path``, because its permit may have expired."""
+
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class PermitChanged:
+    """The next attempt at ``path`` was granted its permit (``held``), or lost its place in the queue."""
+
+    path: str
+    held: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TimeReached:
+    """The wait at ``path`` must be processed again, usually because its wake-up time has been reached."""
+
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class MailArrived:
+    """A signal or an update with this name reached the mailbox."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class SettlementRefused:
+    """The settlement from an earlier `Ready` was rejected with ``code``.
+
+    ``overtaken`` is set if the group had a newer epoch or a longer history than this node has applied.
+
+    ``round`` is that of the `Ready`, and ``why`` is the group's message.
+    """
+
+    settle: Settle
+    round: int
+    code: str
+    why: str
+    overtaken: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Parked:
+    """The group recorded a bug in the run's code, or cleared it so that the run can continue."""
+
+    run: Run
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerChanged:
+    """The run has a new epoch, and possibly a new owner."""
+
+    run: Run
+
+
+Input: TypeAlias = (
+    Committed
+    | AttemptEnded
+    | HeartbeatReported
+    | PartDone
+    | AttemptHeld
+    | StepRefused
+    | AttemptInterrupted
+    | PermitChanged
+    | TimeReached
+    | MailArrived
+    | SettlementRefused
+    | Parked
+    | OwnerChanged
+)
+
+
+# ------------------------------------------------------------------ outputs
+class Ready(NamedTuple):
+    """The actions that the driver must perform for one run, in this order.
+
+    - ``parts``: the path and name of each part whose attempt may continue, with an error if it was not settled.
+    - ``drop``: attempts whose outcome no longer counts, and steps that no longer need a permit.
+    - ``stop``: attempts of cancelled branches, each with whether it may be interrupted.
+    - ``begin``: attempts to start.
+    - ``queue``: attempts that need a permit first, each with the time at which its step was requested.
+    - ``wake``: paths to process again, and when.
+    - ``settle``: the settlement to propose, in round ``round``.
+    - ``aside``: commands that add nothing to the history: they set invalid signals aside, and mark callbacks.
+    - ``park``: a bug in the run's code to report to the group, or an empty string if the run can continue again.
+    - ``hand_over``: the reason why another node should own the run.
+    """
+
+    settle: Settle | None = None
+    round: int = 0
+    begin: Sequence[ComputeWait] = ()
+    queue: Sequence[tuple[ComputeWait, Millis]] = ()
+    stop: Sequence[tuple[str, bool]] = ()
+    drop: Sequence[str] = ()
+    wake: Sequence[tuple[str, Millis]] = ()
+    hand_over: str = ""
+    park: str | None = None
+    aside: Sequence[SetAside | MarkCallback] = ()
+    parts: Sequence[tuple[str, str, RaftoralError | None]] = ()
+
+
+NOTHING: Final = Ready()
