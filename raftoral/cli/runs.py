@@ -416,6 +416,8 @@ def _suggested_commands(view: RunView) -> list[str]:
             f"`raftoral resume {run_id}` tries again",
             f"`raftoral cancel {run_id}` compensates its steps and ends it",
         ]
+    if view.status == "parked":
+        return [f"`raftoral terminate {run_id}` ends it without compensating its steps"]
     if view.status == "paused" and not view.queue:
         return [f"`raftoral resume {run_id}` continues it"]
     return []

@@ -112,6 +112,8 @@ def of_run(run: RunView) -> Iterator[Action]:
             action = _with_reason(run.id, "skip", effect, step.path)
             yield action._replace(label=f"Skip {step.path}", body={"step": step.path})
     effect = "The run stops at its current step, cleans up and runs its compensations."
+    if run.status == "parked" and not run.owner:
+        effect = "The run stays parked until a node can run its code. Then it cleans up and runs its compensations."
     # In a dialog, a plain "Cancel" would be mistaken for "close this dialog".
     yield _with_reason(run.id, "cancel", effect)._replace(label="Cancel the run")
     yield _with_reason(

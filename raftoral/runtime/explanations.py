@@ -57,7 +57,8 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
             "parked",
             "No node can run it",
             run.reason,
-            "It continues automatically as soon as a node can.",
+            "It continues automatically as soon as a node can. A cancellation also waits until then, because "
+            "cleaning up needs its code. Terminating it does not.",
         )
     if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
         then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."

@@ -11,7 +11,7 @@ of the steps inside it. Groups whose key is None are numbered.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeAlias, TypeVar, overload
 
 from raftoral.errors import UsageError
 from raftoral.replay.effects.base import Branch, Effect, Flow, check_key
@@ -126,11 +126,13 @@ class Group(Effect[T]):
 
     plan: Plan
 
-    def limit(self, at_once: int) -> Group[T]:
+    def limit(self, at_once: int) -> Self:
         """Return a copy that runs at most ``at_once`` branches at a time."""
         if at_once < 1:
             raise UsageError(f"at least one branch goes on at a time, not {at_once}")
-        return _group(replace(self.plan, limit=at_once))
+        limited = type(self).__new__(type(self))
+        limited.plan = replace(self.plan, limit=at_once)
+        return limited
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.plan.key!r}, {len(self.plan.factories)} branches)"

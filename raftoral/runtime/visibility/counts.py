@@ -17,7 +17,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from raftoral.errors import InvalidInput, ResultExpired, Unavailable, UnknownRun
-from raftoral.ids import RunId
+from raftoral.ids import NO_NODE, RunId
 from raftoral.machines import counters, listing, management, queued_runs, queues, runs
 from raftoral.machines.commands import CountRuns
 from raftoral.machines.counters import Cause
@@ -259,12 +259,27 @@ class Counts:
                 if self._executors.get(group) is executor:
                     self._recount(group, step_counts, run_id)
             step_counts.sort()
-            for key, waiting_since in step_counts.by_step.items():
+            for key, waiting_since in chain(step_counts.by_step.items(), self._ownerless(group)):
                 if waiting_since:
                     row = rows.setdefault(key, [to_row(key, cluster_format), 0, []])
                     first = [[at, run_id] for run_id, at in islice(waiting_since.items(), EXAMPLES)]
                     row[1:] = row[1] + len(waiting_since), sorted(row[2] + first)[:EXAMPLES]
         return sorted(rows.values(), key=lambda row: -row[1])[:LIST_MAX]
+
+    def _ownerless(self, group: GroupId) -> Iterable[tuple[StepCountKey, dict[RunId, int]]]:
+        """Return the start times of a group's ownerless runs by version, if this node is its first live member.
+
+        No node replays such runs, so they have no step.
+        """
+        by_version: dict[StepCountKey, dict[RunId, int]] = {}
+        state = self._routing.state(group) if self._routing.is_here(group) else None
+        if state is not None and self._routing.node == min(runs.members_up(state), default=NO_NODE):
+            for run_id in runs.owned_ids(state, NO_NODE):
+                if run := runs.find(state, run_id):
+                    by_version.setdefault(StepCountKey(run.name, run.version), {})[run_id] = (
+                        run.started_at
+                    )
+        return by_version.items()
 
     def _recount(self, group: GroupId, step_counts: StepCounts, run_id: RunId) -> None:
         """Count a run under its current step, or remove it if it has ended or has another owner."""
