@@ -102,6 +102,7 @@ NEEDS: Final = {
     "event:retry.omitted": 4,
     "event:part.stray": 4,
     "refusestart": 4,
+    "seat": 4,
     "notbegun.cause": 4,
     "event:renew.capacity": 4,
     # These set the format, so they are written only when every node can read it.

@@ -215,7 +215,8 @@ def _describe_group(copy: BestCopy) -> str:
     if copy.folder is None:
         return f"group {copy.group}: not found in any data folder, so ALL ITS RUNS ARE LOST"
     summary = f"group {copy.group}: {copy.runs:,} runs, " if copy.group else "group 0: workflows, "
-    summary += f"{copy.copies} of {copy.voters} copies, the newest from {copy.folder}"
+    others = f" and {copy.others} without a vote" if copy.others else ""
+    summary += f"{copy.copies} of {copy.voters} copies{others}, the newest from {copy.folder}"
     if copy.is_complete:
         return f"{summary}; nothing is lost"
     return f"{summary}; anything that the lost nodes stored since {_format_time(copy.at)} IS LOST"

@@ -732,7 +732,7 @@ class SetReplicas(Command):
 
 @command
 class Promoted(Command):
-    """Report that a node added to a group has caught up and votes, so that the next group may grow."""
+    """Report that a group's new voter or seat has caught up, so that the next group may grow."""
 
     tag = "promoted"
     group: GroupId
@@ -812,6 +812,16 @@ class MoveMember(Command):
     group: GroupId
     out: NodeId
     into: NodeId
+
+
+@command
+class Seat(Command):
+    """A node ``takes`` a seat in ``group``, or gives it up. A seat is a learner that owns runs."""
+
+    tag = "seat"
+    group: GroupId
+    node: NodeId
+    takes: bool
 
 
 @command
@@ -1029,7 +1039,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun, RefuseStart,
     PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
-    SetReplicas, Promoted,
+    SetReplicas, Promoted, Seat,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, RollBack, AddToken, Revoke, CountRuns,
     KeepOwners, By, Legacy, Retain,
     ReportEnd, ScheduledLive,

@@ -18,16 +18,21 @@ Keys::
     x/<id>     nodes that have left
     j/<nonce>  joins
     g/<id>     a group's target voters
-    l/<id>     its target learners, which are in-memory nodes
+    l/<id>     its target learners: in-memory nodes and seats
+    w/<id>     nodes that gave up a seat in it and may still be members
     a/<id>     the members that it last reported
     o/<id>     nodes that were moved out of it and may still have its data
-    i/<id>     the node that it is growing by, until that node votes
+    i/<id>     the node that it is growing by, until that node votes or, on a seat, is up
     d/...      definitions
 
 A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it
 never votes. It becomes a learner in some groups, can own their runs, and stays in these groups until it leaves.
 If no node has a disk when it joins, it votes. It keeps voting when nodes with disks join later, because they
 could not replace all voters at the same time.
+
+A node that votes in no execution group gets a *seat* in one (`Seat`): it is a learner there, and owns runs. A seat
+never counts as a voter, even while it is leaving the group. If its node becomes a target voter of the same group,
+the seat ends and its data is kept.
 
 A node leaves in three steps, so that any leader can continue the removal at any point:
 
@@ -37,7 +42,8 @@ A node leaves in three steps, so that any leader can continue the removal at any
 
 A node can also be moved out of a single group for balance (`MoveMember`). Once the group has reported members
 without it, the node deletes its data and reports that (`Closed`). Until then it cannot rejoin the group. The same
-moves take the groups to a new number of replicas (`SetReplicas`), one member at a time.
+moves take the groups to a new number of replicas (`SetReplicas`), one member at a time. A node that gives up a seat
+leaves its group in the same way.
 """
 
 from __future__ import annotations
@@ -158,7 +164,7 @@ def refill_size(reader: Reader, group: GroupId) -> int:
 
 
 def incoming_node(reader: Reader, group: GroupId) -> NodeId:
-    """Return the node that is being added to a group and does not vote yet; `NO_NODE` if there is none."""
+    """Return the voter or seat that a group is growing by, until it has caught up; `NO_NODE` if there is none."""
     return next(iter(_members_of(reader, b"i/", group)), NO_NODE)
 
 
@@ -224,8 +230,21 @@ def groups(reader: Reader) -> dict[GroupId, list[NodeId]]:
 
 
 def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
-    """Return the target learners (in-memory nodes) of each execution group that has any."""
+    """Return the target learners (in-memory nodes and seats) of each execution group that has any."""
     return _members(reader, b"l/")
+
+
+def seats(reader: Reader) -> list[tuple[GroupId, NodeId]]:
+    """Return the group and the node of every seat."""
+    voting = {*may_vote(reader)}
+    by_group = learners(reader).items()
+    return [(group, each) for group, members in by_group for each in members if each in voting]
+
+
+def target_members(reader: Reader) -> dict[GroupId, list[NodeId]]:
+    """Return the target voters, then the target learners, of each execution group."""
+    by_group = learners(reader)
+    return {group: [*voters, *by_group.get(group, ())] for group, voters in groups(reader).items()}
 
 
 def _members(reader: Reader, prefix: bytes) -> dict[GroupId, list[NodeId]]:
@@ -257,17 +276,17 @@ def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     if reported is None:
         return _members_of(reader, b"g/", group)
     learner_ids = [each.id for each in nodes(reader) if each.learns]
+    learner_ids += [*_members_of(reader, b"l/", group), *_members_of(reader, b"w/", group)]
     return [each for each in reported[1] if each not in learner_ids]
 
 
 def stable_groups(reader: Reader) -> list[GroupId]:
     """Return the groups whose reported members equal their target members."""
-    by_group = learners(reader)
     return [
         group
-        for group, members in groups(reader).items()
+        for group, members in target_members(reader).items()
         if (reported := last_placement(reader, group)) is not None
-        and reported[1] == sorted([*members, *by_group.get(group, ())])
+        and reported[1] == sorted(members)
     ]
 
 
@@ -290,12 +309,11 @@ def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
 
 def is_placed(reader: Reader, node_id: NodeId) -> bool:
     """Return whether the node is, or may be, a member of any execution group."""
-    by_group = learners(reader)
     return any(
-        node_id in (*members, *by_group.get(group, ()))
+        node_id in members
         or (reported := last_placement(reader, group)) is None
         or node_id in reported[1]
-        for group, members in groups(reader).items()
+        for group, members in target_members(reader).items()
     )
 
 
@@ -328,7 +346,7 @@ def _fill_vacancies(
     candidates: Sequence[NodeId],
     size: int = 0,
 ) -> dict[GroupId, list[NodeId]]:
-    """Fill vacancies from ``candidates``, preferring the node with the fewest replicas, then the lowest id.
+    """Fill vacancies from ``candidates``, preferring the fewest replicas, then a seat in the group, then the lowest id.
 
     Groups are filled up to ``size``, by default up to `refill_size`.
     """
@@ -336,6 +354,7 @@ def _fill_vacancies(
     filled = {}
     for group, members in targets.items():
         filled[group] = members = list(members)
+        seated = _members_of(reader, b"l/", group)
         while len(members) < (size or refill_size(reader, group)):
             free = [
                 node_id
@@ -344,7 +363,7 @@ def _fill_vacancies(
             ]
             if not free:
                 break
-            chosen = min(free, key=lambda node_id: (load[node_id], node_id))
+            chosen = min(free, key=lambda each: (load[each], each not in seated, each))
             load[chosen] += 1
             members.append(chosen)
     return filled
@@ -401,6 +420,8 @@ class Management:
                     return _record_placement(txn, placement)
                 case commands.MoveMember() as swap:
                     return _move_member(txn, swap)
+                case commands.Seat() as seat:
+                    return _change_seat(txn, seat)
                 case commands.Closed() as closed:
                     return _record_closed(txn, closed)
                 case commands.SetZone(node_id, zone):
@@ -598,33 +619,40 @@ def _assign_learner_groups(txn: Transaction, node_id: NodeId) -> None:
 
 def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
     """Mark a node as leaving, and remove it from the target learners of all groups."""
+    for group, seated in seats(txn):
+        if seated == node_id:
+            _end_seat(txn, group, node_id)
     txn.put(b"q/" + node_id.to_bytes(4, "big"), b"")
     for group, members in learners(txn).items():
         if node_id in members:
-            key = b"l/" + group.to_bytes(4, "big")
-            rest = [each for each in members if each != node_id]
-            if rest:
-                txn.put(key, pack_record(rest))
-            else:
-                txn.delete(key)
+            _drop_members(txn, b"l/", group, [node_id])
 
 
 def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
-    """Store target voters, and drop the moved-out and incoming entries that they make obsolete."""
+    """Store target voters, and drop the seats and the moved-out and incoming entries that they make obsolete."""
     for group, members in targets.items():
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
-        _put_moved_out(
-            txn, group, [each for each in moved_out_nodes(txn, group) if each not in members]
-        )
-        if incoming_node(txn, group) not in (NO_NODE, *members):
+        for prefix in (b"l/", b"w/", b"o/"):
+            _drop_members(txn, prefix, group, members)
+        if incoming_node(txn, group) not in (NO_NODE, *members, *_members_of(txn, b"l/", group)):
             txn.delete(b"i/" + group.to_bytes(4, "big"))
 
 
-def _put_moved_out(txn: Transaction, group: GroupId, out: list[NodeId]) -> None:
-    if out:
-        txn.put(b"o/" + group.to_bytes(4, "big"), pack_record(out))
-    elif moved_out_nodes(txn, group):
-        txn.delete(b"o/" + group.to_bytes(4, "big"))
+def _add_member(txn: Transaction, prefix: bytes, group: GroupId, node_id: NodeId) -> None:
+    """Append a node to one group's entry of `_members`."""
+    members = [*_members_of(txn, prefix, group), node_id]
+    txn.put(prefix + group.to_bytes(4, "big"), pack_record(members))
+
+
+def _drop_members(
+    txn: Transaction, prefix: bytes, group: GroupId, dropped: Collection[NodeId]
+) -> None:
+    """Remove nodes from one group's entry of `_members`, and delete the entry if it becomes empty."""
+    members = _members_of(txn, prefix, group)
+    if rest := [each for each in members if each not in dropped]:
+        txn.put(prefix + group.to_bytes(4, "big"), pack_record(rest))
+    elif members:
+        txn.delete(prefix + group.to_bytes(4, "big"))
 
 
 def _put_node(txn: Transaction, new: Node) -> None:
@@ -672,10 +700,38 @@ def _move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, S
     after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]
     _put_groups(txn, {move.group: after})
     if move.out:
-        _put_moved_out(txn, move.group, [*moved_out_nodes(txn, move.group), move.out])
+        _add_member(txn, b"o/", move.group, move.out)
     else:
         txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
     return ["ok"], (TopologyChanged(),)
+
+
+def _change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence[Event]]:
+    """Add or remove a seat in a stable group."""
+    group, node_id = seat.group, seat.node
+    if group not in stable_groups(txn):
+        is_allowed = False
+    elif seat.takes:
+        taken = (*target_members(txn)[group], *moved_out_nodes(txn, group))
+        is_allowed = node_id in may_vote(txn) and node_id not in taken
+    else:
+        is_allowed = (group, node_id) in seats(txn)
+    if not is_allowed:
+        return ["refused", "stale", f"group {group} has changed, or is changing"], ()
+    if seat.takes:
+        _add_member(txn, b"l/", group, node_id)
+        txn.put(b"i/" + group.to_bytes(4, "big"), pack_record([node_id]))
+    else:
+        _end_seat(txn, group, node_id)
+        _add_member(txn, b"o/", group, node_id)
+    return ["ok"], (TopologyChanged(),)
+
+
+def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
+    """Remove a seat from the target learners, but remember that this member has no vote."""
+    _drop_members(txn, b"l/", group, [node_id])
+    _drop_members(txn, b"i/", group, [node_id])
+    _add_member(txn, b"w/", group, node_id)
 
 
 def may_grow(reader: Reader, members: Collection[NodeId]) -> bool:
@@ -697,9 +753,15 @@ def _record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, 
             "stale",
             f"group {command.group} has since reported different members",
         ], ()
-    out = [each for each in moved_out_nodes(txn, command.group) if each != command.node]
-    _put_moved_out(txn, command.group, out)
+    if command.node in moved_out_nodes(txn, command.group):
+        _forget_member(txn, command.group, command.node)
     return ["ok"], ()
+
+
+def _forget_member(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
+    """Drop what is recorded about a former member of a group."""
+    for prefix in (b"o/", b"w/"):
+        _drop_members(txn, prefix, group, [node_id])
 
 
 # ------------------------------------------------------------------ leaving
@@ -761,8 +823,7 @@ def _forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Ev
     txn.delete(b"n/" + key)
     txn.delete(b"q/" + key)
     for group in groups(txn):
-        out = moved_out_nodes(txn, group)
-        _put_moved_out(txn, group, [each for each in out if each != node_id])
+        _forget_member(txn, group, node_id)
     return ["ok"], (TopologyChanged(), NodeForgotten(node_id))
 
 

@@ -71,6 +71,7 @@ EVERY: list[Command] = [
     commands.FillGroups([NodeId(1), NodeId(3)]),
     commands.Placed(GroupId(1), Index(9), [NodeId(1), NodeId(3)]),
     commands.MoveMember(GroupId(1), NodeId(1), NodeId(4)),
+    commands.Seat(GroupId(1), NodeId(7), True),
     commands.SetReplicas(5),
     commands.Promoted(GroupId(1), NodeId(4)),
     commands.Closed(GroupId(1), NodeId(1), Index(9)),

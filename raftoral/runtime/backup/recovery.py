@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral.groups.group import split_timestamp
-from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, Term
+from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, NodeId, Term
 from raftoral.kv import MemoryKeyValue, Overlay
 from raftoral.machines import listing, management
 from raftoral.machines.context import CommandContext
@@ -32,7 +32,7 @@ from raftoral.storage.rocks import RocksNodeStore
 from raftoral.storage.snapshots import encode_chunks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Collection, Iterator, Sequence
     from pathlib import Path
     from typing import Self
 
@@ -48,7 +48,8 @@ class BestCopy:
     """The best surviving copy of a group. ``folder`` is None if there is no copy.
 
     ``at`` is the timestamp of its newest entry, and ``runs`` counts the runs that have not been removed.
-    ``copies`` is the number of surviving copies, out of the group's ``voters``.
+    ``copies`` is the number of the group's ``voters`` whose copy survives. ``others`` counts the copies of other
+    nodes, such as seats. One of those may be the best copy, but a majority commits without them.
     """
 
     group: GroupId
@@ -57,6 +58,7 @@ class BestCopy:
     runs: int = 0
     copies: int = 0
     voters: int = 0
+    others: int = 0
 
     @property
     def is_complete(self) -> bool:
@@ -144,7 +146,12 @@ class Recovery:
         _apply(store, machine, state)
         runs = 0 if group == MANAGEMENT else sum(listing.counts(state).runs.values())
         voters = store.initial_state()[1].voters
-        return BestCopy(group, folder, machine.clock(state), runs, len(copies), len(voters))
+        identities = (self._stores[each].identity() for _, _, each in copies)
+        holders = {each.node for each in identities if each is not None}
+        voting = _count_voters(holders, voters)
+        return BestCopy(
+            group, folder, machine.clock(state), runs, voting, len(voters), len(holders) - voting
+        )
 
     def _groups(self) -> Iterator[tuple[GroupHeader, Iterator[bytes]]]:
         """Yield each group's header and state chunks, after making its runs resend requests to other groups."""
@@ -153,6 +160,11 @@ class Recovery:
             if group != MANAGEMENT:
                 reconcile(CommandContext(state, place.index, Execution().clock(state)))
             yield place, encode_chunks(state.scan(b""), 0)
+
+
+def _count_voters(holders: Collection[NodeId], voters: Collection[NodeId]) -> int:
+    """Return how many of the nodes that hold a copy are voters."""
+    return sum(each in voters for each in holders)
 
 
 def _apply(store: GroupStore, machine: StateMachine, state: Overlay) -> None:
