@@ -473,11 +473,13 @@ class RunOwner:
         if refusal.overtaken or refusal.code not in ("early", "stale"):
             self._refusals = None  # It says nothing about the events themselves.
             return
-        self._refusals = stalls.count_refusal(
-            self._refusals, refusal.why, self.run.length, self.now()
-        )
+        self.count_refusal("its next event", refusal.why)
+
+    def count_refusal(self, what: str, why: str) -> None:
+        """Count that the group refused ``what`` for the reason ``why``. If that persists, the run has stalled."""
+        self._refusals = stalls.count_refusal(self._refusals, why, self.run.length, self.now())
         if not self.stall and self._refusals.is_stalled(runs.clock(self._env.reader)):
-            self.stall = f"{stalls.REASON}the group keeps refusing its next event: {refusal.why}"
+            self.stall = f"{stalls.REASON}the group keeps refusing {what}: {why}"
 
     def _discard_answer(self, path: str) -> None:
         """Discard an answer that is not in flight, and mark its wait for processing."""
@@ -517,6 +519,9 @@ class RunOwner:
         if self.corrupted and self.needs_reload():
             return self._hand_over(self.corrupted)
         if self.stuck or self.missing:
+            if self.stall and not self.run.fault and self._proposed_park is None:
+                self._proposed_park = self.stall
+                return Ready(park=self.stall)
             return self._hand_over(self.stuck or self.missing)
         is_healthy = (
             replay is not None

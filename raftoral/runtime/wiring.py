@@ -24,6 +24,7 @@ from raftoral.runtime.control.forking import ForkService
 from raftoral.runtime.control.outbox import Outboxes
 from raftoral.runtime.control.queries import Queries
 from raftoral.runtime.control.requests import Requests
+from raftoral.runtime.control.stalled_parents import StalledParents
 from raftoral.runtime.control.stalled_queues import StalledQueues
 from raftoral.runtime.control.starts import Starts
 from raftoral.runtime.definitions.canaries import Canaries
@@ -119,6 +120,7 @@ class Services:
         self._schedule_runner = ScheduleRunner(self.routing, host.stamp_now)
         self._queue_leader = QueueLeader(self.routing, self.permits, host.stamp_now)
         self._stalled_queues = StalledQueues(self.routing, self.lookup, host.stamp_now)
+        self._stalled_parents = StalledParents(self.routing, self.lookup, executors)
         self.ended_run_reporter = EndedRunReporter(
             self.routing, self.histories, loader.interceptors
         )
@@ -174,6 +176,7 @@ class Services:
         self.permits.tick()
         self._queue_leader.tick()
         self._stalled_queues.tick()
+        self._stalled_parents.tick()
         self._count_enabler.tick()
         self._drafts.tick()
         self.canaries.tick()
@@ -188,6 +191,7 @@ class Services:
         self.permits.close()
         self._queue_leader.close()
         self._stalled_queues.close()
+        self._stalled_parents.close()
         self.replays.close()
         self._drafts.close()
         self.canaries.close()

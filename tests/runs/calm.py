@@ -74,7 +74,8 @@ async def _repair(player, view, cause):
         await actions.deploy(player, {})
         if (await actions.migrate(player, {}, view.id)).outcome == "ok":
             return
-    await actions.control(player, {"do": "cancel"}, view.id)
+    # Cleaning up needs code that replays the run. For a run that has none, `show` offers only `terminate`.
+    await actions.control(player, {"do": "cancel" if view.owner else "terminate"}, view.id)
 
 
 async def _feed(player, view):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim import __main__ as command
 from tests.sim import evidence
 from tests.sim.mutants import MUTANTS, mutant_named, planted
 from tests.sim.soak import hunt
@@ -36,3 +37,15 @@ def test_a_mutant_leaves_nothing_behind() -> None:
 def test_mutants_have_names_of_their_own() -> None:
     """Each planted bug can be asked for by its name."""
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 20
+
+
+def test_every_mutant_of_the_command_replaces_something_that_exists():
+    """Only `make mutants` plants them all, so a renamed function would otherwise go unnoticed."""
+    mutants = [
+        each
+        for name, listed in vars(command).items()
+        if name.endswith("MUTANTS")
+        for each in listed
+    ]
+    assert len(mutants) > len(MUTANTS)
+    assert [each.name for each in mutants if not hasattr(each.owner, each.attribute)] == []

@@ -547,6 +547,8 @@ class Driver:
             refused = isinstance(response, RaftoralError) or response[0] == "refused"
             if refused and core.run.epoch == epoch:
                 core.leaving = False
+                if isinstance(response, list) and (core.stuck or core.missing):
+                    core.count_refusal("its handover", response[2])
                 self._retry_soon(cached, "")
 
         planned = planned and cut and self._port.supports("handover.planned")
@@ -571,6 +573,8 @@ class Driver:
                 return
             if core.run.epoch == run.epoch:
                 core.leaving = False
+                if isinstance(response, list):
+                    core.count_refusal("its change of code", response[2])
                 self._retry_soon(cached, "")
             done.set_exception(error)
 

@@ -186,7 +186,7 @@ class Executor:
         )
         self._decryptor = Decryptor(port, self._replayer, self._on_decrypted)
         self._versions = VersionChanges(node, port, loader, watchdog, self._driver)
-        self._stall_check = StallCheck(self.cached)
+        self.stall_check = StallCheck(self.cached, self.evicted)
 
     # -------------------------------------------------------------- opening and closing
     def load(self) -> None:
@@ -616,7 +616,7 @@ class Executor:
                 self._driver.hand_over(cached, self._node, "it had to be rebuilt", planned=True)
         elif self._is_published and (
             cached.core.stall
-            or (cached.core.run.cancel_asked and run_id in self._stall_check.have_stalled)
+            or (cached.core.run.cancel_asked and run_id in self.stall_check.have_stalled)
         ):
             # Parking and cleaning up must not wait for the choice of a version, which may be what has stalled.
             if not self._versions.move_to_amendment(cached):
@@ -675,12 +675,12 @@ class Executor:
             self._schedule_own()
             self._work()
         self._is_up = self._is_published and not evacuation.is_leaving
-        if self._loop.time() >= self._stall_check.due_at:
+        if self._loop.time() >= self.stall_check.due_at:
             self._park_stalled_runs()
 
     def _park_stalled_runs(self) -> None:
         may_act = self._is_up and not self._agenda and self._port.connected()
-        for run_id in self._stall_check.check(self._loop.time(), may_act=may_act):
+        for run_id in self.stall_check.check(self._loop.time(), may_act=may_act):
             self._agenda.add(run_id)
             self._work_soon()
 

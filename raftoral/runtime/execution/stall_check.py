@@ -4,6 +4,8 @@ The check is independent of the code that drives the runs, so that it also finds
 per step, and examines a bounded number of runs at a time.
 
 A run with overdue work is a *suspect*. It has *stalled* once `SIGHTINGS_MIN` consecutive checks find it unchanged.
+
+An evicted run can only be examined by replaying it, so each check loads one. That also sets its alarms again.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from raftoral.owner import stalls
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from raftoral.ids import RunId
     from raftoral.runtime.execution.driver import CachedRun
@@ -30,18 +32,21 @@ RUNS_PER_CHECK: Final = 64
 class StallCheck:
     """Finds the stalled runs in the cache of one executor."""
 
-    def __init__(self, cache: Mapping[RunId, CachedRun]) -> None:
+    def __init__(self, cache: Mapping[RunId, CachedRun], evicted: Collection[RunId]) -> None:
         self.due_at = 0.0
         """The time of the next check, on the loop's clock."""
         self.have_stalled: set[RunId] = set()
         """The cached runs that have ever stalled on this node."""
         self._cache = cache
+        self._evicted = evicted
         self._unchecked: list[RunId] = []
+        self._unchecked_evicted: list[RunId] = []
+        self._reported: list[RunId] = []
         self._suspects: dict[RunId, tuple[object, int]] = {}
         """For each suspect, its state and the number of consecutive checks that found it in that state."""
 
     def check(self, now: float, *, may_act: bool) -> list[RunId]:
-        """Mark the runs that have stalled, and return them.
+        """Mark the runs that have stalled. Return the runs to process: those, and an evicted one to load.
 
         ``may_act`` is false while something else explains a lack of progress, such as an election or a full disk.
         """
@@ -52,7 +57,7 @@ class StallCheck:
             return []
         unchecked = self._unchecked or [*self._cache]
         batch, self._unchecked = unchecked[:RUNS_PER_CHECK], unchecked[RUNS_PER_CHECK:]
-        stalled = []
+        stalled, self._reported = [each for each in self._reported if each in self._cache], []
         for run_id in dict.fromkeys((*suspects, *batch)):
             cached = self._cache.get(run_id)
             if cached is None or not (neglected := _neglected_work(cached)):
@@ -67,7 +72,21 @@ class StallCheck:
                 cached.core.stall = stalls.REASON + neglected
                 self.have_stalled.add(run_id)
                 stalled.append(run_id)
-        return stalled
+        return stalled + self._next_evicted()
+
+    def report(self, cached: CachedRun, why: str) -> None:
+        """Mark a run as stalled for the reason ``why``. The next check returns it."""
+        cached.core.stall = stalls.REASON + why
+        self.have_stalled.add(cached.id)
+        self._reported.append(cached.id)
+
+    def _next_evicted(self) -> list[RunId]:
+        """Return the next evicted run in turn, or nothing if none is evicted."""
+        self._unchecked_evicted = self._unchecked_evicted or [*self._evicted]
+        while self._unchecked_evicted:
+            if (run_id := self._unchecked_evicted.pop()) in self._evicted:
+                return [run_id]
+        return []
 
 
 def _neglected_work(cached: CachedRun) -> str:

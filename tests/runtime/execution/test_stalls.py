@@ -4,19 +4,21 @@ import asyncio
 
 import pytest
 
-from raftoral import Queue
+from raftoral import CallWorkflow, Compute, Queue, Registry, workflow
+from raftoral.cli.runs import _suggested_commands
 from raftoral.errors import ProposalDropped
-from raftoral.machines import runs
-from raftoral.machines.commands import Many, Settle, decode
+from raftoral.machines import children, runs
+from raftoral.machines.commands import HandOver, Many, Migrate, Settle, decode
 from raftoral.owner import stalls
 from raftoral.owner.core import RunOwner
+from raftoral.runtime.control.stalled_parents import OVERDUE_MS
 from raftoral.runtime.execution.alarms import Alarms
 from raftoral.runtime.explanations import why
 from raftoral.runtime.group_port import GroupPort
 from tests.runs import regressions
 from tests.runtime import executors
 from tests.runtime.executors import run
-from tests.runtime.hanging import SLOW, counter, job, patient, registry, silent
+from tests.runtime.hanging import SLOW, counter, echo, job, patient, registry, silent
 from tests.runtime.virtual_node import virtual_node
 from tests.sim.mutants import planted
 from tests.virtual import run as run_virtually
@@ -228,3 +230,102 @@ async def test_an_owner_whose_clock_is_far_ahead_only_waits():
         await asyncio.sleep(PARKS_WITHIN_S + 1)
         assert len(made.log) > stalls.REFUSALS_MIN
         assert made.find("r").status == runs.RUNNING
+
+
+@workflow("parent", version=1)
+def parent(seconds: float = 0):
+    """Wait for a child."""
+    return (yield from CallWorkflow("child", patient, seconds))
+
+
+@workflow("elsewhere", version=1)
+def elsewhere():
+    """Call an activity that no node has."""
+    return (yield from Compute("step", "unregistered"))
+
+
+FAMILY = Registry(workflows=[parent, patient, elsewhere], activities=[echo])
+PARENT_PARKS_WITHIN_S = 2 * OVERDUE_MS // 1000 + PARKS_WITHIN_S
+
+
+@run
+async def test_a_parent_parks_only_if_the_end_of_its_child_was_lost():
+    """The documented way out completes it."""
+    async with virtual_node(FAMILY) as node:
+        for run_id in ("r", "healthy"):
+            await node.start(parent, id=run_id)
+        await asyncio.sleep(2)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(children, "report_end", lambda _context, run, _event: run)
+            await node.signal("r/0/child", "go", "after")
+            await node.reaches("r/0/child", "completed")
+        await asyncio.sleep(PARENT_PARKS_WITHIN_S)
+        view = await node.reaches("r", "parked")
+        assert (
+            view.reason
+            == f"{stalls.REASON}it waits for child r/0/child, whose end has not reached it"
+        )
+        assert (await node.show("healthy")).status == "running"
+        await node.terminate("r")
+        await node.retry("r")
+        assert (await node.reaches("r", "completed")).result == "before after"
+
+
+@pytest.mark.parametrize(
+    ("refused", "flow", "reason"),
+    [(Migrate, counter, "its change of code"), (HandOver, patient, "its handover")],
+)
+def test_a_run_parks_if_its_move_is_refused_again_and_again(refused, flow, reason, monkeypatch):
+    """Such a run proposes no settlement, so only these refusals show that it is stuck."""
+    submit = GroupPort.submit
+
+    def refuse(port, command, on_result, quiet=False):
+        if isinstance(decode(command), refused):
+            submit(port, Many([]).encode(), lambda _: on_result(["refused", "stale", "no"]))
+        else:
+            submit(port, command, on_result, quiet)
+
+    async def main():
+        async with virtual_node(registry) as node:
+            monkeypatch.setattr(GroupPort, "submit", refuse)
+            if refused is HandOver:
+                monkeypatch.setattr(
+                    RunOwner, "begin", lambda core, *_: setattr(core, "stuck", "broken")
+                )
+            await node.start(flow, id="r")
+            view = await node.reaches("r", "parked", PARKS_WITHIN_S)
+            assert view.reason == f"{stalls.REASON}the group keeps refusing {reason}: no"
+
+    run_virtually(main())
+
+
+@run
+async def test_an_evicted_run_whose_alarm_was_lost_continues():
+    """The check loads it in its turn."""
+    async with virtual_node(registry) as node:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Alarms, "add", lambda *_: None)
+            for executor in node.engine.executors.values():
+                executor.cached_runs_max = 1
+            await node.start(patient, 0.5, id="r")
+            await node.signal("r", "go", "after")
+            await asyncio.sleep(1)
+            await node.start(patient, id="newer")
+            await asyncio.sleep(0.1)
+            assert "r" in executor.evicted
+        await node.reaches("r", "completed", PARKS_WITHIN_S)
+
+
+@run
+async def test_a_run_without_an_owner_is_counted_and_says_how_it_can_be_ended():
+    """`cancel` is offered only where it takes effect."""
+    async with virtual_node(FAMILY) as node:
+        await node.start(elsewhere, id="r")
+        view = await node.reaches("r", "parked")
+        assert not view.owner
+        assert [(row.workflow, row.runs) for row in await node.count("workflow", "step")] == [
+            ("elsewhere", 1)
+        ]
+        assert _suggested_commands(view) == [
+            "`raftoral terminate r` ends it without compensating its steps"
+        ]

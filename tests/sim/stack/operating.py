@@ -329,7 +329,7 @@ def _any_node_suffices(_right: object) -> object:
 
 OPERATION_MUTANTS: Final = (
     Mutant("resume skips the queue", queued_runs, "is_withdrawn", _ignore_the_queue),
-    Mutant("a grant lifts a pause", execution, "_whole", _grant_lifts_a_pause),
+    Mutant("a grant lifts a pause", execution, "_apply_atomically", _grant_lifts_a_pause),
     Mutant("a restored run does not park", RunOwner, "_restore_park_reason", _never_park),
     Mutant("a child does not inherit the mark", outbox, "encode", _unmarked_child),
     Mutant("activate a key that one node has", encryption_keys, "common_ids", _any_node_suffices),
