@@ -1,4 +1,4 @@
-"""Plan replica moves that spread the groups evenly over nodes and zones.
+"""Plan replica moves that spread the groups evenly over nodes and zones, and seats for the remaining nodes.
 
 The functions are pure. The leader of group 0, which manages the cluster, calls `next_move` and proposes the move
 that it returns. A group is *stable* if it has the members that were planned for it. Invariants:
@@ -7,6 +7,7 @@ that it returns. A group is *stable* if it has the members that were planned for
 - Only a few groups change at a time.
 - No move reduces the number of zones that a group spans, unless the group shrinks and has to lose one.
 - Groups reach the cluster's number of replicas before anything moves for balance.
+- A node gets a *seat*, a membership without a vote, only if there is no replica for it.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from raftoral.formats import supports
 from raftoral.ids import NO_NODE
-from raftoral.machines import management
-from raftoral.machines.commands import MoveMember
+from raftoral.machines import management, shares
+from raftoral.machines.commands import MoveMember, Seat
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -28,12 +30,15 @@ if TYPE_CHECKING:
 MOVES_MAX: Final = 4
 """How many groups may change their members at the same time."""
 
+SHARE_TOLERANCE: Final = 0.35
+"""By what fraction a node's share of the new runs may differ from an even one before a replica moves."""
+
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The next move, or None, with a human-readable reason."""
 
-    move: MoveMember | None
+    move: MoveMember | Seat | None
     why: str
 
 
@@ -60,14 +65,15 @@ def next_move(
             return revert
     if len(changing) >= MOVES_MAX:
         return Plan(None, f"groups {_comma_separated(changing)} are changing; others wait for them")
-    finder = _MoveFinder(
-        reader, {group: targets[group] for group in stable}, replica_counts(reader, responsive)
-    )
+    load = replica_counts(reader, responsive)
+    finder = _MoveFinder(reader, {group: targets[group] for group in stable}, load)
     plan = (
         finder.resize(up)
         or finder.replace_unresponsive()
         or finder.spread_zones()
         or finder.balance()
+        or finder.even_out_shares(up)
+        or _SeatFinder(reader, stable, load).next_change(up)
     )
     return plan or Plan(None, "the replicas are spread as evenly as possible")
 
@@ -107,6 +113,34 @@ def leaders(targets: Mapping[GroupId, Collection[NodeId]]) -> dict[GroupId, Node
     return chosen
 
 
+def expected_shares(reader: Reader, up: Collection[NodeId]) -> dict[NodeId, float]:
+    """Return each node's fraction of all new runs, once the groups have their target members and leaders.
+
+    Nodes that are not ``up`` own none.
+    """
+    members = management.target_members(reader)
+    weights = shares.planned(reader) or _leaders_shares(reader, up)
+    return shares.by_node(
+        {
+            group: shares.normalized({n: w for n, w in weights[group].items() if n in up})
+            for group in members
+        }
+    )
+
+
+def _leaders_shares(reader: Reader, up: Collection[NodeId]) -> shares.Shares:
+    """Return the shares where leaders own new runs: each learner has an even share, and the leader has the rest."""
+    targets, learners = management.groups(reader), management.learners(reader)
+    preferred = leaders(targets)
+    found: shares.Shares = {}
+    for group, voters in targets.items():
+        living = [node for node in voters if node in up]
+        leading = [preferred[group]] if preferred.get(group) in living else living
+        found[group] = dict.fromkeys(learners.get(group, ()), 1.0)
+        found[group] |= {node: len(voters) / len(leading) for node in leading}
+    return found
+
+
 def _revert_move(
     reader: Reader, group: GroupId, members: Collection[NodeId], responsive: Collection[NodeId]
 ) -> Plan | None:
@@ -133,6 +167,7 @@ class _MoveFinder:
         self._load = load
         self._zones = {node.id: node.zone for node in management.nodes(reader)}
         self._ranked = sorted(load, key=lambda node: (load[node], node))
+        self._seats = {*management.seats(reader)}
 
     def resize(self, up: Collection[NodeId]) -> Plan | None:
         """Return a move that takes a group closer to the cluster's number of replicas."""
@@ -146,21 +181,17 @@ class _MoveFinder:
                 )
                 return Plan(MoveMember(group, out, NO_NODE), why)
             if management.may_grow(self._reader, members):
-                candidates = [
-                    (-self._zone_count([*members, node]), self._load[node], node)
-                    for node in self._ranked
-                    if node in up and self._can_add(group, node)
-                ]
+                candidates = [node for node in self._candidates(group) if node in up]
                 if candidates:
-                    return Plan(MoveMember(group, NO_NODE, min(candidates)[-1]), why)
+                    into = max(candidates, key=lambda node: self._zone_count([*members, node]))
+                    return Plan(MoveMember(group, NO_NODE, into), why)
         return None
 
     def replace_unresponsive(self) -> Plan | None:
         """Return a move that replaces a node that has not responded for a long time."""
         for group, members in self._groups.items():
             for out in members:
-                candidates = [into for into in self._ranked if self._can_move(group, out, into)]
-                if out not in self._load and candidates:
+                if out not in self._load and (candidates := self._candidates(group)):
                     into = max(candidates, key=lambda each: self._zone_gain(group, out, each))
                     why = f"node {out} is in group {group} and has not responded for a long time"
                     return Plan(MoveMember(group, out, into), why)
@@ -172,28 +203,76 @@ class _MoveFinder:
         for group, members in self._groups.items():
             if self._zone_count(members) >= min(count, len(members)):
                 continue
-            for into in self._ranked:
+            for into in self._candidates(group):
                 for out in [node for node in reversed(self._ranked) if node in members]:
-                    if self._can_move(group, out, into) and self._zone_gain(group, out, into) > 0:
+                    if self._zone_gain(group, out, into) > 0:
                         why = f"group {group} spans {self._zone_count(members)} zones and could span more"
                         return Plan(MoveMember(group, out, into), why)
         return None
 
     def balance(self) -> Plan | None:
-        """Return a move from a node to one that has at least two fewer replicas."""
+        """Return a move from a node to one that has at least two fewer replicas.
+
+        The most crowded groups go first, since shares can even out the work only in groups that mix nodes with
+        many replicas and nodes with few.
+        """
         load = self._load
+        crowding = {group: self._crowding(members) for group, members in self._groups.items()}
+        replicas = sorted(
+            ((out, group) for group, members in self._groups.items() for out in members),
+            key=lambda each: (-load[each[0]], -crowding[each[1]], -each[0]),
+        )
         for into in self._ranked:
-            for out in reversed(self._ranked):
-                if load[out] - load[into] < 2:
-                    break
-                for group in self._groups:
-                    if self._can_move(group, out, into) and self._zone_gain(group, out, into) >= 0:
-                        why = f"node {out} has {load[out]} replicas, node {into} has {load[into]}"
-                        return Plan(MoveMember(group, out, into), why)
+            # A move within the group of the node's seat needs no snapshot.
+            in_seat = [each for each in replicas if (each[1], into) in self._seats]
+            for out, group in [*in_seat, *replicas]:
+                if load[out] - load[into] >= 2 and self._can_move(group, out, into):
+                    why = f"node {out} has {load[out]} replicas, node {into} has {load[into]}"
+                    return Plan(MoveMember(group, out, into), why)
         return None
 
+    def even_out_shares(self, up: Collection[NodeId]) -> Plan | None:
+        """Return a move that helps a node whose share of the new runs is off by more than `SHARE_TOLERANCE`.
+
+        Removals can leave some groups only on nodes with many replicas, and others only on nodes with few. The two
+        nodes of the move swap their numbers of replicas, so the balance is kept. Each such move lowers
+        `_unevenness`, so they come to an end.
+        """
+        load, targets = self._load, management.groups(self._reader)
+        if len(self._groups) < len(targets) or not all(load.values()):
+            return None
+        totals = shares.by_node(shares.planned(self._reader))
+        ratios = {node: share * len(totals) for node, share in totals.items() if node in load}
+        worst = max(ratios, key=lambda node: abs(ratios[node] - 1), default=NO_NODE)
+        if not worst or abs(ratios[worst] - 1) <= SHARE_TOLERANCE:
+            return None
+        is_busy = ratios[worst] > 1
+        moves = [
+            MoveMember(group, out, into)
+            for group, members in targets.items()
+            for out in ({worst}.intersection(members) if is_busy else members)
+            for into in (self._ranked if is_busy else [worst])
+            if load[out] - load[into] == 1 and into in up and self._can_move(group, out, into)
+        ]
+        best = min(moves, key=lambda move: _unevenness(_after(targets, move)), default=None)
+        if best is None or _unevenness(_after(targets, best)) >= _unevenness(targets):
+            return None
+        why = f"node {worst} owns {ratios[worst]:.2f} times an even share of the new runs"
+        return Plan(best, why)
+
+    def _crowding(self, members: Collection[NodeId]) -> int:
+        return sum(self._load[node] for node in members)
+
+    def _candidates(self, group: GroupId) -> list[NodeId]:
+        """Return the nodes that may join a group: fewest replicas first, then those with a seat in it."""
+        return sorted(
+            (node for node in self._ranked if self._can_add(group, node)),
+            key=lambda node: (self._load[node], (group, node) not in self._seats),
+        )
+
     def _can_move(self, group: GroupId, out: NodeId, into: NodeId) -> bool:
-        return out in self._groups[group] and self._can_add(group, into)
+        """Return whether ``into`` may replace the member ``out``, and the group would lose no zone."""
+        return self._can_add(group, into) and self._zone_gain(group, out, into) >= 0
 
     def _can_add(self, group: GroupId, into: NodeId) -> bool:
         return into not in self._groups[group] and management.may_enter(self._reader, group, into)
@@ -206,6 +285,78 @@ class _MoveFinder:
 
     def _zone_count(self, members: Collection[NodeId]) -> int:
         return len({self._zones[node] for node in members if node in self._zones})
+
+
+def _after(
+    targets: Mapping[GroupId, list[NodeId]], move: MoveMember
+) -> dict[GroupId, list[NodeId]]:
+    moved = [move.into if node == move.out else node for node in targets[move.group]]
+    return {**targets, move.group: moved}
+
+
+def _unevenness(targets: Mapping[GroupId, Collection[NodeId]]) -> int:
+    """Return a measure that is lowest when the nodes with many replicas are spread evenly over the groups."""
+    load = Counter(node for members in targets.values() for node in members)
+    return sum(sum(load[node] for node in members) ** 2 for members in targets.values())
+
+
+class _SeatFinder:
+    """Finds the steps towards one seat for each node without a replica, spread evenly over the groups."""
+
+    def __init__(self, reader: Reader, stable: Collection[GroupId], load: Counter[NodeId]) -> None:
+        """``load`` is the number of replicas on each node that may vote and has responded recently."""
+        self._reader = reader
+        self._stable = stable
+        self._load = load
+        self._seats = management.seats(reader)
+        self._sizes = {g: len(members) for g, members in management.target_members(reader).items()}
+
+    def next_change(self, up: Collection[NodeId]) -> Plan | None:
+        """Return a plan that adds or removes a seat, or says why a node has none."""
+        if plan := self._drop_needless():
+            return plan
+        seated = {node for _, node in self._seats}
+        waiting = [
+            n for n in sorted(self._load) if n in up and not self._load[n] and n not in seated
+        ]
+        return self._add(waiting) if waiting else self._drop_uneven()
+
+    def _drop_needless(self) -> Plan | None:
+        counts = Counter(node for _, node in self._seats)
+        for group, node in self._seats:
+            if group not in self._stable:
+                continue
+            if node not in self._load:
+                return Plan(Seat(group, node, False), "it has not responded for a long time")
+            if self._load[node] or counts[node] > 1:
+                return Plan(Seat(group, node, False), "it is in another group")
+        return None
+
+    def _add(self, waiting: list[NodeId]) -> Plan | None:
+        """Return a seat in the smallest stable group. Nodes that a smaller, changing group needs wait for it."""
+        sizes, reason = dict(self._sizes), f"node {waiting[0]} is in no group"
+        may_get_replica = len(self._stable) < len(sizes) and max(self._load.values()) > 1
+        if may_get_replica or not 0 < len(sizes) < len(self._load):
+            return Plan(None, f"{reason}, and waits for a replica")
+        if not supports(management.cluster_format(self._reader), Seat.tag):
+            return Plan(None, f"{reason} until the upgrade is finished; see `raftoral upgrade`")
+        for _ in waiting:
+            group = min(sizes, key=lambda each: (sizes[each], each not in self._stable))
+            moved_out = management.moved_out_nodes(self._reader, group)
+            free = [node for node in waiting if node not in moved_out]
+            if free and group in self._stable:
+                return Plan(Seat(group, free[0], True), "it is in no group")
+            sizes[group] += 1
+        return Plan(None, f"{reason}, and waits for a group that is changing")
+
+    def _drop_uneven(self) -> Plan | None:
+        """Return the end of a seat in a large group, so that its node can take one in a smaller group."""
+        smallest = min((self._sizes[group] for group in self._stable), default=0)
+        for group, node in self._seats:
+            if group in self._stable and (size := self._sizes[group]) > smallest + 1:
+                why = f"that group has {size} members, and another has {smallest}"
+                return Plan(Seat(group, node, False), why)
+        return None
 
 
 def _comma_separated(groups: Collection[GroupId]) -> str:

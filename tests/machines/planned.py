@@ -19,18 +19,20 @@ class Planned(Zero):
     def nodes(self, count: int, *zones: str) -> None:
         """Add nodes, in the zones in turn."""
         for _ in range(count):
-            new = self.add(f"n{len(self.ids())}")[1]
+            new = self.add(f"n{self.index}")[1]
             if zones:
                 self.apply(commands.SetZone(new, zones[new % len(zones)]))
 
     def told(self) -> None:
         """Have all groups tell that they are as they are meant to be, and nodes close what they left."""
-        for group, members in management.groups(self.state).items():
+        for group, members in management.target_members(self.state).items():
             self.place(group, self.index, *members)
             told = management.last_placement(self.state, group)
             assert told is not None
             for node in management.moved_out_nodes(self.state, group):
                 self.apply(commands.Closed(group, node, told[0]))
+        for group, node in management.seats(self.state):
+            self.apply(commands.Promoted(group, node))
 
     def settle(self, heard: Collection[int] | None = None) -> int:
         """Move until nothing is left to move; return how many moves that took."""
@@ -42,6 +44,12 @@ class Planned(Zero):
                 return moves
             assert self.apply(move) == ["ok"], move
         raise AssertionError("the planner does not come to an end")
+
+    def leave(self, node: int) -> None:
+        """Remove a node, and wait until the others have taken its replicas."""
+        assert self.remove(node, *self.ids())[0] == "ok"
+        self.told()
+        assert self.forget(node) == ["ok"]
 
     def places(self) -> Counter[NodeId]:
         """Return how many places each node has."""

@@ -190,7 +190,7 @@ class Manager:
             if group in self._host.groups:
                 conf = self._host.groups[group].raw.conf
                 departing = [*leaving, *displaced_members(topology, group, desired[group], conf)]
-                # A learner awaiting promotion is not ready to own runs. A permanent one (in memory) is.
+                # A learner awaiting promotion is not ready to own runs. A seat or an in-memory node is.
                 eligible = {*conf.voters, *({*conf.learners} - {*desired[group]})}
                 self._reconcile_group(group, management.cluster(topology), eligible, departing)
 

@@ -27,7 +27,8 @@ A leaving node goes through these stages:
 
 If other nodes have disks, an in-memory node that is silent for a minute is removed automatically in the same way.
 It has lost its state, so it will never return. A node that is moved out of a group for balance (see
-`raftoral.machines.planner`) leaves that group in the same way, but only once its replacement is a voter.
+`raftoral.machines.planner`) leaves that group in the same way, but only once its replacement is a voter. So does a
+node that gives up its *seat*, a membership without a vote.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, Index, NodeId
 from raftoral.machines import management, planner, runs
-from raftoral.machines.commands import FillGroups, ForgetNode, Placed, Promoted, RemoveNode
+from raftoral.machines.commands import FillGroups, ForgetNode, Placed, Promoted, RemoveNode, Seat
 from raftoral.raft.messages import ConfChange, ConfOp
 
 if TYPE_CHECKING:
@@ -122,6 +123,7 @@ class Members:
             elif self._ensure_recorded(topology, group):
                 self._step(topology, group, members, learning.get(group, []))
                 self._report_promoted(topology, group)
+                self._end_voting_seats(group, learning.get(group, []))
                 self._spread_leaders(group, members, leaders.get(group, self._node))
 
     def _is_stable(
@@ -296,10 +298,23 @@ class Members:
         return False
 
     def _report_promoted(self, topology: Reader, group: GroupId) -> None:
-        """Report to group 0 that the node being added to ``group`` has become a voter, if it has."""
-        node = management.incoming_node(topology, group)
-        if node in self._host.groups[group].raw.conf.voters:
+        """Report to group 0 once the node being added to ``group`` is a voter or, on a seat, is up."""
+        node, replica = management.incoming_node(topology, group), self._host.groups[group]
+        if not node:
+            return
+        is_seated = (group, node) in management.seats(topology)
+        if node in (runs.members_up(replica.state) if is_seated else replica.raw.conf.voters):
             self._tasks.propose(MANAGEMENT, f"promoted-{group}", Promoted(group, node).encode())
+
+    def _end_voting_seats(self, group: GroupId, learners: list[NodeId]) -> None:
+        """Have a seat that votes leave the group.
+
+        A promotion does not change the recorded members, so either this leader's copy of group 0 is stale, or that
+        of the leader who promoted the node was. Group 0 decides: it refuses unless the node still has the seat.
+        """
+        for node in learners:
+            if node in self._host.groups[group].raw.conf.voters:
+                self._tasks.propose(MANAGEMENT, f"seat-{group}", Seat(group, node, False).encode())
 
     def _fill_groups(self, topology: Reader) -> None:
         """Fill vacancies in groups with nodes that joined or returned later."""
@@ -313,7 +328,7 @@ class Members:
             self._tasks.propose(MANAGEMENT, "fill", FillGroups(responding).encode())
 
     def _rebalance(self, topology: Reader) -> None:
-        """Propose moving one replica to a node that has fewer."""
+        """Propose the planner's next move of a replica or a seat."""
         if self._now() < self._plan_at:
             return
         heard = self.recently_heard(topology)
