@@ -82,7 +82,10 @@ def doctor(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
 
 Why = Annotated[
     bool,
-    typer.Option("--why", help="Also show the replicas on each node, and the next planned move."),
+    typer.Option(
+        "--why",
+        help="Also show each node's replicas and share of new runs, and the next planned move.",
+    ),
 ]
 
 
@@ -108,12 +111,14 @@ def groups(
     _print_groups(view.groups, show_all=show_all)
     if why:
         render.table(
-            ("node", "zone", "replicas", "state"),
+            ("node", "zone", "replicas", "seat in", "share", "state"),
             [
                 (
                     f"{n.id} {n.name}".strip(),
                     n.zone,
                     str(sum(n.id in each.meant for each in view.groups if each.id)),
+                    ", ".join(f"group {group}" for group in n.seats),
+                    nodes.format_share(n),
                     "leaving" if n.leaving else "up" if n.alive else "unreachable",
                 )
                 for n in view.nodes
@@ -265,9 +270,8 @@ def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None
 
 
 def _is_healthy(group: GroupView) -> bool:
-    """Return whether a group has exactly its planned members and, if its state is known, a leader."""
-    has_members = sorted(group.members) == group.meant and not group.learners
-    return has_members and bool(group.leader or not group.term)
+    """Return whether a group has exactly its planned voters and, if its state is known, a leader."""
+    return sorted(group.members) == group.meant and bool(group.leader or not group.term)
 
 
 def _format_numbers(numbers: Iterable[int]) -> str:

@@ -192,6 +192,7 @@ def print_nodes(views: Iterable[NodeView]) -> None:
             "state",
             "role",
             "groups",
+            "share",
             "owned runs",
             "clock offset",
             "release",
@@ -206,6 +207,7 @@ def print_nodes(views: Iterable[NodeView]) -> None:
                 _state_label(v),
                 v.role,
                 str(len(v.groups)),
+                format_share(v),
                 str(v.owned_runs),
                 f"{v.clock_offset_ms} ms",
                 v.release,
@@ -214,6 +216,11 @@ def print_nodes(views: Iterable[NodeView]) -> None:
             for v in views
         ],
     )
+
+
+def format_share(view: NodeView) -> str:
+    """Return a node's share of the new runs as a percentage; empty if the responding node does not report it."""
+    return "" if view.share is None else f"{view.share:.1%}"
 
 
 def _print_missing_code(views: Iterable[NodeView]) -> None:

@@ -63,6 +63,7 @@ from raftoral.runtime.monitoring.state import (
     serve_lag,
     serve_voters,
     waiting_for,
+    with_shares,
 )
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.wiring import Services
@@ -424,7 +425,7 @@ class Engine:
     async def nodes(self) -> list[NodeView]:
         """Return the nodes of the cluster."""
         missing_code = await self.services.versions.missing_code_by_node()
-        return node_views(self, (await all_groups(self)).owned, missing_code)
+        return with_shares(self, node_views(self, (await all_groups(self)).owned, missing_code))
 
     async def metrics(self) -> str:
         """Return the metrics of this node."""

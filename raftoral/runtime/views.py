@@ -453,6 +453,9 @@ class NodeView:
     ``certificate_until`` and ``authority_until`` are the expiry times of its certificate and its CA's
     (milliseconds since 1970; 0 for none). ``gaps`` lists the Python workflows that its application lacks, and the
     functions that differ from the deployed code.
+
+    ``share`` is the fraction of all new runs that it is planned to own, from 0 to 1; None in the response of an
+    earlier release. ``seats`` lists the groups in which it has a seat: it owns runs there, but does not vote.
     """
 
     id: Public[int]
@@ -476,6 +479,8 @@ class NodeView:
     in_memory: Public[bool] = False
     stopped: Public[bool] = False
     gaps: Public[list[str]] = field(default_factory=list)
+    share: Public[float | None] = None
+    seats: Public[list[int]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

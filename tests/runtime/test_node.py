@@ -38,6 +38,7 @@ from raftoral.storage.rocks import RocksNodeStore
 from raftoral.transport.base import Local
 from raftoral.transport.tcp import TcpTransport
 from tests.bench.processes import free_port
+from tests.runtime.non_members import without_seats
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -238,6 +239,7 @@ def test_somebody_who_asks_to_join_and_does_not_come_stops_nobody(address: str) 
     asyncio.run(main())
 
 
+@without_seats()
 def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: Path) -> None:
     """The fourth node passes requests on: results, lists and histories are those of a member."""
 
@@ -269,6 +271,7 @@ def test_a_node_that_is_no_member_of_the_group_gives_the_same_answers(tmp_path: 
     asyncio.run(main())
 
 
+@without_seats()
 def test_a_node_that_is_no_member_hears_of_a_run_though_the_member_that_told_it_is_stopped(
     tmp_path: Path,
 ) -> None:

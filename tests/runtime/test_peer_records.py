@@ -34,6 +34,7 @@ from raftoral.runtime.peer_records import read_request, read_response, to_map, t
 from raftoral.runtime.visibility import lookup
 from raftoral.transport.tcp import TcpTransport
 from tests.bench.processes import free_port
+from tests.runtime.non_members import without_seats
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -210,6 +211,7 @@ async def _cluster() -> AsyncIterator[tuple[Node, Node]]:
     """Yield a member of the only execution group, and a node that must call its peers for everything."""
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(4)]
     async with AsyncExitStack() as stack:
+        stack.enter_context(without_seats())
         nodes = []
         for address in addresses:
             registry = Registry(

@@ -19,7 +19,7 @@ from raftoral.errors import RaftoralError
 from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, GroupId, NodeId
 from raftoral.machines import encryption_keys, management, planner, queues, runs
-from raftoral.machines.commands import MoveMember
+from raftoral.machines.commands import MoveMember, Seat
 from raftoral.registry import catalog
 from raftoral.runtime.base.routing import from_wire, to_wire
 from raftoral.runtime.cluster.members import HEARD_WITHIN_S
@@ -164,6 +164,21 @@ def node_views(
     return views
 
 
+def with_shares(engine: Observed, views: list[NodeView]) -> list[NodeView]:
+    """Add each node's seats and its share of the new runs, which the periodic health checks do not need."""
+    topology = engine.host.groups[MANAGEMENT].state
+    shares = planner.expected_shares(topology, {NodeId(each.id) for each in views if each.alive})
+    seats = management.seats(topology)
+    return [
+        replace(
+            view,
+            share=round(shares.get(NodeId(view.id), 0.0), 6),
+            seats=[group for group, node in seats if node == view.id],
+        )
+        for view in views
+    ]
+
+
 def _members_of_groups(reader: Reader) -> dict[GroupId, set[NodeId]]:
     """Return the members of each execution group: the reported ones and the intended ones."""
     members = {}
@@ -242,7 +257,7 @@ def waiting_for(engine: Observed) -> str:
 
 
 def _describe_next_move(engine: Observed, reader: Reader) -> str:
-    """Describe the next planned move of a replica between nodes, or why there is none."""
+    """Describe the next planned move of a replica or a seat, or why there is none."""
     if not supports(management.cluster_format(reader), MoveMember.tag):
         return "no replica moves until the upgrade is finished; see `raftoral upgrade`"
     staying = management.staying_nodes(reader)
@@ -251,6 +266,9 @@ def _describe_next_move(engine: Observed, reader: Reader) -> str:
     plan = planner.next_move(reader, responsive, {me, *engine.transport.connected()})
     if (move := plan.move) is None:
         return plan.why
+    if isinstance(move, Seat):
+        change = "takes a seat" if move.takes else "gives up its seat"
+        return f"node {move.node} {change} in group {move.group}: {plan.why}"
     if not move.out:
         return f"group {move.group} adds node {move.into}: {plan.why}"
     if not move.into:
@@ -357,7 +375,7 @@ async def cluster_view(engine: Observed) -> ClusterView:
         name=engine.transport.local.name,
         data=engine.config.data or "",
         groups=cluster.groups,
-        nodes=cluster.nodes,
+        nodes=with_shares(engine, cluster.nodes),
         definitions=_count(catalog.all_definitions(reader)),
         warnings=_warnings(engine, cluster),
         waiting=cluster.waiting,

@@ -34,6 +34,7 @@ from raftoral.lang.source import Source
 from raftoral.registry.definition import rwf_definition
 from raftoral.runtime.explanations import why
 from tests.bench.processes import free_port
+from tests.runtime.non_members import without_seats
 from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("processes")]
@@ -116,7 +117,7 @@ def nodes():
     """Yield the nodes; the first has an HTTP API."""
     registry = Registry(workflows=[pay, reject, parent, idle, rounds, order], activities=[send])
     first = f"127.0.0.1:{free_port()}"
-    with ExitStack() as stack:
+    with without_seats(), ExitStack() as stack:
         founder = BlockingNode(registry, listen=first, http="127.0.0.1:0", groups=1, stop_grace=0)
         found = [stack.enter_context(founder)]
         for _ in range(3):
