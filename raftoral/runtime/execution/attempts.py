@@ -42,7 +42,7 @@ from raftoral.runtime.execution.counters import Counters
 from raftoral.runtime.execution.phases import PhaseBatch
 from raftoral.runtime.execution.thread_bridge import LoopQueue
 from raftoral.runtime.execution.threads import Threads, is_caused_by_exit
-from raftoral.runtime.execution.workers import Job, Workers, request_of
+from raftoral.runtime.execution.workers import Job, Workers, location_of, request_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -90,7 +90,7 @@ class Attempt:
     """One execution of an activity, in an asyncio ``task``, a pool's ``thread`` or a worker process (``job``).
 
     ``token`` is an opaque value by which the caller identifies the attempt. See `Attempts.start` for the callbacks
-    ``done`` and ``on_exit``.
+    ``done``, ``on_start`` and ``on_exit``.
     """
 
     __slots__ = (
@@ -103,6 +103,7 @@ class Attempt:
         "ends_at_part",
         "job",
         "on_exit",
+        "on_start",
         "over",
         "packed",
         "pending_parts",
@@ -124,8 +125,10 @@ class Attempt:
         done: OnDone,
         token: Any,
         on_exit: Callable[[], None] | None = None,
+        on_start: Callable[[], None] | None = None,
     ) -> None:
         self.on_exit = on_exit
+        self.on_start = on_start
         self.effect = effect
         self.context = context
         self.done = done
@@ -212,7 +215,7 @@ class Attempts:
         self._app_queue = LoopQueue(application, self._start_or_cancel_all)
         self._outcomes = LoopQueue(self.loop, self._end_all)
         self._parts = LoopQueue(self.loop, self._settle_all)
-        self._exits = LoopQueue(self.loop, _call_all)
+        self._callbacks = LoopQueue(self.loop, _call_all)
         self._threads = Threads(threads)
         self._workers = Workers(processes)
         self._is_stopping = False
@@ -237,18 +240,19 @@ class Attempts:
         parts: OnParts = lambda _parts: None,
         on_exit: Callable[[], None] | None = None,
         started: RunStarted | None = None,
+        on_start: Callable[[], None] | None = None,
     ) -> Attempt:
         """Start an attempt. Unless it is cancelled, ``done`` is called once, in a later loop iteration.
 
         The attempt fails with the exception that the activity raises, with ``Timeout`` or ``HeartbeatTimeout`` if
         it exceeds a limit, or with ``BadResult`` if its result cannot be stored. Limits count from the time when
-        a thread or process becomes available. ``on_exit`` is called once the activity's code has stopped running or
-        will never run, which for a thread may be much later than ``done``.
+        the activity's function is called, and ``on_start`` is called after that. ``on_exit`` is called once the
+        activity's code has stopped running or will never run, which for a thread may be much later than ``done``.
 
         ``parts`` receives the results that the activity records with `remember`. ``started`` is the run's first
         event, which supplies the workflow and generation for log records and interceptors.
         """
-        attempt = Attempt(self, effect, context, done, token, on_exit)
+        attempt = Attempt(self, effect, context, done, token, on_exit, on_start)
         workflow, generation = (started.name, started.generation) if started else ("", 0)
         activity = effect.call.activity
         fields = context.run_id, workflow, generation, context.path, activity, context.attempt
@@ -294,6 +298,8 @@ class Attempts:
 
         def on_start() -> None:
             attempt.begun_at = self.loop.time()
+            if attempt.on_start is not None:
+                self._callbacks.send(attempt.on_start)
 
         def done(ok: bool, value: Value) -> None:
             error = as_error(cast("Failure", value)[:3]) if job.trace else None
@@ -311,8 +317,16 @@ class Attempts:
             )
             self._outcomes.send((attempt, None))
 
-        job = attempt.job = Job(request, context.pulse, on_start, done, refused)
-        self._workers.run(attempt.job)
+        job = attempt.job = Job(
+            location_of(function),
+            request,
+            context.pulse,
+            on_start=on_start,
+            done=done,
+            refused=refused,
+            on_exit=partial(self._report_exit, attempt),
+        )
+        self._workers.run(job)
 
     # -------------------------------------------------------------- parts
     def _settle(self, attempt: Attempt, parts: OnParts, part: str, value: Value) -> Future[None]:
@@ -341,6 +355,8 @@ class Attempts:
         """Run a synchronous activity. Any exception, even one that a future cannot carry, becomes a failure."""
         assert attempt.call is not None
         attempt.begun_at = self.loop.time()
+        if attempt.on_start is not None:
+            self._callbacks.send(attempt.on_start)
         try:
             result = attempt.call()
             if inspect.isawaitable(result):
@@ -364,7 +380,7 @@ class Attempts:
         """Report, once, that the attempt's code has stopped or will never run. May be called from any thread."""
         on_exit, attempt.on_exit = attempt.on_exit, None
         if on_exit is not None:
-            self._exits.send(on_exit)
+            self._callbacks.send(on_exit)
 
     # -------------------------------------------------------------- on the application's loop
     def _send_to_application_loop(self, attempt: Attempt) -> None:
@@ -390,6 +406,8 @@ class Attempts:
         """Await an async activity. A `sys.exit` in it must not stop the application's loop."""
         assert attempt.call is not None
         attempt.begun_at = attempt.begun_at or self.loop.time()
+        if attempt.on_start is not None:
+            self._callbacks.send(attempt.on_start)
         outcome: Outcome | None = None
         try:
             result = await attempt.call()
@@ -461,7 +479,6 @@ class Attempts:
             attempt.timer.cancel()
         if attempt.job is not None:
             self._workers.cancel(attempt.job)
-            self._report_exit(attempt)
 
     def _check_limits(self, attempt: Attempt) -> None:
         """Fail the attempt if it has exceeded a time limit. Otherwise schedule the next check."""
@@ -492,8 +509,11 @@ class Attempts:
         if attempt.timer is not None:
             attempt.timer.cancel()
         attempt.timer = self.loop.call_later(GRACE_S, self._outcomes.send, (attempt, CANCELLED))
-        if attempt.job is not None:
+        if attempt.job is not None and attempt.job.has_started:
             self._workers.request_stop(attempt.job)
+        elif attempt.job is not None:
+            self._workers.cancel(attempt.job)
+            self._outcomes.send((attempt, CANCELLED))
         elif attempt.thread is not None and attempt.thread.cancel():
             self._outcomes.send((attempt, CANCELLED))
             self._report_exit(attempt)

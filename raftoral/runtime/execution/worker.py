@@ -1,8 +1,8 @@
 """A worker process that runs activities for a node: ``python -m raftoral.runtime.execution.worker FD``.
 
-This is the counterpart of `raftoral.runtime.execution.workers`. One thread reads from the connection, and exits
-the process when it closes. The main thread runs one job at a time, and reports any exception as the job's
-failure.
+This is the counterpart of `raftoral.runtime.execution.workers`. One thread reads from the connection, and ends
+the process group when it closes. The main thread imports a function or runs a job, one at a time, and reports any
+exception as the job's failure.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import inspect
-import os
 import queue
 import signal
 import socket
@@ -33,6 +32,7 @@ from raftoral.replay.packing import result_bytes
 from raftoral.replay.rules import Rules, for_language, rules_of
 from raftoral.replay.text import visible
 from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.process_group import exit_with_group
 from raftoral.runtime.execution.results import RemoteResults
 from raftoral.runtime.execution.workers import LENGTH, MAIN, encode_frame
 
@@ -69,7 +69,7 @@ class Worker:
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._sending = threading.Lock()
-        self._jobs: queue.SimpleQueue[list[Any]] = queue.SimpleQueue()
+        self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._pulse: Pulse | None = None
         self._results: RemoteResults | None = None
 
@@ -77,20 +77,22 @@ class Worker:
         """Run jobs until the node closes the connection, which exits the process."""
         threading.Thread(target=self._read, daemon=True).start()
         while True:
-            self._run_job(*self._jobs.get())
+            self._work.get()()
 
     def _read(self) -> None:
         try:
             while True:
                 self._handle(*self._read_message())
         finally:
-            os._exit(0)  # The node has stopped or was killed, so the result is no longer needed.
+            exit_with_group()  # The node has stopped or was killed, so the result is no longer needed.
 
     def _handle(self, kind: str, *fields: Any) -> None:
-        """Handle a message from the node: the import path, a cancellation, a `RemoteResults` response, or a job."""
+        """Handle `sys.path`, an import, a cancellation, a `RemoteResults` response or a job from the node."""
         if kind == "path":
             sys.path[:] = fields[0]
             self._send(encode_frame("ready"))
+        elif kind == "import":
+            self._work.put(partial(self._import, fields[0]))
         elif kind == "cancel":
             if self._pulse is not None:
                 self._pulse.cancelled = True
@@ -102,7 +104,7 @@ class Worker:
             self._pulse = RemotePulse(self._send)
             if incarnation is not None:
                 self._pulse.results = self._results = RemoteResults(incarnation, self._request)
-            self._jobs.put([self._pulse, *job])
+            self._work.put(partial(self._run_job, self._pulse, *job))
 
     def _request(self, data: bytes, function: str | None) -> None:
         """Ask the node to convert a result to or from its stored form, for `RemoteResults`."""
@@ -125,10 +127,27 @@ class Worker:
         with self._sending:
             self._connection.sendall(message)
 
+    def _import(self, location: Sequence[str]) -> None:
+        """Import a function for the jobs that follow, and tell the node whether that worked."""
+        try:
+            _find(*location)
+        except _Refused as error:
+            self._send_refusal(error)
+        else:
+            self._send(encode_frame("imported", location))
+
+    def _send_refusal(self, error: _Refused) -> None:
+        self._send_traceback(error)
+        self._send(encode_frame("refused", visible(str(error))[:1000]))
+
+    def _send_traceback(self, error: BaseException) -> None:
+        trace = "".join(format_exception(error)).encode("utf-8", "replace")
+        self._send(encode_frame("trace", trace[-TRACE_BYTES_MAX:]))
+
     def _run_job(
         self,
         pulse: Pulse,
-        place: Sequence[str],
+        location: Sequence[str],
         result: Sequence[Any],
         arguments: bytes,
         attempt: Sequence[Any],
@@ -136,7 +155,7 @@ class Worker:
     ) -> None:
         """Call one activity, and send its result, failure or refusal to the node.
 
-        ``pulse`` carries heartbeats and the cancellation flag. ``place`` is the function's module, file and
+        ``pulse`` carries heartbeats and the cancellation flag. ``location`` is the function's module, file and
         qualified name. ``result`` is the activity's name, its declared errors, and whether to check the return
         type. ``attempt`` identifies the run, step and attempt. ``extras`` packs the last heartbeat, the idempotency
         key and the run's serialization rules.
@@ -158,7 +177,7 @@ class Worker:
         name, errors, typed = result
         token = attempt_context.set(context)
         try:
-            function = _find(*place)
+            function = _find(*location)
             args, kwargs = cast("list[Any]", unpack(arguments))
             _check_binds(function, args, kwargs)
             args, kwargs = _convert_arguments(function, rules, args, kwargs)
@@ -167,12 +186,11 @@ class Worker:
                 django_support.with_request_cleanup(call)() if django_support.in_use() else call()
             )
             ok, data = True, result_bytes(name, function if typed else None, value, rules)
+        except _Refused as error:
+            self._send_refusal(error)
+            return
         except BaseException as error:
-            trace = "".join(format_exception(error)).encode("utf-8", "replace")
-            self._send(encode_frame("trace", trace[-TRACE_BYTES_MAX:]))
-            if isinstance(error, _Refused):
-                self._send(encode_frame("refused", visible(str(error))[:1000]))
-                return
+            self._send_traceback(error)
             failure: Any = attempt_failure(error, dict(errors), rules)
             ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:
@@ -189,7 +207,7 @@ def _find(module: str, file: str, qualname: str) -> Callable[..., Any]:
         )
         for part in qualname.split("."):
             target = getattr(target, part)
-    except (Exception, SystemExit) as error:
+    except BaseException as error:
         reason = f"{type(error).__name__}: {error}"
         raise _Refused(
             f"cannot be imported as {module}.{qualname} in a worker process: {reason}"
@@ -243,7 +261,9 @@ def _convert_arguments(
 def main() -> None:
     """Serve the connection whose file descriptor is given on the command line."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    Worker(socket.socket(fileno=int(sys.argv[1]))).serve()
+    connection = socket.socket(fileno=int(sys.argv[1]))
+    connection.set_inheritable(False)
+    Worker(connection).serve()
 
 
 if __name__ == "__main__":

@@ -6,8 +6,9 @@ reused for later jobs.
 Invariants:
 
 - Only plain bytes cross the process boundary.
-- Cancelling a job kills its process, since nothing else can stop a computation.
-- A worker never outlives its node.
+- A job starts only once its worker has imported its function, so imports count towards no limit of an attempt.
+- Cancelling a job that has started kills its worker, since nothing else can stop a computation.
+- A worker never outlives its node, and the programs that it starts never outlive the worker.
 
 `concurrent.futures.ProcessPoolExecutor` is unsuitable: it pickles arguments and results, imports the main module
 again in each process, and cannot kill a single job.
@@ -17,17 +18,20 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import subprocess
 import sys
 from collections import deque
+from contextlib import suppress
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from raftoral.at_fork import close_in_forks
 from raftoral.codec import pack, pack_record, unpack, unpack_record
 from raftoral.convert import EXACT_VALUES
 from raftoral.errors import CorruptionError
+from raftoral.replay.failures import failure_of
 from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.process_group import ProcessGroup
 from raftoral.runtime.execution.results import respond
 
 if TYPE_CHECKING:
@@ -40,11 +44,17 @@ if TYPE_CHECKING:
 IDLE_S: Final = 60.0
 """How long an idle worker is kept."""
 
+IMPORT_TIMEOUT_S: Final = 600.0
+"""How long a worker may take to start, and to import the module of an activity."""
+
 MAIN: Final = "__raftoral_main__"
 """The name under which a worker imports the node's ``__main__`` module."""
 
 MESSAGE_BYTES_MAX: Final = 2 * EVENT_BYTES_MAX
 LENGTH: Final = Struct(">I")
+
+Location: TypeAlias = tuple[str, str, str]
+"""Where a worker finds a function: its module, the file if that is ``__main__``, and its qualified name."""
 
 
 def encode_frame(*record: object) -> bytes:
@@ -60,26 +70,42 @@ class Job:
     formatted traceback if the activity raised.
 
     ``request`` is the message from `request_of`. ``pulse`` receives the activity's heartbeats. ``on_start`` is
-    called when a worker takes the job. ``done`` receives a success flag, and the result or failure.
+    called when the function is about to be called. ``done`` receives a success flag, and the result or failure.
+    ``on_exit`` is called last, also for a cancelled job, once its code has stopped running or will never run.
     """
 
-    __slots__ = ("done", "on_start", "pulse", "refused", "request", "trace", "worker")
+    __slots__ = (
+        "done", "has_started", "location", "on_exit", "on_start", "pulse", "refused", "request", "trace", "worker",
+    )  # fmt: skip
 
     def __init__(
         self,
+        location: Location,
         request: bytes,
         pulse: Pulse,
+        *,
         on_start: Callable[[], None],
         done: Callable[[bool, Value], None],
         refused: Callable[[str], None],
+        on_exit: Callable[[], None],
     ) -> None:
+        self.location = location
         self.request = request
         self.pulse = pulse
         self.on_start = on_start
         self.done = done
         self.refused = refused
+        self.on_exit = on_exit
         self.trace = ""
+        self.has_started = False
         self.worker: _Worker | None = None
+
+
+def location_of(function: Callable[..., Any]) -> Location:
+    """Return where a worker finds a function."""
+    module = function.__module__
+    file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
+    return module, file or "", function.__qualname__
 
 
 def request_of(
@@ -89,8 +115,6 @@ def request_of(
 
     If ``typed`` is set, the result is checked against the function's return type.
     """
-    module = function.__module__
-    file = getattr(sys.modules.get(module), "__file__", None) if module == "__main__" else None
     values = context.rules.values
     plain = [values.encode([*call.args], "args"), values.encode(dict(call.kwargs), "kwargs")]
     heartbeat = EXACT_VALUES.encode(context.last_heartbeat)
@@ -99,7 +123,7 @@ def request_of(
     return encode_frame(
         "run",
         None if results is None else results.incarnation,
-        [module, file or "", function.__qualname__],
+        [*location_of(function)],
         [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
         pack(plain, floats=True, names=("args", "kwargs")),
         [context.run_id, context.generation, context.path, context.attempt, context.epoch],
@@ -130,36 +154,47 @@ class Workers:
             job.worker.send(encode_frame("cancel"))
 
     def cancel(self, job: Job) -> None:
-        """Abandon a job and kill its process. `done` is not called."""
-        if job in self._waiting:
+        """Abandon a job, and kill its worker if it has started. `done` is not called. Idempotent."""
+        if job.worker is not None:
+            job.worker.abandon()
+        elif job in self._waiting:
             self._waiting.remove(job)
-        elif job.worker is not None:
-            worker, job.worker = job.worker, None
-            worker.job = None
-            worker.kill()
+            job.on_exit()
 
     def close(self) -> None:
         """Kill all workers."""
         self._closed = True
         self._waiting.clear()
-        for worker in list(self._workers):
-            worker.job = None
+        for worker in self._workers:
+            worker.abandon()
             worker.kill()
-            worker.process.wait()
+        for worker in self._workers:
+            worker.processes.wait()
 
     # -------------------------------------------------------------- called by workers
     def _assign(self) -> None:
-        """Give waiting jobs to idle workers, and start another worker if the pool has room."""
-        while self._waiting and not self._closed:
-            if self._idle:
-                self._idle.pop().begin(self._waiting.popleft())
-            elif len(self._workers) < self._size:
+        """Give waiting jobs to idle workers, and start more workers if the pool has room."""
+        while self._waiting and self._idle:
+            job = self._waiting.popleft()
+            # Prefer a worker that has the function's imports, then the one that was used last.
+            worker = max(reversed(self._idle), key=lambda each: job.location in each.imported)
+            self._idle.remove(worker)
+            worker.take(job)
+        while len(self._workers) < self._size and len(self._waiting) > self._count_starting():
+            try:
                 worker = _Worker(self, self._loop)
-                self._workers.add(worker)
-                self.spawn(worker.connect())
-                return  # The worker calls `free` when it is ready.
+            except (OSError, RuntimeError) as error:
+                if self._workers:
+                    return  # The jobs wait for the existing workers.
+                job = self._waiting.popleft()
+                job.done(False, failure_of(error))
+                job.on_exit()
             else:
-                return
+                self._workers.add(worker)
+                self.spawn(worker.connect())  # The worker calls `free` when it is ready.
+
+    def _count_starting(self) -> int:
+        return sum(not worker.is_ready for worker in self._workers)
 
     def spawn(self, work: Any) -> None:
         """Run a coroutine as a task, and keep a reference until it finishes."""
@@ -177,24 +212,20 @@ class Workers:
         if worker in self._idle:
             self._idle.remove(worker)
 
-    def lost(self, worker: _Worker) -> None:
-        """Clean up after a worker whose connection has closed."""
-        self.remove_idle(worker)
-        if not self._closed:
-            self.spawn(self._reap(worker))
-
-    async def _reap(self, worker: _Worker) -> None:
-        """Wait for a lost worker's process to exit, and fail its job with ``ProcessDied``."""
-        code = await self._loop.run_in_executor(None, worker.process.wait)
+    def on_exit(self, worker: _Worker, job: Job | None, code: int) -> None:
+        """Replace a worker whose processes have ended, and fail its job with ``ProcessDied``."""
+        if self._closed:
+            return
         self._workers.discard(worker)
-        job, worker.job = worker.job, None
-        if job is None and not worker.ready and self._waiting:
+        if not worker.is_ready and self._waiting:
             # Otherwise we would respawn forever a process that cannot start.
             job = self._waiting.popleft()
         if job is not None:
-            job.worker = None
             cause = f"by signal {-code}" if code < 0 else f"with code {code}"
+            if worker.is_ready and not job.has_started:
+                cause += f" while it imported {job.location[0]}"
             job.done(False, ["ProcessDied", f"the process of the activity ended {cause}", {}])
+            job.on_exit()
         self._assign()
 
 
@@ -202,73 +233,127 @@ class _Worker(asyncio.Protocol):
     """One worker process and the connection to it."""
 
     def __init__(self, workers: Workers, loop: asyncio.AbstractEventLoop) -> None:
-        self.job: Job | None = None
-        self.ready = False
+        self.is_ready = False
+        self.imported: set[Location] = set()
         self._workers = workers
         self._loop = loop
-        self._socket, child_socket = socket.socketpair()
-        with child_socket:
-            self.process = subprocess.Popen(  # noqa: S603 - this interpreter, on our own module
-                [
-                    sys.executable,
-                    "-m",
-                    "raftoral.runtime.execution.worker",
-                    str(child_socket.fileno()),
-                ],
-                pass_fds=(child_socket.fileno(),),
-                stdin=subprocess.DEVNULL,
-                env=django_support.environment(),
-                # So that Ctrl-C reaches only the node, which then stops its workers.
-                start_new_session=True,
-            )
+        self._job: Job | None = None
+        self._abandoned: Job | None = None
+        """A cancelled job whose code runs until this worker's processes have ended."""
+        self._is_killed = False
         self._transport: asyncio.Transport | None = None
         self._buffer = bytearray()
-        self._idle: asyncio.TimerHandle | None = None
+        self._socket, child_socket = socket.socketpair()
+        with child_socket:
+            self._socket.setblocking(False)
+            close_in_forks(self._socket.fileno())
+            descriptor = child_socket.fileno()
+            command = [sys.executable, "-m", "raftoral.runtime.execution.worker", str(descriptor)]
+            try:
+                self.processes = ProcessGroup(
+                    command, descriptor, django_support.environment(), self._report_exit
+                )
+            except BaseException:
+                self._socket.close()
+                raise
+        self._timer = loop.call_later(IMPORT_TIMEOUT_S, self.kill)
+        """Kills the worker if it takes too long to start or to import, or is idle for too long."""
 
     async def connect(self) -> None:
         """Open the connection to the process."""
-        self._socket.setblocking(False)
         try:
             await self._loop.create_connection(lambda: self, sock=self._socket)
         except OSError:
-            self._workers.lost(self)
+            self._socket.close()
+            self.kill()
 
-    def begin(self, job: Job) -> None:
-        """Send ``job`` to the process."""
-        if self._idle is not None:
-            self._idle.cancel()
-        self.job, job.worker = job, self
-        job.on_start()
-        self.send(job.request)
+    # -------------------------------------------------------------- jobs
+    def take(self, job: Job) -> None:
+        """Start ``job``, after importing its function if necessary."""
+        self._timer.cancel()
+        self._job, job.worker = job, self
+        if job.location in self.imported:
+            job.has_started = True
+            job.on_start()
+            self.send(job.request)
+        else:
+            self._timer = self._loop.call_later(IMPORT_TIMEOUT_S, self._on_import_timeout)
+            self.send(encode_frame("import", [*job.location]))
 
+    def abandon(self) -> None:
+        """Give up the current job, if any. An import is left to finish, so that the next job finds it done."""
+        job = self._detach_job()
+        if job is not None and job.has_started:
+            self._abandoned = job
+            self.kill()
+        elif job is not None:
+            job.on_exit()
+
+    def _detach_job(self) -> Job | None:
+        job, self._job = self._job, None
+        if job is not None:
+            job.worker = None
+        return job
+
+    def _on_import_timeout(self) -> None:
+        self.kill()
+        if (job := self._detach_job()) is not None:
+            job.refused(
+                f"cannot be imported in a worker process: importing {job.location[0]} took longer than "
+                f"{IMPORT_TIMEOUT_S:g} s"
+            )
+            job.on_exit()
+
+    # -------------------------------------------------------------- the process
+    def kill(self) -> None:
+        """Kill the process and the programs that it has started. `_on_exit` follows."""
+        self._is_killed = True
+        self._timer.cancel()
+        self._workers.remove_idle(self)
+        self.processes.kill()
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _report_exit(self, code: int) -> None:
+        with suppress(RuntimeError):  # The node has stopped, and its loop is closed.
+            self._loop.call_soon_threadsafe(self._on_exit, code)
+
+    def _on_exit(self, code: int) -> None:
+        """Handle the end of the processes. The connection may still be open, if a fork has left their group."""
+        self._workers.remove_idle(self)
+        with suppress(OSError):  # Read the last heartbeats, or the result.
+            while not self._is_killed and (data := self._socket.recv(MESSAGE_BYTES_MAX)):
+                self.data_received(data, has_exited=True)
+        self.kill()
+        if self._abandoned is not None:
+            self._abandoned.on_exit()
+        self._workers.on_exit(self, self._detach_job(), code)
+
+    # -------------------------------------------------------------- the connection
     def send(self, message: bytes) -> None:
         """Send a message. If the process is gone, the message is dropped and its job fails later."""
         if self._transport is not None:
             self._transport.write(message)
 
-    def kill(self) -> None:
-        """Kill the process."""
-        self.process.kill()
-        if self._transport is not None:
-            self._transport.abort()
-        else:
-            self._socket.close()
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the import paths to the process, which responds when it is ready."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self.send(encode_frame("path", sys.path))
+        if self._is_killed:
+            transport.abort()
+        else:
+            self.send(encode_frame("path", sys.path))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Report the lost worker to the pool."""
+        """Kill the process, which is of no use without its connection."""
         self._transport = None
-        self._workers.lost(self)
+        if self.is_ready:  # Otherwise it is exiting with an error, whose code is worth reporting.
+            self.kill()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes, *, has_exited: bool = False) -> None:
         """Parse and handle the messages from the process."""
         self._buffer += data
-        while len(self._buffer) >= LENGTH.size:
+        while len(self._buffer) >= LENGTH.size and not self._is_killed:
             (length,) = LENGTH.unpack_from(self._buffer)
             end = LENGTH.size + length
             if length > MESSAGE_BYTES_MAX:
@@ -279,46 +364,54 @@ class _Worker(asyncio.Protocol):
             message = bytes(self._buffer[LENGTH.size : end])
             del self._buffer[:end]
             try:
-                self._handle(*unpack_record(message))
+                idle_s = self._handle(*unpack_record(message))
             except (CorruptionError, TypeError, ValueError):
                 self.kill()
                 return
+            if idle_s is not None and not has_exited:
+                self._timer.cancel()
+                self._timer = self._loop.call_later(idle_s, self.kill)
+                self._workers.free(self)
 
-    def _handle(self, kind: str, *fields: Any) -> None:
-        """Handle a message from the process. After ``ready``, ``done`` or ``refused``, the worker is free."""
-        if kind == "beat":
-            if self.job is not None:
-                self.job.pulse.beat(fields[0])
-            return
-        if kind == "result":
-            if self.job is not None:
-                self._workers.spawn(self._respond(self.job, *fields))
-            return
-        if kind == "trace":
-            if self.job is not None:
-                self.job.trace = fields[0].decode("utf-8", "replace")
-            return
-        if kind in ("done", "refused") and self.job is not None:
-            job, self.job = self.job, None
-            job.worker = None
-            if kind == "refused":
-                job.refused(fields[0])
-            else:
-                job.done(bool(fields[0]), unpack(fields[1]))
-        self.ready = True
-        # Retire a worker that refused: it keeps its imported code, whereas a new one reads the files again.
-        self._idle = self._loop.call_later(0.1 if kind == "refused" else IDLE_S, self.retire)
-        self._workers.free(self)
+    def _handle(self, kind: str, *fields: Any) -> float | None:
+        """Handle a message from the process. If that frees the worker, return how long it may stay idle."""
+        job = self._job
+        match kind:
+            case "beat" if job is not None:
+                job.pulse.beat(fields[0])
+            case "result" if job is not None:
+                self._workers.spawn(self._respond(job, *fields))
+            case "trace" if job is not None:
+                job.trace = fields[0].decode("utf-8", "replace")
+            case "ready":
+                self.is_ready = True
+                return IDLE_S
+            case "imported":
+                self.imported.add(tuple(fields[0]))
+                if job is None:
+                    return IDLE_S
+                self.take(job)
+            case "done" if job is not None:
+                value = unpack(fields[1])
+                self._detach_job()
+                job.done(bool(fields[0]), value)
+                job.on_exit()
+                return IDLE_S
+            case "refused":
+                if job is not None:
+                    self._detach_job()
+                    job.refused(fields[0])
+                    job.on_exit()
+                return (
+                    0.1  # It keeps its imported code, whereas a new worker reads the files again.
+                )
+            case _:
+                pass  # It is about a job that was abandoned.
+        return None
 
     async def _respond(self, job: Job, data: bytes, function: str | None) -> None:
         """Convert a result to or from its stored form for the process, and send it back if the job still runs."""
         assert job.pulse.results is not None, "a job without it has none in its worker either"
         response = await respond(job.pulse.results, data, function)
-        if self.job is job:
+        if self._job is job:
             self.send(encode_frame("result", *response))
-
-    def retire(self) -> None:
-        """Close the connection of an idle worker, which makes its process exit."""
-        if self.job is None and self._transport is not None:
-            self._workers.remove_idle(self)
-            self._transport.close()

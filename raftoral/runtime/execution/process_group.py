@@ -1,0 +1,118 @@
+"""A child process together with the programs that it starts, which all end when it does.
+
+The child leads a new session and process group. A program that moves to a group of its own is not tracked.
+
+Source: fcntl(2) on `F_SETOWN`, `F_SETSIG` and `O_ASYNC`; kill(2).
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from raftoral.at_fork import close_in_forks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+EXIT_WAIT_S: Final = 1.0
+EXIT_POLL_S: Final = 0.005
+"""How long to wait for a killed group to disappear, and how often to check. An unreaped zombie never does."""
+
+
+class ProcessGroup:
+    """A child process and its process group. The constructor raises `OSError` if it cannot be started."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        descriptor: int,
+        environment: Mapping[str, str] | None,
+        on_exit: Callable[[int], None],
+    ) -> None:
+        """Start ``command``, which inherits ``descriptor``.
+
+        ``on_exit`` is called in another thread, with the child's return code, once the whole group has ended.
+        """
+        read_end, self._lifeline = os.pipe()
+        try:
+            close_in_forks(self._lifeline)
+            self._process = subprocess.Popen(  # noqa: S603 - the callers run this interpreter
+                command,
+                pass_fds=(descriptor, read_end),
+                stdin=subprocess.DEVNULL,
+                env=environment,
+                # This also keeps Ctrl-C from the child, so that the parent decides when it stops.
+                start_new_session=True,
+            )
+            _kill_on_hangup(read_end, self._process.pid)
+            name = f"raftoral-process-{self._process.pid}"
+            threading.Thread(target=self._watch, args=(on_exit,), name=name, daemon=True).start()
+        except BaseException:
+            os.close(self._lifeline)
+            raise
+        finally:
+            os.close(read_end)
+
+    def kill(self) -> None:
+        """Kill every process of the group."""
+        if self._process.returncode is None:  # Otherwise its id may belong to another process.
+            _signal_group(self._process.pid, signal.SIGKILL)
+
+    def wait(self) -> None:
+        """Block until the child has exited."""
+        self._process.wait()
+
+    def _watch(self, on_exit: Callable[[int], None]) -> None:
+        """Wait for the child to exit, then kill the rest of its group and wait for that."""
+        code, group = self._process.wait(), self._process.pid
+        has_members = _signal_group(group, signal.SIGKILL)
+        os.close(self._lifeline)
+        deadline = time.monotonic() + EXIT_WAIT_S
+        while has_members and time.monotonic() < deadline:
+            time.sleep(EXIT_POLL_S)
+            # As the first process of a container, this one inherits the orphans.
+            with suppress(ChildProcessError):
+                while os.waitpid(-group, os.WNOHANG)[0]:
+                    pass
+            has_members = _signal_group(group, 0)
+        on_exit(code)
+
+
+def exit_with_group() -> None:
+    """End this process at once, and with it the process group that it leads."""
+    if os.getpgrp() == os.getpid():
+        _signal_group(os.getpid(), signal.SIGKILL)
+    os._exit(0)
+
+
+def _signal_group(group: int, number: int) -> bool:
+    """Send a signal to a process group. Return whether any process received it."""
+    try:
+        os.killpg(group, number)
+    except (
+        ProcessLookupError,
+        PermissionError,
+    ):  # macOS reports the second for a group of zombies.
+        return False
+    return True
+
+
+def _kill_on_hangup(read_end: int, group: int) -> None:
+    """Have the kernel kill a process group when a pipe's write end is closed, as it is when this process dies.
+
+    That works even while the child holds the GIL. Where it is not supported, as on macOS, the child must notice its
+    parent's death itself and call `exit_with_group`.
+    """
+    import fcntl
+
+    if set_signal := getattr(fcntl, "F_SETSIG", None):
+        with suppress(OSError):
+            fcntl.fcntl(read_end, fcntl.F_SETOWN, -group)
+            fcntl.fcntl(read_end, set_signal, signal.SIGKILL)
+            fcntl.fcntl(read_end, fcntl.F_SETFL, os.O_ASYNC)

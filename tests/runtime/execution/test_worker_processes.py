@@ -1,0 +1,228 @@
+"""The life of a worker process: its imports, its death, and the programs that it starts."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from raftoral.codec import unpack
+from raftoral.registry.app import Registry
+from raftoral.replay.context import ActivityContext, Pulse
+from raftoral.replay.effects import Activity, Compute
+from raftoral.runtime.execution import workers
+from raftoral.runtime.execution.attempts import CANCELLED, Attempts
+from tests.runtime.execution import spawning
+from tests.runtime.execution.test_workers import is_alive
+from tests.waiting import until, until_async
+
+GATED = """
+import os, time
+from pathlib import Path
+
+if os.getpid() != {node}:
+    Path({folder!r}, "importing").write_text(str(os.getpid()))
+    while not Path({folder!r}, "go").exists():
+        time.sleep(0.005)
+
+def pid():
+    Path({folder!r}, "called").touch()
+    return os.getpid()
+"""
+
+
+class Call:
+    """An attempt in a worker process, with what `Attempts` has reported about it."""
+
+    def __init__(self, attempts, function, *args, timeout=None, on_exit=lambda: None):
+        effect = Compute("step", Activity("work", function, process=True), *args)
+        context = ActivityContext("r", 0, "step", 1, 1, None, None, Pulse(attempts.clock))
+        loop = asyncio.get_running_loop()
+        self.outcome, self.exited, self.started = (loop.create_future() for _ in range(3))
+        self.attempt = attempts.start(
+            effect.timeout(timeout) if timeout else effect,
+            context,
+            lambda ended: self.outcome.set_result(ended[0][1]),
+            None,
+            on_exit=lambda: self.exited.set_result(on_exit()),
+            on_start=lambda: self.started.set_result(None),
+        )
+
+
+@asynccontextmanager
+async def pool(size=1):
+    """Yield the `Attempts` of a node with that many workers."""
+    attempts = Attempts(Registry(), asyncio.get_running_loop(), 1, size)
+    try:
+        async with asyncio.timeout(60):
+            yield attempts
+    finally:
+        attempts.close()
+        await asyncio.sleep(0)
+
+
+def noted(file):
+    """Return the process ids in a file."""
+    return [int(each) for each in file.read_text().split()]
+
+
+def alive(file):
+    """Return the processes in a file that still run."""
+    return [pid for pid in noted(file) if is_alive(pid)]
+
+
+@pytest.fixture
+def gated(tmp_path, monkeypatch):
+    """Return a function whose module a worker imports only once the file `go` exists."""
+    name = f"gated_{tmp_path.name}"
+    (tmp_path / f"{name}.py").write_text(GATED.format(node=os.getpid(), folder=str(tmp_path)))
+    monkeypatch.syspath_prepend(tmp_path)
+    yield import_module(name).pid
+    del sys.modules[name]
+
+
+def test_programs_end_with_a_cancelled_or_dead_worker_before_its_exit_is_reported(tmp_path):
+    """So a permit returns only when they are gone."""
+    first, second = tmp_path / "first", tmp_path / "second"
+
+    async def main():
+        async with pool() as attempts:
+            call = Call(
+                attempts, spawning.convert, str(first), "wait", on_exit=lambda: alive(first)
+            )
+            await until_async(first.exists)
+            assert len(alive(first)) == 2
+            call.attempt.cancel()
+            assert await call.exited == []
+
+            call = Call(attempts, spawning.convert, str(second), "die")
+            assert (await call.outcome).value[0] == "ProcessDied"
+            assert unpack(call.attempt.context.pulse.details) == "last"
+            assert alive(second) == []
+
+    asyncio.run(main())
+
+
+def test_programs_outlive_a_normal_return_until_the_worker_retires(tmp_path, monkeypatch):
+    """An activity may keep a server for its next calls."""
+    first, second = tmp_path / "first", tmp_path / "second"
+
+    async def main():
+        async with pool() as attempts:
+            worker = await Call(attempts, spawning.convert, str(first), "return").outcome
+            assert len(alive(first)) == 2
+            monkeypatch.setattr(workers, "IDLE_S", 0)
+            assert await Call(attempts, spawning.convert, str(second), "return").outcome == worker
+            await until_async(lambda: not alive(first) and not alive(second))
+
+    asyncio.run(main())
+
+
+def test_a_death_is_noticed_while_a_fork_keeps_the_connection_open(tmp_path):
+    """The exit code is reported."""
+    file = tmp_path / "fork"
+
+    async def main():
+        async with pool() as attempts:
+            failure = (await Call(attempts, spawning.fork_and_die, str(file)).outcome).value
+            assert failure[:2] == ["ProcessDied", "the process of the activity ended with code 7"]
+            assert alive(file), "a program in its own session is not tracked"
+
+    try:
+        asyncio.run(main())
+    finally:
+        os.kill(*noted(file), signal.SIGKILL)
+
+
+NODE = """
+import asyncio, os, sys, time
+from tests.runtime.execution.test_worker_processes import Call, Path, pool, spawning, until_async
+
+async def main():
+    async with pool() as attempts:
+        Call(attempts, spawning.convert, sys.argv[1], "hold the GIL")
+        await until_async(Path(sys.argv[1]).exists)
+        if not os.fork():
+            sys.stdin.read()  # A fork of the node must not keep its workers alive.
+        os._exit(0)
+
+asyncio.run(main())
+"""
+
+
+def test_a_worker_that_holds_the_gil_and_its_programs_end_when_the_node_dies(tmp_path):
+    """The worker itself cannot notice that."""
+    file = tmp_path / "pids"
+    command = [sys.executable, "-c", NODE, str(file)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, cwd=Path(__file__).parents[3]) as node:
+        assert node.wait(60) == 0
+        until(lambda: not alive(file))
+
+
+def test_imports_count_towards_no_limit_and_survive_a_cancellation(tmp_path, gated):
+    """An attempt that is stopped before its start never runs."""
+
+    async def main():
+        async with pool() as attempts:
+            stopped = Call(attempts, gated, timeout="1ms")
+            await until_async((tmp_path / "importing").exists)
+            await asyncio.sleep(0.01)  # Ten times the limit.
+            assert not stopped.outcome.done()
+            assert not stopped.started.done()
+            stopped.attempt.stop(cut=True)
+            assert await stopped.outcome == CANCELLED
+            await stopped.exited
+
+            waiting = Call(attempts, gated)
+            waiting.attempt.stop(cut=True)
+            assert await waiting.outcome == CANCELLED
+            assert not (tmp_path / "called").exists()
+
+            call = Call(attempts, gated)
+            (tmp_path / "go").touch()
+            assert [(await call.outcome).value] == noted(tmp_path / "importing")
+            await call.started
+
+    asyncio.run(main())
+
+
+def test_an_import_that_hangs_is_refused_and_one_that_dies_is_named(tmp_path, gated, monkeypatch):
+    """Neither looks like a failure of the function."""
+    importing = tmp_path / "importing"
+
+    async def main():
+        async with pool() as attempts:
+            call = Call(attempts, gated)
+            await until_async(lambda: importing.exists() and noted(importing))
+            os.kill(*noted(importing), signal.SIGKILL)
+            message = (await call.outcome).value[1]
+            assert message.endswith(f"by signal 9 while it imported {gated.__module__}")
+
+            await Call(attempts, spawning.pid).outcome
+            monkeypatch.setattr(workers, "IMPORT_TIMEOUT_S", 0.05)
+            call = Call(attempts, gated)
+            assert await call.outcome is None
+            assert f"importing {gated.__module__} took longer than" in call.attempt.refusal.reason
+            assert not call.attempt.refusal.ran
+
+    asyncio.run(main())
+
+
+def test_a_worker_that_cannot_be_started_fails_only_its_attempt(monkeypatch):
+    """The pool starts another one for the next attempt."""
+
+    async def main():
+        async with pool() as attempts:
+            with monkeypatch.context() as patched:
+                patched.setattr(sys, "executable", "/nonexistent")
+                assert (await Call(attempts, spawning.pid).outcome).value[0] == "FileNotFoundError"
+                patched.setattr(sys, "executable", "false")
+                assert (await Call(attempts, spawning.pid).outcome).value[0] == "ProcessDied"
+            assert (await Call(attempts, spawning.pid).outcome).ok
+
+    asyncio.run(main())
