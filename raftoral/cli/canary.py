@@ -57,7 +57,7 @@ MinRuns = Annotated[
     typer.Option(
         "--min-runs",
         min=1,
-        help="How many runs must finish before the limit applies (default: 20).",
+        help="How many runs the canary must have before the limit applies (default: 20).",
     ),
 ]
 
@@ -84,8 +84,9 @@ def compare(
 ) -> None:
     """Compare a version's runs with the previous version's.
 
-    Only runs that started after its share was set are counted. Parked runs count as failed. Exit code 0: within
-    the failure limit, or no limit is set; 1: above the limit; 5: too few runs to judge.
+    Runs are counted if they started on a version, or moved to it, after the share was set. Parked runs count as
+    failed, and other live runs as not failed. Exit code 0: within the failure limit, or no limit is set; 1: above
+    the limit; 5: too few runs to judge.
     """
     from raftoral.cli import render
     from raftoral.runtime.canary_views import pinned_callers, verdict_line
@@ -112,7 +113,7 @@ def _row(name: str, runs: VersionRuns) -> tuple[str, ...]:
         f"{runs.percent} %",
         f"{runs.started:,}",
         f"{runs.completed:,}",
-        f"{runs.failed:,} ({100 * runs.failed / (runs.outcomes or 1):.0f} %)",
+        f"{runs.failed:,} ({100 * runs.failed / (runs.counted or 1):.0f} %)",
         f"{runs.parked:,}",
         f"{runs.live:,}",
         "" if median is None else f"{median} ms" if median < 1_000 else f"{median / 1_000:,.1f} s",

@@ -1,27 +1,35 @@
-"""Compare the failure rate of a canary (a version that receives only a percentage of new runs) with its limit.
+"""Judge a canary (a version that receives only a percentage of new runs) by its failure limit and its baseline.
 
 This module is pure; `raftoral.runtime.definitions.canaries` counts the runs.
 
-A *parked* run has stopped until its code is corrected or a node can continue it; it counts as a failure.
+The *baseline* is the version that receives the other runs. A *parked* run has stopped until its code is corrected
+or a node can continue it; it counts as a failure.
 """
 
 from __future__ import annotations
 
+from math import inf, log
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftoral.errors import InvalidInput
 
 MIN_RUNS: Final = 20
-"""Default number of outcomes required before a canary is judged."""
+"""Default number of runs required before a canary is judged."""
+
+OUTAGE_FAILURES_MIN: Final = 3
+"""A baseline with fewer failures is no evidence of an outage."""
+
+_SIGNIFICANT: Final = log(500)
+"""The log-likelihood ratio from which a difference is significant. It is strict, since the test is repeated."""
 
 _BASIS_POINTS: Final = 10_000
 
 Verdict: TypeAlias = Literal["no_limit", "too_early", "within", "beyond", "outage"]
-"""``outage`` means that the older version exceeds the limit too, so a rollback would not help."""
+"""``outage`` means that the baseline fails about as often as the canary, so a rollback would not help."""
 
 
 class Limit(NamedTuple):
-    """A failure limit: at most ``basis_points`` in 10,000 runs may fail. Applies from ``min_runs`` outcomes."""
+    """A failure limit: at most ``basis_points`` in 10,000 runs may fail. Applies from ``min_runs`` runs."""
 
     basis_points: int
     min_runs: int
@@ -60,7 +68,7 @@ ALL: Final = Share()
 
 
 class Outcomes(NamedTuple):
-    """Of ``total`` runs that completed, failed or parked, ``bad`` failed or parked."""
+    """Of ``total`` runs, ``bad`` failed or parked."""
 
     bad: int
     total: int
@@ -68,6 +76,29 @@ class Outcomes(NamedTuple):
     def exceed(self, limit: Limit) -> bool:
         """Return whether the failure rate is above the limit."""
         return self.bad * _BASIS_POINTS > limit.basis_points * self.total
+
+
+class Tally(NamedTuple):
+    """The runs of one version: ``bad`` ones have failed or parked, and ``running`` ones may still do so."""
+
+    bad: int
+    completed: int
+    running: int
+
+    @property
+    def total(self) -> int:
+        """The number of runs."""
+        return self.bad + self.completed + self.running
+
+    @property
+    def overall(self) -> Outcomes:
+        """The failures among all runs."""
+        return Outcomes(self.bad, self.total)
+
+    @property
+    def decided(self) -> Outcomes:
+        """The failures among the runs that are no longer running."""
+        return Outcomes(self.bad, self.bad + self.completed)
 
 
 class Rollback(NamedTuple):
@@ -82,12 +113,48 @@ class Rollback(NamedTuple):
         return f"{self.bad} of {self.total} runs failed or parked, and its limit is {limit.percent:g} %"
 
 
-def judge(limit: Limit | None, canary: Outcomes, baseline: Outcomes) -> Verdict:
-    """Compare a canary's outcomes with its limit. ``baseline`` is the version that receives the other runs."""
+def judge(limit: Limit | None, canary: Tally, baseline: Tally) -> Verdict:
+    """Return the verdict on a canary.
+
+    A failure rate above the limit is not enough for ``beyond``: chance or an outage must not explain it.
+    """
     if limit is None:
         return "no_limit"
     if canary.total < limit.min_runs:
         return "too_early"
-    if not canary.exceed(limit):
-        return "within"
-    return "outage" if baseline.exceed(limit) else "beyond"
+    is_worse = _is_higher(canary.bad, canary.total, baseline.bad, baseline.total)
+    if not canary.overall.exceed(limit):
+        return "beyond" if is_worse and _fails_late(limit, canary, baseline) else "within"
+    if is_worse:
+        return "beyond"
+    if baseline.bad >= OUTAGE_FAILURES_MIN and baseline.overall.exceed(limit):
+        return "outage"
+    # The baseline has too few runs to compare with, or it is close to the limit.
+    evidence = _log_likelihood_ratio(canary.bad, canary.total, limit.basis_points / _BASIS_POINTS)
+    return "beyond" if canary.bad == canary.total or evidence >= _SIGNIFICANT else "too_early"
+
+
+def _fails_late(limit: Limit, canary: Tally, baseline: Tally) -> bool:
+    """Return whether the canary's runs fail where the baseline's complete, even if most have not come that far."""
+    if canary.decided.total < limit.min_runs or not canary.decided.exceed(limit):
+        return False
+    expected = round(baseline.completed * canary.total / baseline.total)
+    missing = Outcomes(expected - canary.completed, expected)
+    return missing.exceed(limit) and _is_higher(
+        baseline.completed, baseline.total, canary.completed, canary.total
+    )
+
+
+def _is_higher(count: int, total: int, other_count: int, other_total: int) -> bool:
+    """Return whether the first proportion is significantly higher than the second (a G-test)."""
+    if count * other_total <= other_count * total:
+        return False
+    pooled = (count + other_count) / (total + other_total)
+    evidence = _log_likelihood_ratio(count, total, pooled)
+    return evidence + _log_likelihood_ratio(other_count, other_total, pooled) >= _SIGNIFICANT
+
+
+def _log_likelihood_ratio(count: int, total: int, rate: float) -> float:
+    """Return the log of how much likelier ``count`` of ``total`` is under its own rate than under ``rate``."""
+    cells = (count, total * rate), (total - count, total * (1 - rate))
+    return sum(seen * log(seen / expected) if expected else inf for seen, expected in cells if seen)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftoral.runtime.marks import Public  # noqa: TC001 - the marks are read at run time
+from raftoral.values import instant_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -37,13 +38,18 @@ class VersionRuns:
 
     @property
     def outcomes(self) -> int:
-        """The number of runs that count towards a failure limit: completed, failed or parked."""
+        """The number of runs that have completed, failed or parked."""
         return self.completed + self.failed + self.parked
 
     @property
+    def counted(self) -> int:
+        """The number of runs that count towards a failure limit: all but the cancelled and terminated ones."""
+        return self.outcomes + self.live
+
+    @property
     def failure_percent(self) -> float:
-        """The percentage of `outcomes` that failed or were parked."""
-        return 100 * (self.failed + self.parked) / (self.outcomes or 1)
+        """The percentage of the `counted` runs that failed or were parked."""
+        return 100 * (self.failed + self.parked) / (self.counted or 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,10 +67,11 @@ class FailureCount:
 
 @dataclass(frozen=True, slots=True)
 class ComparisonView:
-    """A comparison of a ``canary`` version with its ``baseline``, over the runs started ``since`` its share was set.
+    """A comparison of a ``canary`` version with its ``baseline``, over the runs ``since`` its share was set.
 
-    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` have an outcome), ``within`` or ``beyond``
-    the limit of ``max_failed`` percent, or ``outage`` if the baseline exceeds the limit too.
+    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` runs, or too few to rule out chance),
+    ``within`` or ``beyond`` the limit of ``max_failed`` percent, or ``outage`` if the baseline fails about as often.
+    If the cluster has ``rolled_back`` the canary, ``rolled_back_at`` says when and ``rollback`` says why.
     """
 
     name: Public[str]
@@ -76,20 +83,37 @@ class ComparisonView:
     min_runs: Public[int] = 0
     only_in_canary: Public[list[FailureCount]] = field(default_factory=list)
     rolled_back: Public[bool] = False
+    rolled_back_at: Public[int] = 0
+    rollback: Public[str] = ""
 
 
 def verdict_line(view: ComparisonView) -> str:
     """Format the verdict of a comparison."""
+    canary = view.canary
+    if view.rolled_back_at and view.verdict == "beyond":
+        at = instant_of(view.rolled_back_at)
+        return f"rolled back at {at:%Y-%m-%d %H:%M:%S} UTC: {view.rollback}"
     if view.max_failed is None:
         return "no failure limit is set; `--max-failed` sets one"
+    if view.verdict == "too_early" and canary.counted < view.min_runs:
+        return f"too early: the limit applies from {view.min_runs:,} runs, and there are {canary.counted:,}"
+    failures, limit = _failures_text(canary), f"the limit of {view.max_failed:g} %"
     if view.verdict == "too_early":
-        return f"too early: {view.canary.outcomes} of {view.min_runs} runs have ended"
-    failed = f"{view.canary.failure_percent:.3g} % of the runs of {view.name}@{view.canary.version} failed"
-    side = "within" if view.verdict == "within" else "beyond"
-    line = f"{side} the limit of {view.max_failed:g} %: {failed}"
+        return f"too early: {failures}. That is above {limit}, but may be chance"
+    line = f"{'within' if view.verdict == 'within' else 'beyond'} {limit}: {failures}"
+    baseline = f"{view.name}@{view.baseline.version}"
     if view.verdict == "outage":
-        return f"{line}, but {view.name}@{view.baseline.version} exceeds it too, so there is no rollback"
-    return f"{line}; it was rolled back" if view.rolled_back else line
+        return f"{line}. There is no rollback, since {baseline} fails too: {_failures_text(view.baseline)}"
+    if view.verdict == "beyond" and canary.failure_percent <= view.max_failed:
+        line += f". Runs fail where those of {baseline} complete"
+    return f"{line}. It was rolled back" if view.rolled_back else line
+
+
+def _failures_text(runs: VersionRuns) -> str:
+    """Say how many of a version's runs have failed, and how many still may."""
+    failed = f"{runs.failed + runs.parked:,} of {runs.counted:,} runs failed or parked"
+    running = f"; {runs.live:,} {'is' if runs.live == 1 else 'are'} running" * bool(runs.live)
+    return f"{failed} ({runs.failure_percent:.3g} %){running}"
 
 
 def rollback_line(view: DefinitionView) -> str:

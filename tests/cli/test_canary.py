@@ -78,7 +78,7 @@ def test_a_failing_canary_is_rolled_back_and_everything_says_so(
     assert main(["versions", "compare", "price"]) == 5
     said = capsys.readouterr().out
     assert "only in price@2: Broken, 3 runs: raftoral repl r-" in said
-    assert said.endswith("too early: 3 of 4 runs have ended\n")
+    assert said.endswith("too early: the limit applies from 4 runs, and there are 3\n")
     page = console_page(node, "/workflows/price")
     assert all(text in page for text in ("too early", "Promote", "Roll back", "always calls"))
 
@@ -115,7 +115,7 @@ def test_only_runs_since_the_share_count_and_promotion_ends_the_limit(node):
     ended(node, new, 2)
     view = node.compare_versions("price")
     assert (view.verdict, view.baseline.started, view.canary.completed) == ("within", 0, 2)
-    ended(node, old, 1, bad=True)
+    ended(node, old, 3, bad=True)
     ended(node, new, 3, bad=True)
     view = node.compare_versions("price")
     assert (view.verdict, view.only_in_canary) == ("outage", [])

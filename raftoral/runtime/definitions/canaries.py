@@ -14,15 +14,17 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice
+from math import inf
 from statistics import median_low
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import UnknownDefinition
-from raftoral.ids import MANAGEMENT, Millis, RunId
+from raftoral.ids import MANAGEMENT, Millis, Position, RunId
 from raftoral.machines import counters, listing, runs
 from raftoral.machines.commands import RollBack
 from raftoral.registry import canary, catalog
 from raftoral.replay.describe import step_name
+from raftoral.replay.history import RunStarted, decode
 from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.canary_views import (
     ComparisonView,
@@ -89,10 +91,14 @@ class _RunStats:
         for error, step, number, example, *_ in errors:
             self._add_error(error, step, number, example)
 
-    def outcomes(self) -> canary.Outcomes:
-        """Return the number of failed or parked runs, and that number plus the completed runs."""
-        bad = self.statuses[runs.FAILED] + self.statuses[runs.PARKED]
-        return canary.Outcomes(bad, bad + self.statuses[runs.COMPLETED])
+    def tally(self) -> canary.Tally:
+        """Return the counts that the verdict uses. Cancelled and terminated runs say nothing about the code."""
+        count = self.statuses
+        return canary.Tally(
+            count[runs.FAILED] + count[runs.PARKED],
+            count[runs.COMPLETED],
+            count[runs.RUNNING] + count[runs.PAUSED],
+        )
 
     def view(self, version: int, percent: int) -> VersionRuns:
         count = self.statuses
@@ -106,6 +112,28 @@ class _RunStats:
             count[runs.RUNNING] + count[runs.PAUSED],
             median_low(self.durations) if self.durations else None,
         )
+
+
+def _stored_runs(reader: Reader, name: str, version: int) -> float:
+    """Return how many runs of a version a group stores; infinity until it has counted them."""
+    if reader.get(counters.CURSOR) != counters.ALL:
+        return inf
+    totals = counters.counts(reader)
+    return sum(totals.get((status, name, version), 0) for status in (*runs.LIVE, *runs.ENDED))
+
+
+def _has_joined(reader: Reader, run: runs.Run, since: int) -> bool:
+    """Return whether a run that started before ``since`` counts for its version.
+
+    It does if it has continued as new since then, or if it was migrated or retried and has made progress since
+    then. The time of a migration is not stored, and a migrated run that is still waiting has not tried the code.
+    """
+    last_at = run.ended_at or runs.settled_at(reader, run, Position(run.length - 1))
+    if last_at < since and run.status != runs.PARKED:
+        return False
+    started = decode(runs.event(reader, run, 0))
+    assert isinstance(started, RunStarted), "every history starts with RunStarted"
+    return started.at >= since or started.version != run.version or run.retried
 
 
 class Canaries:
@@ -144,6 +172,7 @@ class Canaries:
             limit = canary.Limit.of(max_failed, limit.min_runs if limit else None)
         if limit is not None and min_runs is not None:
             limit = limit._replace(min_runs=min_runs)
+        is_own_limit = max_failed is None and min_runs is None
         old, new = await self._collect_stats(name, [baseline, version], since)
         shares = catalog.shares(topology, name)
         only_new = [
@@ -158,15 +187,19 @@ class Canaries:
             since,
             old.view(baseline, shares.get(baseline, 0)),
             new.view(version, shares.get(version, 0)),
-            canary.judge(limit, new.outcomes(), old.outcomes()),
+            "beyond"
+            if rollback and is_own_limit
+            else canary.judge(limit, new.tally(), old.tally()),
             None if limit is None else limit.percent,
             0 if limit is None else limit.min_runs,
             only_new,
             rollback is not None,
+            0 if rollback is None else version_state.at,
+            "" if rollback is None else rollback.reason(canary.Limit(*version_state.limit)),
         )
 
     async def _collect_stats(self, name: str, versions: list[int], since: int) -> list[_RunStats]:
-        """Return the cluster-wide statistics of each of ``versions``, for the runs started from ``since`` on."""
+        """Return the cluster-wide statistics of each of ``versions``, for the runs that took it from ``since`` on."""
 
         async def fetch(node: NodeId, groups: list[GroupId]) -> Any:
             if node == self._routing.node:
@@ -185,24 +218,41 @@ class Canaries:
     async def _local_stats(
         self, groups: list[GroupId], name: str, versions: list[int], since: int
     ) -> list[Any]:
-        """Return one row per group and version. Runs that started before ``since`` are not read."""
-        run_filter, rows = listing.Filter(name=name, started_from=since), []
+        """Return one row per group and version. The canary is the last of ``versions``."""
+        rows = []
         for group in groups:
-            stats = {version: _RunStats() for version in versions}
-            before: tuple[Millis, RunId] | None = None
-            while True:
-                await asyncio.sleep(0)
-                self._routing.check_here([group])
-                state = self._routing.state(group)
-                page = [*islice(listing.newest_first(state, run_filter, before), BATCH_SIZE)]
-                for run in page:
-                    if run.name == name and run.version in stats:
-                        stats[run.version].count(state, run)
-                if len(page) < BATCH_SIZE:
-                    break
-                before = page[-1].started_at, page[-1].id
+            stats = await self._group_stats(group, name, versions, since)
             rows.append([stats[version].to_row() for version in versions])
         return rows
+
+    async def _group_stats(
+        self, group: GroupId, name: str, versions: list[int], since: int
+    ) -> dict[int, _RunStats]:
+        """Count the runs of a local group, newest first.
+
+        Runs that started before ``since`` are read only back to the canary's oldest run.
+        """
+        stats = {version: _RunStats() for version in versions}
+        run_filter = listing.Filter(name=name)
+        before: tuple[Millis, RunId] | None = None
+        unseen = inf
+        while True:
+            await asyncio.sleep(0)
+            self._routing.check_here([group])
+            state = self._routing.state(group)
+            if before is None:
+                unseen = _stored_runs(state, name, versions[-1])
+            read = 0
+            for run in islice(listing.newest_first(state, run_filter, before), BATCH_SIZE):
+                if run.started_at < since and unseen <= 0:
+                    return stats
+                read, before = read + 1, (run.started_at, run.id)
+                if run.name == name and run.version in stats:
+                    unseen -= run.version == versions[-1]
+                    if run.started_at >= since or _has_joined(state, run, since):
+                        stats[run.version].count(state, run)
+            if read < BATCH_SIZE:
+                return stats
 
     # -------------------------------------------------------------- the leader of group 0
     def tick(self) -> None:
@@ -235,12 +285,11 @@ class Canaries:
         if not version_state.limit or not baseline:
             return
         old, new = await self._collect_stats(name, [baseline, version], version_state.at)
-        if (
-            canary.judge(canary.Limit(*version_state.limit), new.outcomes(), old.outcomes())
-            != "beyond"
-        ):
+        limit, tally = canary.Limit(*version_state.limit), new.tally()
+        if canary.judge(limit, tally, old.tally()) != "beyond":
             return
-        command = RollBack(name, version, version_state.at, *new.outcomes()).encode()
+        outcomes = tally.overall if tally.overall.exceed(limit) else tally.decided
+        command = RollBack(name, version, version_state.at, *outcomes).encode()
         if await self._host.propose(MANAGEMENT, command, timeout=2.0) == ["ok", True]:
             views = self._definitions.definitions()
             [view] = [each for each in views if (each.name, each.version) == (name, version)]
