@@ -82,6 +82,7 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
 
 def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:
     """Check the scopes that specific arguments require, and override the fields that the server controls."""
+    caller.require(op.further_scopes())
     changes: dict[str, Any] = {}
     for field in op.spec.fields:
         value = getattr(op, field.name)

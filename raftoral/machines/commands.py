@@ -237,6 +237,9 @@ class RetryRun(Command):
     retried, open time limits restart, and the run's schedule is notified.
 
     With ``keeps_refusals``, even updates that were stored before format 4 stay refused (`mail.refuse_updates`).
+
+    With a ``version``, the run continues on that code, which the proposer has checked against this generation's
+    history. The fields after it are as in `Migrate`.
     """
 
     tag = "retry"
@@ -245,6 +248,12 @@ class RetryRun(Command):
     new_keys: bool = False
     thorough: bool = False
     keeps_refusals: bool = False
+    version: Version = Version(0)
+    meaning_hash: str = ""
+    catalog_index: Index = Index(0)
+    search: list[str] = field(default_factory=list)
+    retention: Millis = Millis(0)
+    id_retention: Millis = Millis(0)
 
 
 @command

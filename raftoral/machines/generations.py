@@ -136,6 +136,10 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
     """Retry a run that ended without completing, from just before the cause of its end."""
     run = get_run(context, command.run_id)
     if run.generation > command.generation:
+        if command.version not in (0, run.version):
+            raise Refused(
+                "run_conflict", f"run {run.id} was retried already, and is on version {run.version}"
+            )
         return ["ok", "retried", run.generation]
     if run.generation < command.generation:
         raise Refused(
@@ -157,6 +161,7 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
         renewed=command.new_keys,
         thorough=command.thorough,
         keeps_refusals=command.keeps_refusals,
+        code=command if command.version else None,
     )
     return ["ok", "retried", run.generation]
 
@@ -205,17 +210,18 @@ def _retry_ended(
     renewed: bool,
     thorough: bool,
     keeps_refusals: bool = False,
+    code: commands.RetryRun | None = None,
 ) -> Run:
     """Start the next generation of an ended run, with its history cut before the cause of its end.
 
     Repeated attempts keep their idempotency keys, unless ``renewed`` is set. With ``thorough``, every failure that
     led to the end is retried, and open time limits restart. With ``keeps_refusals``, updates that the end refused
-    stay refused even if they were stored before cluster format 4.
+    stay refused even if they were stored before cluster format 4. ``code`` names other code to continue on.
     """
     check_capacity(context.txn)
     old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
     times = runs.event_times(context.txn, run.id)
-    cut = truncation.find_cut(old_events, thorough=thorough)
+    cut = truncation.find_cut(old_events, thorough=thorough, on_other_code=code is not None)
     mail.refuse_updates(context.txn, run.id, of_any_format=keeps_refusals)
     for event in map(old_events.__getitem__, cut.dropped):
         if isinstance(event, history.MailReceived):
@@ -238,6 +244,8 @@ def _retry_ended(
         untold=0,
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
     )
+    if code is not None:
+        next_run = _on_other_code(context, next_run, events, code)
     next_run = owners.with_new_owner(context, next_run)
     if next_run.queue:
         next_run = enqueue(context, next_run, *next_run.queue[1:])
@@ -264,6 +272,24 @@ def _retry_ended(
         kept_times.append(context.now)
     losses = _losses_until_end(context, run) if was_interrupted else ()
     return store_history(context, run, next_run, events, kept_times, losses)
+
+
+def _on_other_code(
+    context: CommandContext, run: Run, events: list[Event], code: commands.RetryRun
+) -> Run:
+    """Return a retried run with the code and settings of another version, and name that code in ``events``."""
+    search.check_names(code.search)
+    started = events[0]
+    assert isinstance(started, RunStarted), "every history starts with RunStarted"
+    events[0] = started._replace(version=code.version, meaning_hash=code.meaning_hash)
+    run = run._replace(
+        version=code.version,
+        meaning_hash=code.meaning_hash,
+        catalog_index=code.catalog_index,
+        search=tuple(code.search),
+        newest=False,
+    )
+    return retention.with_retention(context, run, code.retention, code.id_retention)
 
 
 def _ends_paused(events: Sequence[Event]) -> bool:

@@ -390,7 +390,15 @@ class RunCalls(OperationCaller):
         await self._perform(ops.runs.Resume(id, request, by))
 
     async def retry(
-        self, id: str, *, generation: int | None = None, new_keys: bool = False, by: str = ""
+        self,
+        id: str,
+        *,
+        generation: int | None = None,
+        new_keys: bool = False,
+        by: str = "",
+        version: int | None = None,
+        other_undo: bool = False,
+        dry_run: bool = False,
     ) -> int:
         """Retry a failed, cancelled or terminated run from the step that failed.
 
@@ -401,9 +409,15 @@ class RunCalls(OperationCaller):
         recover from are retried together, and the deadlines and timeouts of open steps restart. Raises
         `UsageError` if the run would only end the same way again; the message says what to do.
 
+        With ``version``, the run continues on that version, under its id. Raises `RunConflict` if the history does
+        not replay on it, if it fails in the same way, or if it would compensate a completed step differently and
+        ``other_undo`` is False. With ``dry_run``, the call raises or returns as usual, but changes nothing.
+
         Returns the run's new generation. Pass the ``generation`` that ended to make the call idempotent.
         """
-        return await self._perform(ops.runs.Retry(id, generation, new_keys, by))
+        return await self._perform(
+            ops.runs.Retry(id, generation, new_keys, by, version, other_undo, dry_run)
+        )
 
     async def fork(
         self, id: str, position: int, *, new_id: str | None = None, version: int | None = None
@@ -765,7 +779,7 @@ class ClusterCalls(OperationCaller):
         max_failed: float | None = None,
         min_runs: int | None = None,
     ) -> ComparisonView:
-        """Compare a version with the previous one, over the runs started since its share was set.
+        """Compare a version with the previous one, over the runs that took either since its share was set.
 
         ``version`` defaults to the newest version that is active or was rolled back. ``max_failed`` (percent) and
         ``min_runs`` override its failure limit for this verdict. Raises `UnknownDefinition` if there is no older

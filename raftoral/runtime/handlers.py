@@ -271,7 +271,9 @@ def _build_table(engine: Engine) -> dict[type, Any]:
         runs.Pause.handled_by(lambda op: services.requests.pause(op.id, op.reason, op.request, op.by)),
         runs.Migrate.handled_by(lambda op: services.versions.migrate(op.run_id, op.version, op.other_undo)),
         runs.Resume.handled_by(lambda op: services.requests.resume(op.id, op.request, op.by)),
-        runs.Retry.handled_by(lambda op: services.forks.retry(op.id, op.generation, op.new_keys, op.by)),
+        runs.Retry.handled_by(lambda op: services.forks.retry(
+            op.id, op.generation, op.new_keys, op.by, version=op.version, other_undo=op.other_undo, dry_run=op.dry_run
+        )),
         runs.Fork.handled_by(lambda op: services.forks.fork(op.id, op.position, op.new_id or "", op.version)),
         runs.CompleteCallback.handled_by(lambda op: services.requests.complete_callback(op.token, op.value)),
         runs.FailCallback.handled_by(

@@ -103,12 +103,13 @@ class Run(Generic[R]):
         """Resume the paused run."""
         await self._node.resume(self.id, request=request)
 
-    async def retry(self, *, new_keys: bool = False) -> int:
+    async def retry(self, *, new_keys: bool = False, version: int | None = None) -> int:
         """Retry the run if it ended without completing; return its new generation.
 
-        With ``new_keys``, the retried steps receive new idempotency keys.
+        With ``new_keys``, the retried steps receive new idempotency keys. With ``version``, the run continues on that
+        version, if its history replays on it.
         """
-        return await self._node.retry(self.id, new_keys=new_keys)
+        return await self._node.retry(self.id, new_keys=new_keys, version=version)
 
     def __repr__(self) -> str:
         return f"<run {self.id}>"

@@ -154,7 +154,9 @@ class RunView:
     ``actions``, with the last 32 of each. An ``unassigned`` run is parked only until a member of its group is up.
 
     ``retry_refusal`` says why `retry` would be refused for a run that did not complete, and what to do instead.
-    Only `show` fills it in.
+    ``code_failed`` means that the workflow's own code failed the run, not a step. ``retry_version`` is a version with
+    other code that the failed run can be retried on: its own if that was amended, else the newest one that takes new
+    runs; 0 if there is none. Only `show` fills in these three.
 
     ``unread`` lists the messages that the run has not received, as ``signal NAME (ID)`` or ``update NAME (ID)``.
     `show` lists all of them; other calls list up to twenty, and only for a run that has ended.
@@ -191,6 +193,8 @@ class RunView:
     retry_refusal: Public[str] = field(default="", compare=False)
     unread: Secret[list[str]] = field(default_factory=list)
     hidden: Public[bool] = False
+    code_failed: Public[bool] = field(default=False, compare=False)
+    retry_version: Public[int] = field(default=0, compare=False)
 
     @property
     def blocked(self) -> bool:

@@ -24,6 +24,7 @@ from raftoral.runtime.control.forking import ForkService
 from raftoral.runtime.control.outbox import Outboxes
 from raftoral.runtime.control.queries import Queries
 from raftoral.runtime.control.requests import Requests
+from raftoral.runtime.control.retry_versions import RetryVersions
 from raftoral.runtime.control.stalled_parents import StalledParents
 from raftoral.runtime.control.stalled_queues import StalledQueues
 from raftoral.runtime.control.starts import Starts
@@ -106,7 +107,12 @@ class Services:
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
-        self.forks = ForkService(self.lookup, self.histories, self.starts)
+        self.forks = ForkService(
+            self.lookup,
+            self.histories,
+            self.starts,
+            RetryVersions(self.lookup, self.starts, watchdog),
+        )
         self.schedules = Schedules(
             self.routing, self.starts, self.lookup, lambda: host.stamp_now(MANAGEMENT), unique
         )

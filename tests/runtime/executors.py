@@ -422,12 +422,12 @@ async def cluster(*registries: Registry, **options: Any) -> AsyncIterator[Cluste
         await made.close()
 
 
-def run(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
+def run(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Make an async test a plain one, on a loop that waits for nothing but threads."""
 
     @wraps(test)
-    def plain() -> None:
-        virtual.run(test())
+    def plain(**arguments: Any) -> None:
+        virtual.run(test(**arguments))
 
     return plain
 

@@ -6,6 +6,9 @@ import random
 from contextlib import asynccontextmanager
 
 from raftoral.ids import NodeId
+from raftoral.lang.compile import compile_source
+from raftoral.lang.source import Source
+from raftoral.registry.definition import rwf_definition
 from raftoral.runtime.config import NodeConfig
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.environment import Environment
@@ -30,6 +33,13 @@ class _Alone(MemoryTransport):
         """Do nothing: there are no peers."""
 
 
+def compiled(text):
+    """Return the definitions in `.rwf` source."""
+    result = compile_source(Source("test.rwf", text))
+    assert result.units, result.diagnostics
+    return [*map(rwf_definition, result.units)]
+
+
 class VirtualNode(Calls):
     """The methods of a node, for an engine on the caller's own loop."""
 
@@ -42,6 +52,10 @@ class VirtualNode(Calls):
 
     async def _deploy_python(self, *_arguments, **_options):
         raise AssertionError("the registry is fixed")
+
+    async def deploy(self, text, **share):
+        """Deploy `.rwf` source. It is compiled here, since virtual time does not wait for the node's thread."""
+        return await self.deploy_all(compiled(text), **share)
 
     async def reaches(self, run_id, status, seconds=10):
         """Return the view of a run once it has ``status``. Fails after ``seconds`` of virtual time."""

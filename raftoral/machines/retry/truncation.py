@@ -107,7 +107,9 @@ def has_open_timer(events: Iterable[Event]) -> bool:
     return bool(waiting)
 
 
-def find_cut(events: Sequence[Event], *, thorough: bool = False) -> Cut:
+def find_cut(
+    events: Sequence[Event], *, thorough: bool = False, on_other_code: bool = False
+) -> Cut:
     """Return the cut for retrying a run that ended without completing.
 
     - If a step's failure ended the run, the cut drops that failure, everything after it, and the step's earlier
@@ -122,7 +124,8 @@ def find_cut(events: Sequence[Event], *, thorough: bool = False) -> Cut:
     `raftoral.runtime.control.refusals` has the ones that callers see.
 
     A ``thorough`` retry (every retry since cluster format 3) cuts at the earliest failure that led to the end
-    (`raftoral.machines.retry.causes`). Raises `UsageError` if a retry could not change how the run ends.
+    (`raftoral.machines.retry.causes`). Raises `UsageError` if a retry could not change how the run ends. A thorough
+    retry ``on_other_code`` can, even if the code failed the run long after a compensation.
     """
     last = events[-1]
     assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
@@ -136,12 +139,22 @@ def find_cut(events: Sequence[Event], *, thorough: bool = False) -> Cut:
                 "See to it, then start the run again with the policy `retry_failed`"
             )
     if thorough:
-        return _cut_before_causes(events, last)
+        return _cut_before_causes(events, last, on_other_code=on_other_code)
     repeated, cut_at = _failed_step(events, last)
     if cut_at == end and last.status == "failed":
         cut_at = _start_of_compensations(events)
     cut_at = _move_before_compensated(events, cut_at)
     return _cut_at(events, cut_at, {repeated})
+
+
+def is_code_failure(events: Sequence[Event], cut: Cut) -> bool:
+    """Return whether the workflow's own code failed a run, rather than a step. ``cut`` must be thorough."""
+    last = events[-1]
+    return (
+        isinstance(last, RunEnded)
+        and _failure_name(last) not in (None, HISTORY_TOO_LONG)
+        and not (cut.causes or cut.retries_compensations)
+    )
 
 
 def next_capacity(events: Sequence[Event]) -> int:
@@ -163,7 +176,7 @@ def _history_full_position(events: Sequence[Event]) -> int | None:
             return None
 
 
-def _cut_before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
+def _cut_before_causes(events: Sequence[Event], last: RunEnded, *, on_other_code: bool) -> Cut:
     """Return the cut before all the causes of the run's end."""
     end = len(events) - 1
     undone = {path for path, ok in compensation_results(events).items() if ok}
@@ -179,7 +192,11 @@ def _cut_before_causes(events: Sequence[Event], last: RunEnded) -> Cut:
                 _comparable_bytes(value) == failure or _matches_encrypted(value, last.value)
             ),
         )
-        cut_at = min(blame.causes) if blame.causes else _start_of_compensations(events)
+        cut_at = (
+            min(blame.causes)
+            if blame.causes
+            else _start_of_compensations(events, or_end=on_other_code)
+        )
     else:
         _, cut_at = _failed_step(events, last)
         blame = causes.blame_stop(events, undone, cut_at)
@@ -265,10 +282,11 @@ def _move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
     return cut_at
 
 
-def _start_of_compensations(events: Sequence[Event]) -> int:
+def _start_of_compensations(events: Sequence[Event], *, or_end: bool = False) -> int:
     """Return the position of the first compensation or clean-up step after the code's own failure, or the end.
 
-    Raises `UsageError` if the run did anything else after its compensations, since their cause is then unknown.
+    If the run did anything else after its compensations, their cause is unknown. That raises `UsageError`, unless
+    ``or_end`` is set.
     """
     end = len(events) - 1
     undone = compensation_results(events)
@@ -286,7 +304,7 @@ def _start_of_compensations(events: Sequence[Event]) -> int:
                 break
             case _:
                 pass
-    if undone and cut_at == end:
+    if undone and cut_at == end and not or_end:
         first = next((at for at, event in enumerate(events) if _is_end_of(event, undone)), 1)
         raise UsageError(
             f"the workflow itself ended this run, some time after it had taken back `{min(undone)}`, and "

@@ -31,7 +31,16 @@ if TYPE_CHECKING:
     from raftoral.runtime.views import RunView
 
 PRIVATE_CALLS: Final = frozenset(
-    {"run.show", "run.list", "run.check", "run.input", "run.query", "run.migrate", "schedule.show"}
+    {
+        "run.show",
+        "run.list",
+        "run.check",
+        "run.input",
+        "run.query",
+        "run.migrate",
+        "run.retry_on",
+        "schedule.show",
+    }
 )
 """Peer calls that carry plaintext values. Their arguments, results and errors are each encrypted as a whole."""
 

@@ -11,9 +11,18 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from raftoral.errors import NonDeterminismError, ResultExpired, Unavailable, UnknownRun, UsageError
+from raftoral.errors import (
+    CodecFailed,
+    NonDeterminismError,
+    ResultExpired,
+    RunConflict,
+    Unavailable,
+    UnknownDefinition,
+    UnknownRun,
+    UsageError,
+)
 from raftoral.ids import MANAGEMENT, GroupId, Index, Position, RunId, Version
 from raftoral.machines import mail, runs
 from raftoral.machines.commands import Adopt, RetryRun
@@ -22,14 +31,16 @@ from raftoral.registry import catalog
 from raftoral.replay.history import ChildEnded, ChildRequested, MailReceived, SignalReceived, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.base.sealing import is_encrypted
-from raftoral.runtime.control import refusals
+from raftoral.runtime.control import refusals, retry_versions
 from raftoral.runtime.visibility.lookup import is_unstarted
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.kv import Reader
-    from raftoral.replay.history import Event
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.history import Event, RunEnded
+    from raftoral.runtime.control.retry_versions import RetryVersions
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
     from raftoral.runtime.views import HistoryView, RunView
@@ -41,6 +52,23 @@ UNSTARTED: Final = (
 )
 
 
+SUGGESTED_EVENTS_MAX: Final = 2_000
+"""The longest history that `show` replays to suggest a version for a retry."""
+
+
+class _Outlook(NamedTuple):
+    """What a retry can do for a run.
+
+    ``refusal`` says why a retry on the run's own version cannot help. If it ``is_final``, no other code can either.
+    ``code_failed`` is as in `RunView`, and ``is_amended`` means that the run's version has newer code than the run.
+    """
+
+    refusal: str
+    is_final: bool = False
+    code_failed: bool = False
+    is_amended: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class ForkService:
     """Handles the retry and fork requests of one node."""
@@ -48,60 +76,137 @@ class ForkService:
     lookup: Lookup
     histories: Histories
     starts: Starts
+    versions: RetryVersions
 
     def __post_init__(self) -> None:
         self.starts.routing.serve("run.copied", self._serve_copied)
 
-    async def retry(self, run_id: str, generation: int | None, new_keys: bool, by: str = "") -> int:
-        """Retry a run that ended without completing, and return its new generation.
+    async def retry(
+        self,
+        run_id: str,
+        generation: int | None,
+        new_keys: bool,
+        by: str = "",
+        *,
+        version: int | None = None,
+        other_undo: bool = False,
+        dry_run: bool = False,
+    ) -> int:
+        """Retry a run that ended without completing, and return its new generation; see `Node.retry`.
 
         ``generation`` is the generation that failed, or None for the current one. Retrying the same generation
-        again has no effect. With ``new_keys``, no attempt reuses an earlier idempotency key. Raises `UsageError`
-        if the retry would not attempt any step.
-
-        ``by`` names the requester, for the run's audit trail.
+        again has no effect. ``by`` names the requester, for the run's audit trail.
         """
         checked_id = runs.check_known_id(run_id)
         run = await self.lookup.show(checked_id)
         generation = run.generation if generation is None else generation
-        if generation == run.generation and (reason := await self._retry_refusal(run)):
-            raise UsageError(f"a retry cannot continue run {run.id}: {reason}")
+        code = None
+        if generation == run.generation and _is_retryable(run):
+            code = await self._choose_code(run, version, other_undo=other_undo)
+        elif version is not None or dry_run:
+            # The run may fail before a command is applied, which would then use a version that was not checked.
+            _check_retried(run, generation, version)
+            return generation + 1
+        if dry_run:
+            return generation + 1
         routing = self.starts.routing
         routing.check_room(routing.group_of(checked_id))
         keeps_refusals = routing.supports("retry.keeps_refusals")
         command = RetryRun(
             checked_id, generation, new_keys, self._is_thorough(), keeps_refusals=keeps_refusals
-        ).encode()
-        await routing.propose_for_run(checked_id, command, by)
-        return (
-            generation + 1
-        )  # A duplicate gets the same response, even if the run has continued since.
+        )
+        if code is not None:
+            retention, id_retention = self.starts.retention(code)
+            command = replace(
+                command,
+                version=Version(code.version),
+                meaning_hash=code.meaning_hash,
+                catalog_index=Index(routing.applied(MANAGEMENT)),
+                search=self.starts.loader.search(code),
+                retention=retention,
+                id_retention=id_retention,
+            )
+        await routing.propose_for_run(checked_id, command.encode(), by)
+        # A duplicate gets the same response, even if the run has continued since.
+        return generation + 1
+
+    async def _choose_code(
+        self, run: RunView, version: int | None, *, other_undo: bool
+    ) -> Definition | None:
+        """Return the code that a retry must name, or None for the run's own. Raises `UsageError` if it is futile."""
+        outlook = await self._assess(run)
+        if version is not None and version != run.version and not outlook.is_final:
+            return await self.versions.check(run, version, other_undo=other_undo)
+        if outlook.refusal and (amendment := await self._fitting_amendment(run, outlook)):
+            return amendment
+        if outlook.refusal:
+            raise UsageError(f"a retry cannot continue run {run.id}: {outlook.refusal}")
+        return None
 
     def _is_thorough(self) -> bool:
         """Return whether the cluster's format allows the newer rules for cutting a history (`truncation.find_cut`)."""
         return self.starts.routing.supports("retry.thorough")
 
     async def add_retry_refusal(self, run: RunView) -> RunView:
-        """Add `RunView.retry_refusal` to a view. It stays empty if that cannot be determined now."""
-        if run.ended and not run.unconfirmed:
+        """Add the fields that say which retry can help. They stay empty if that cannot be determined now."""
+        if _is_retryable(run) and not run.unconfirmed:
             with suppress(Unavailable, UnknownRun, ResultExpired):
-                return replace(run, retry_refusal=await self._retry_refusal(run))
+                outlook = await self._assess(run)
+                run = replace(run, retry_refusal=outlook.refusal, code_failed=outlook.code_failed)
+                if code := await self._suggested_code(run, outlook):
+                    refusal = "" if code.version == run.version else outlook.refusal
+                    run = replace(run, retry_refusal=refusal, retry_version=code.version)
         return run
 
-    async def _retry_refusal(self, run: RunView) -> str:
-        """Explain why a retry cannot help, and what to do instead. Return "" if it may help."""
-        if not run.ended or run.status == runs.COMPLETED:
-            return ""
+    async def _suggested_code(self, run: RunView, outlook: _Outlook) -> Definition | None:
+        """Return other code that a failed run can be retried on: an amendment, or the newest version in use."""
+        if run.status != runs.FAILED or run.events > SUGGESTED_EVENTS_MAX:
+            return None
+        if outlook.is_final or (outlook.refusal and not outlook.code_failed):
+            return None
+        if amendment := await self._fitting_amendment(run, outlook):
+            return amendment
+        shares = catalog.shares(self.starts.routing.topology, run.name)
+        newest = max((each for each in shares if shares[each]), default=run.version)
+        return None if newest == run.version else await self._fitting(run, newest)
+
+    async def _fitting_amendment(self, run: RunView, outlook: _Outlook) -> Definition | None:
+        """Return the amended code of a run's version, if there is some and the run can be retried on it."""
+        is_possible = outlook.is_amended and not outlook.is_final
+        return await self._fitting(run, run.version) if is_possible else None
+
+    async def _fitting(self, run: RunView, version: int) -> Definition | None:
+        """Return the code of a version if a run can be retried on it."""
+        with suppress(RunConflict, UnknownDefinition, CodecFailed):
+            if self.starts.routing.supports(retry_versions.FEATURE):
+                return await self.versions.check(run, version, other_undo=version == run.version)
+        return None
+
+    async def _assess(self, run: RunView) -> _Outlook:
+        """Find out what a retry can do for a run that ended without completing."""
         if is_unstarted(run):
-            return UNSTARTED
+            return _Outlook(UNSTARTED, is_final=True)
         view = await self.histories.stored_history(run.id, local=False, generation=run.generation)
         events = [*map(decode, view.events)]
+        deployed = catalog.find(self.starts.routing.topology, view.name, view.version)
+        is_amended = deployed is not None and deployed.meaning_hash != view.meaning_hash
         try:
             cut = truncation.find_cut(events, thorough=self._is_thorough())
         except UsageError:
-            return refusals.explain_refused_cut(run.id, events)
+            is_final = truncation.has_unknown_outcome(cast("RunEnded", events[-1]).value)
+            refusal = refusals.explain_refused_cut(run.id, events)
+            return _Outlook(refusal, is_final, not is_final, is_amended)
         if (inherited := await self._first_inherited(run, events, cut)) is not None:
-            return refusals.explain_inherited_message(run.id, events, inherited)
+            refusal = refusals.explain_inherited_message(run.id, events, inherited)
+            return _Outlook(refusal, is_final=True)
+        code_failed = self._is_thorough() and truncation.is_code_failure(events, cut)
+        refusal = await self._futility(run, view, events, cut)
+        return _Outlook(refusal, False, code_failed, is_amended)
+
+    async def _futility(
+        self, run: RunView, view: HistoryView, events: Sequence[Event], cut: truncation.Cut
+    ) -> str:
+        """Explain why a retry on the same version would end the same way, and what to do. Return "" if it may not."""
         if run.status != runs.FAILED or cut.retries_compensations or cut.undone:
             return ""
         if self._can_move_to_amendment(view, cut):
@@ -120,7 +225,8 @@ class ForkService:
     async def _child_refusal(self, child: str) -> str:
         """Explain why retrying a child run cannot help. Return "" if it may, or if the child is gone."""
         try:
-            reason = await self._retry_refusal(await self.lookup.show(child))
+            view = await self.lookup.show(child)
+            reason = (await self._assess(view)).refusal if _is_retryable(view) else ""
         except (UnknownRun, ResultExpired):
             return ""
         return reason and f"its child {child} would fail again: {reason}"
@@ -219,6 +325,26 @@ class ForkService:
         except (UnknownRun, ResultExpired):
             return False
         return True
+
+
+def _is_retryable(run: RunView) -> bool:
+    return run.ended and run.status != runs.COMPLETED
+
+
+def _check_retried(run: RunView, generation: int, version: int | None) -> None:
+    """Raise `RunConflict` unless a request repeats a retry of ``generation`` that has taken effect."""
+    if run.generation == generation:
+        problem = (
+            f"is {run.status}; only a run that failed, was cancelled or terminated can be retried"
+        )
+        problem += ". `raftoral migrate` moves a live run" * (version is not None and not run.ended)
+    elif run.generation < generation:
+        problem = f"is at generation {run.generation}, not {generation}; check its current state"
+    elif version not in (None, run.version):
+        problem = f"was retried already, and is on version {run.version}"
+    else:
+        return
+    raise RunConflict(f"run {run.id} {problem}").quoting("")
 
 
 def _was_sent_to(state: Reader, run_id: RunId, event: MailReceived) -> bool:

@@ -38,8 +38,8 @@ def explain_refused_cut(run_id: str, events: Sequence[Event]) -> str:
     path, (done, _) = next(iter(_compensation_spans(events).items()))
     return (
         f"the workflow itself failed it, after it had compensated `{path}` and continued. "
-        f"{_fork_command(run_id, events, done)} starts another run from before that step; "
-        f"{RESTART}"
+        f"{_correction_advice(run_id)}. {_fork_command(run_id, events, done)} starts another run from "
+        f"before that step; {RESTART}"
     )
 
 
@@ -51,9 +51,8 @@ def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bo
     failures = [each for each in events if causes.is_failure(each)]
     if not failures:
         return (
-            "the workflow itself failed it, not a step. If that is a bug, correct it with `raftoral amend` "
-            "and retry then. `raftoral fork` continues from an earlier event, optionally on another "
-            f"version; {RESTART}"
+            f"the workflow itself failed it, not a step. {_correction_advice(run_id)}. `raftoral fork` "
+            f"continues from an earlier event; {RESTART}"
         )
     path = failures[-1].path
     first = next(at for at, each in enumerate(events) if getattr(each, "path", None) == path)
@@ -63,7 +62,14 @@ def explain_own_failure(run_id: str, events: Sequence[Event], *, is_upgraded: bo
     return (
         f"the workflow caught the failure of `{path}` and continued. "
         f"{_fork_command(run_id, events, first)} starts another run that attempts this step again; "
-        f"{RESTART}.{upgrade}"
+        f"{RESTART}. {_correction_advice(run_id)}.{upgrade}"
+    )
+
+
+def _correction_advice(run_id: str) -> str:
+    return (
+        "If that is a bug, correct it with `raftoral amend` and retry then, or deploy a new version and run "
+        f"`raftoral retry {quote(run_id)} --version N`"
     )
 
 

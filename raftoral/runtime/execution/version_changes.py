@@ -9,15 +9,13 @@ identifies the code of one revision.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftoral.errors import InvalidInput, NonDeterminismError, RunConflict, Unavailable
-from raftoral.replay.history import RunStarted, decode
-from raftoral.replay.interpreter import Replay, changed_compensation
-from raftoral.runtime.execution import replay_errors
+from raftoral.errors import RunConflict, Unavailable
+from raftoral.replay.interpreter import changed_compensation
 from raftoral.runtime.execution.decryption import plain_history
 from raftoral.runtime.execution.run_logs import log_fields
+from raftoral.runtime.execution.trial_replay import trial_replay
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -130,23 +128,8 @@ class VersionChanges:
 
         This replays the whole history. Unless ``other_undo`` is set, a changed compensation is a reason too.
         """
-        events, begin = plain_history(self._port.reader, cached), self._loader.start(definition)
-        replay = Replay(cached.id, begin, known=events)
-        try:
-            started = decode(events[0])
-            assert isinstance(started, RunStarted), "it is the first event of each history"
-            self._loader.check_started(definition, started)
-            with self._watchdog:
-                replay.feed_all(events)
-            if cached.core.replay is not None and not other_undo:
-                return changed_compensation(cached.core.replay, replay)
-        except NonDeterminismError as error:
-            return replay_errors.summarize_divergence(error, begin, events, self._watchdog)
-        except InvalidInput as error:
-            return str(error)
-        except BaseException as error:
-            return replay_errors.report_exception(cached.id, error)
-        finally:
-            with suppress(BaseException), self._watchdog:
-                replay.close()
-        return ""
+        events, current = plain_history(self._port.reader, cached), cached.core.replay
+        with trial_replay(cached.id, definition, events, self._loader, self._watchdog) as replay:
+            if isinstance(replay, str):
+                return replay
+            return "" if current is None or other_undo else changed_compensation(current, replay)

@@ -192,6 +192,10 @@ class Call:
         vars(other).update(vars(self), **changes)
         return other
 
+    def further_scopes(self) -> str:
+        """Return the scopes that these arguments need besides those of the operation."""
+        return ""
+
     def with_ids(self, unique: Callable[[], str]) -> Self:
         """Return this call with any omitted ids generated, so that resending it has no further effect."""
         missing = {name: unique() for name in self.spec.ids if not vars(self)[name]}

@@ -455,13 +455,25 @@ class Retry(
     """Retry a run that did not complete, from the step that failed.
 
     Pass the `generation` that failed to make the request idempotent. With `new_keys`, every retried step receives
-    a new idempotency key.
+    a new idempotency key. With `version`, the run continues on that version if its history replays on it; that needs
+    the scope `operate` too, and `other_undo` is as in a migration. With `dry_run`, the response is the same but
+    nothing changes.
     """
 
     id: RunId
     generation: int | None = None
     new_keys: bool = False
     by: Actor = ""
+    version: Annotated[int | None, whole(1)] = None
+    other_undo: bool = False
+    dry_run: bool = False
+
+    def further_scopes(self) -> str:
+        return "" if self.version is None or self.dry_run else "operate"
+
+    def subject(self, response: responses.RetryResult) -> str:
+        details = [f"version {self.version}"] * bool(self.version) + ["dry run"] * self.dry_run
+        return ", ".join(details)
 
     async def make_idempotent(self, perform: Perform) -> Self:
         if self.generation is not None:

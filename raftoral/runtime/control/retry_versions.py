@@ -1,0 +1,155 @@
+"""Checks whether an ended run can be retried on other code: another version, or an amendment of its own.
+
+A retry *cuts* a history: it keeps some events, and drops the others. A dropped step that was completed and not
+compensated is *lasting*: the retried run reuses its result, but only for the same call at the same path. So the new
+code must replay the kept events, and also the whole history up to the last lasting step.
+
+The check runs on a member of the run's group that has the new code. An ended generation never changes, so the result
+holds for as long as the generation does.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import RunConflict, Unavailable, UnknownDefinition, UsageError
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.ids import GroupId, RunId
+from raftoral.machines import runs
+from raftoral.machines.retry import truncation
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.history import (
+    ActivityEnded,
+    ChildRequested,
+    CompensationsRetried,
+    decode,
+    encode,
+)
+from raftoral.replay.interpreter import changed_compensation
+from raftoral.runtime.control import refusals
+from raftoral.runtime.execution.trial_replay import trial_replay
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.registry.definition import Definition
+    from raftoral.replay.history import Event
+    from raftoral.runtime.control.starts import Starts
+    from raftoral.runtime.execution.watchdog import Watchdog
+    from raftoral.runtime.views import RunView
+    from raftoral.runtime.visibility.lookup import Lookup
+
+FEATURE: Final = "retry.version"
+
+
+@dataclass(frozen=True, slots=True)
+class RetryVersions:
+    """One node's checks of retries on other code."""
+
+    lookup: Lookup
+    starts: Starts
+    watchdog: Watchdog
+
+    def __post_init__(self) -> None:
+        self.starts.routing.serve("run.retry_on", self._check_here)
+
+    async def check(self, run: RunView, version: int, *, other_undo: bool = False) -> Definition:
+        """Return the newest code of ``version`` if an ended run can be retried on it, or raise `RunConflict`.
+
+        ``other_undo`` allows the compensations of completed steps to differ. Raises `UnknownDefinition` if there is no
+        such version.
+        """
+        routing = self.starts.routing
+        if not routing.supports(FEATURE):
+            raise Unavailable(upgrade_required_message(first_format(FEATURE)))
+        definition = await self.starts.definitions.find(run.name, version)
+        body = run.id, run.generation, version, definition.meaning_hash, other_undo
+        here = partial(self._check_here, *body)
+        try:
+            await routing.call_with_code(GroupId(run.group), here, "run.retry_on", [*body])
+        except UnknownDefinition as error:
+            raise RunConflict(f"run {run.id} cannot be retried on {definition}: {error}").quoting(
+                ""
+            ) from None
+        return definition
+
+    async def _check_here(
+        self, run_id: str, generation: int, version: int, meaning_hash: str, other_undo: bool
+    ) -> None:
+        """Check a run of a local group. Raises `UnknownDefinition` if this node lacks the new code."""
+        checked_id, routing = runs.check_known_id(run_id), self.starts.routing
+        group = routing.group_of(checked_id)
+        routing.check_here([group])
+        run = await self.lookup.find_latest(group, checked_id)
+        if run.generation != generation or run.live:
+            raise Unavailable(f"run {run.id} has just been retried; try again")
+        stored = runs.history(routing.state(group), run.id)
+        definition = await self.starts.definitions.find(run.name, version)
+        if definition.meaning_hash != meaning_hash:
+            raise Unavailable(f"{definition} has just been amended; try again")
+        if missing := self.starts.loader.missing(definition):
+            raise UnknownDefinition(missing)
+        refusal = RunConflict(f"run {run.id} cannot be retried on {definition}")
+        events = [*map(decode, stored)]
+        try:
+            cut = truncation.find_cut(events, thorough=True, on_other_code=True)
+        except UsageError:
+            raise refusal.quoting(refusals.explain_refused_cut(run.id, events)) from None
+        if run.encrypted:
+            sealer = routing.encryption.sealer()
+            stored = [await sealer.open_event(data) for data in stored]
+        if reason := self._incompatibility(run, definition, stored, events, cut, other_undo):
+            raise refusal.quoting(reason)
+
+    def _incompatibility(
+        self,
+        run: runs.Run,
+        definition: Definition,
+        plain: list[bytes],
+        events: Sequence[Event],
+        cut: truncation.Cut,
+        other_undo: bool,
+    ) -> str:
+        """Return why a retry on ``definition`` would fail or repeat work, or an empty string.
+
+        ``events`` are the stored events, and ``plain`` holds their plaintext.
+        """
+        loader = self.starts.loader
+        replay_on = partial(trial_replay, RunId(run.id), loader=loader, watchdog=self.watchdog)
+        kept = [plain[at] for at in cut.kept]
+        kept += [encode(CompensationsRetried())] * cut.retries_compensations
+        with replay_on(definition, kept) as new:
+            if isinstance(new, str):
+                return new
+            if new.bugs:
+                return f"it would be parked at once: {next(iter(new.bugs.values()))[0]}"
+            old = self.starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
+            if not other_undo and old and not loader.missing(old):
+                with replay_on(old, kept) as current:
+                    if not isinstance(current, str) and (why := changed_compensation(current, new)):
+                        return why
+        if lasting := _lasting_steps(events, cut):
+            with replay_on(definition, plain[: lasting[-1] + 1]) as replay:
+                if isinstance(replay, str):
+                    return replay
+        if truncation.is_code_failure(events, cut):
+            with replay_on(definition, plain) as replay:
+                if not isinstance(replay, str):
+                    return "that code fails in the same way"
+        return ""
+
+
+def _lasting_steps(events: Sequence[Event], cut: truncation.Cut) -> list[int]:
+    """Return the positions of the dropped events whose work a retry must not repeat, in order."""
+    repeated = {*cut.undone, *cut.cleanup}
+
+    def is_lasting(event: Event) -> bool:
+        match event:
+            case ActivityEnded(path, ok=True) | ChildRequested(path):
+                return path not in repeated and not path.startswith(UNDO)
+            case _:
+                return False
+
+    return [at for at in cut.dropped if is_lasting(events[at])]

@@ -1,0 +1,50 @@
+"""Replays a run's events on other code, to find out whether the run can move to it."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+from raftoral.errors import InvalidInput, NonDeterminismError
+from raftoral.replay.history import RunStarted, decode
+from raftoral.replay.interpreter import Replay
+from raftoral.runtime.execution import replay_errors
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftoral.ids import RunId
+    from raftoral.registry.definition import Definition
+    from raftoral.registry.loader import Loader
+    from raftoral.runtime.execution.watchdog import Watchdog
+
+
+@contextmanager
+def trial_replay(
+    run_id: RunId,
+    definition: Definition,
+    events: Sequence[bytes],
+    loader: Loader,
+    watchdog: Watchdog,
+) -> Iterator[Replay | str]:
+    """Yield the replay of plaintext ``events`` on ``definition``, or the reason why they do not replay on it."""
+    begin = loader.start(definition)
+    replay = Replay(run_id, begin, known=events)
+    outcome: Replay | str = replay
+    try:
+        started = decode(events[0])
+        assert isinstance(started, RunStarted), "it is the first event of each history"
+        loader.check_started(definition, started)
+        with watchdog:
+            replay.feed_all(events)
+    except NonDeterminismError as error:
+        outcome = replay_errors.summarize_divergence(error, begin, events, watchdog)
+    except InvalidInput as error:
+        outcome = str(error)
+    except BaseException as error:
+        outcome = replay_errors.report_exception(run_id, error)
+    try:
+        yield outcome
+    finally:
+        with suppress(BaseException), watchdog:
+            replay.close()

@@ -1,0 +1,254 @@
+"""Retries on another version or on amended code, on one node in virtual time."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftoral import (
+    Compute,
+    Registry,
+    RunConflict,
+    UsageError,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    workflow,
+)
+from raftoral.errors import Unavailable, UnknownDefinition
+from raftoral.ids import RunId
+from raftoral.machines.commands import RetryRun
+from raftoral.replay.history import decode
+from raftoral.runtime.base.routing import Routing
+from tests.runtime.executors import run
+from tests.runtime.virtual_node import compiled, virtual_node
+
+LEDGER: list[tuple[str, str]] = []
+
+
+@activity("note")
+async def note(what: str) -> int:
+    """Record a call with its idempotency key. Calls of ``broken`` fail."""
+    if what == "broken":
+        raise WorkflowFailed("Broken")
+    LEDGER.append((what, current_attempt().idempotency_key))
+    return 0
+
+
+@workflow("pay", version=1)
+def pay_1():
+    """Pass a wrong argument."""
+    yield from Compute("first", note, "first")
+    yield from Compute("second", note, "broken")
+
+
+@workflow("pay", version=2)
+def pay_2():
+    """Have another bug."""
+    yield from Compute("first", note, "first")
+    return {}["second"]
+
+
+@workflow("pay", version=3)
+def pay_3():
+    """Work."""
+    yield from Compute("first", note, "first")
+    yield from Compute("second", note, "second")
+
+
+BUG, FIX = "return 1 // zero", "return 1"
+SAGA = """saga {
+  compute zero = note("hold") compensate note("release")
+  compute told = note("tell")
+  await approved
+  log "{1 // zero}"
+  compute note("pay")
+}
+return 1"""
+SAGA_FIX = SAGA.replace("1 // zero", "zero")
+
+
+def source(version, body, head=""):
+    """Return a version of the workflow ``claim``."""
+    declarations = "activity note(what: string) -> int timeout 5s idempotent\nerror Refused\n"
+    signal = "signal approved()" * ("approved" in body)
+    return f"{declarations}workflow claim version {version} () -> int {head} {{\n{signal}\n{body}\n}}\n"
+
+
+def calls():
+    """Return the arguments of the recorded calls."""
+    return [what for what, _ in LEDGER]
+
+
+@asynccontextmanager
+async def failed(first, *later):
+    """Yield a node on which run ``r`` has failed on version 1, and that then got the later versions."""
+    LEDGER.clear()
+    async with virtual_node(Registry(activities=[note])) as node:
+        await node.deploy(source(1, first))
+        await node.start("claim", id="r")
+        if "approved" in first:
+            await node.signal("r", "approved")
+        await node.reaches("r", "failed")
+        for version, body in enumerate(later, 2):
+            await node.deploy(source(version, body))
+        yield node
+
+
+async def amend(node, body):
+    """Replace the code of version 1."""
+    await node.amend(*compiled(source(1, body)), (await node.definition("claim", 1)).meaning_hash)
+
+
+@run
+async def test_a_saga_continues_on_the_fix_under_its_id():
+    """The compensated step is repeated with a new key, the other one is not, and the approval still counts."""
+    async with failed(SAGA, SAGA_FIX) as node:
+        before = await node.show("r")
+        assert (before.code_failed, before.retry_version, before.retry_refusal) == (True, 2, "")
+        assert await node.retry("r", version=2, dry_run=True) == 1
+        assert await node.show("r") == before
+        assert await node.retry("r", version=2) == 1
+        view = await node.reaches("r", "completed")
+        assert (view.version, view.generation, view.unread) == (2, 1, [])
+        assert calls() == ["hold", "tell", "release", "hold", "pay"]
+        assert len({key for _, key in LEDGER}) == len(LEDGER)
+        histories = [await node.history("r", generation=each) for each in (0, 1)]
+        assert [decode(each.events[0]).version for each in histories] == [1, 2]
+        counts = await node.count("version", "status")
+        assert [(each.version, each.status, each.runs) for each in counts] == [(2, "completed", 1)]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "reason"),
+    [
+        (f'compute zero = note("a")\n{BUG}', f'compute zero = note("b")\n{FIX}', "zero"),
+        (f'compute zero = note("a")\n{BUG}', f'compute zero = note("a")\n{BUG} + 1', "same way"),
+        (SAGA, SAGA_FIX.replace("told", "renamed"), "told"),
+        (SAGA, SAGA_FIX.replace('"tell"', '"tell again"'), "told"),
+        (SAGA, SAGA.replace("return 1", "return 2"), "same way"),
+    ],
+)
+@run
+async def test_a_version_that_would_repeat_work_or_fail_again_is_refused(first, second, reason):
+    """So is the dry run, and `show` does not suggest that version."""
+    async with failed(first, second) as node:
+        before = await node.show("r")
+        for dry_run in (True, False):
+            with pytest.raises(RunConflict, match=f"(?s)retried on claim version 2: .*{reason}"):
+                await node.retry("r", version=2, dry_run=dry_run)
+        assert await node.show("r") == before
+        assert before.retry_version == 0
+
+
+@run
+async def test_a_repeated_request_takes_effect_once():
+    """One for another version is refused, by the node and by the state machine."""
+    async with failed(SAGA, SAGA_FIX, SAGA_FIX) as node:
+        for _ in range(2):
+            assert await node.retry("r", generation=0, version=2) == 1
+        with pytest.raises(RunConflict, match="retried already, and is on version 2"):
+            await node.retry("r", generation=0, version=3)
+        late = RetryRun(RunId("r"), 0, version=3, meaning_hash="m").encode()
+        with pytest.raises(RunConflict, match="retried already, and is on version 2"):
+            await node.engine.services.routing.propose_for_run(RunId("r"), late)
+        assert (await node.reaches("r", "completed")).generation == 1
+        assert calls().count("pay") == 1
+
+
+@run
+async def test_requests_that_cannot_apply_say_why(monkeypatch):
+    """An unknown version, a live run, and a cluster whose upgrade is not finished."""
+    async with failed(SAGA, SAGA_FIX) as node:
+        with pytest.raises(UnknownDefinition):
+            await node.retry("r", version=9)
+        await node.start("claim", id="live", version=1)
+        for options in ({"version": 2}, {"dry_run": True}):
+            with pytest.raises(RunConflict, match="live is running"):
+                await node.retry("live", **options)
+        monkeypatch.setattr(Routing, "supports", lambda _, feature: feature != "retry.version")
+        with pytest.raises(Unavailable, match="upgrade --finish"):
+            await node.retry("r", version=2)
+        assert (await node.show("r")).retry_version == 0
+
+
+AFTER_A_SAGA = """try { saga { compute note("hold") compensate note("release")
+  fail Refused() } } catch Refused { log "refused" }
+compute zero = note("after")
+"""
+
+
+@pytest.mark.parametrize("is_amended", [False, True])
+@run
+async def test_a_bug_long_after_a_compensation_can_be_corrected(is_amended):
+    """The code has seen that compensation, so nothing is repeated."""
+    async with failed(AFTER_A_SAGA + BUG) as node:
+        with pytest.raises(UsageError, match="retry r --version N"):
+            await node.retry("r")
+        await (
+            amend(node, AFTER_A_SAGA + FIX)
+            if is_amended
+            else node.deploy(source(2, AFTER_A_SAGA + FIX))
+        )
+        view = await node.show("r")
+        assert (view.retry_version, not view.retry_refusal) == (2 - is_amended, is_amended)
+        await node.retry("r", version=view.retry_version)
+        await node.reaches("r", "completed")
+        assert calls() == ["hold", "release", "after"]
+
+
+@run
+async def test_a_changed_compensation_needs_consent():
+    """A terminated run keeps its completed steps."""
+    async with failed(SAGA, SAGA_FIX.replace('"release"', '"refund"')) as node:
+        await node.start("claim", id="t", version=1)
+        await asyncio.sleep(1)
+        await node.terminate("t")
+        with pytest.raises(RunConflict, match="compensate it differently"):
+            await node.retry("t", version=2)
+        await node.retry("t", version=2, other_undo=True)
+        await node.cancel("t")
+        await node.reaches("t", "cancelled")
+        assert calls()[-3:] == ["hold", "tell", "refund"]
+
+
+@run
+async def test_the_run_is_found_by_the_checkpoints_that_its_new_version_searches():
+    """Even by one that it set before."""
+    body = 'checkpoint tag = "x"\ncompute zero = note("a")\n'
+    async with failed(body + BUG) as node:
+        await node.deploy(source(2, body + FIX, "search tag"))
+        await node.retry("r", version=2)
+        assert [each.id for each in await node.list(attributes={"tag": "x"})] == ["r"]
+
+
+@run
+async def test_a_parent_continues_after_its_child_was_retried_on_the_fix():
+    """Until then, its own retry is refused with the command for the child."""
+    body = 'compute zero = note("a")\n'
+    parent = "workflow outer version 1 () -> int {\ncall inner = claim()\nreturn inner\n}"
+    LEDGER.clear()
+    async with virtual_node(Registry(activities=[note])) as node:
+        await node.deploy(source(1, body + BUG) + parent)
+        await node.start("outer", id="p")
+        assert "retry p/0/inner --version N" in (await node.reaches("p", "failed")).retry_refusal
+        await node.deploy(source(2, body + FIX))
+        await node.retry("p/0/inner", version=2)
+        await node.retry("p")
+        assert (await node.reaches("p", "completed")).result == 1
+        assert calls() == ["a"]
+
+
+@run
+async def test_python_code_is_checked_too():
+    """A version that would park the run is refused."""
+    LEDGER.clear()
+    async with virtual_node(Registry(workflows=[pay_1, pay_2, pay_3])) as node:
+        await node.start("pay", id="r", version=1)
+        view = await node.reaches("r", "failed")
+        assert (view.code_failed, view.retry_version) == (False, 3)
+        with pytest.raises(RunConflict, match=r"parked at once.*KeyError"):
+            await node.retry("r", version=2)
+        await node.retry("r", version=3)
+        await node.reaches("r", "completed")
+        assert calls() == ["first", "second"]
