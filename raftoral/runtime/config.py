@@ -36,6 +36,11 @@ With more groups, fewer steps share a log entry and its messages, so each step c
 """
 
 
+def cpu_count() -> int:
+    """Return the number of this machine's CPUs."""
+    return os.cpu_count() or 1
+
+
 @dataclass(frozen=True, slots=True)
 class NodeConfig(IgnoredOptions):
     """The configuration of one node.
@@ -85,7 +90,7 @@ class NodeConfig(IgnoredOptions):
     retention: timedelta = RETENTION
     id_retention: timedelta = ID_RETENTION
     activity_threads: int = 256
-    activity_processes: int = field(default_factory=lambda: os.cpu_count() or 1)
+    activity_processes: int = field(default_factory=cpu_count)
     leave_grace: timedelta = timedelta(hours=1)
     stop_grace: timedelta = timedelta(seconds=STOP_GRACE_S)
     remove_lost_after: timedelta | None = None
@@ -161,6 +166,10 @@ class NodeConfig(IgnoredOptions):
             )
         if self.stop_grace < timedelta(0):
             raise UsageError("--stop-grace must be 0 or longer")
+        if type(self.activity_processes) is not int or self.activity_processes < 1:
+            raise UsageError(
+                f"--activity-processes must be a whole number, 1 or more, not {self.activity_processes!r:.40}"
+            )
         if self.takeover_after < timedelta(0):
             raise UsageError("--takeover-after must be 0 or longer")
         lost = self.remove_lost_after

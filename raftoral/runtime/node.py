@@ -21,7 +21,7 @@ from raftoral.errors import NodeRemoved, NodeStopped, Unavailable, UsageError
 from raftoral.registry.app import Registry
 from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.effects import Workflow, as_span
-from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig
+from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig, cpu_count
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.execution.thread_bridge import Bridge
 from raftoral.runtime.execution.threads import loop_in_thread, run_on_loop
@@ -83,6 +83,8 @@ class Node(Calls):
     - ``remove_lost_after``: after this many seconds without contact, the other nodes remove this one, if they can
       replace it in all its groups. None means never.
     - ``stop_grace``: how many seconds activities in flight have to finish when the node stops.
+    - ``activity_processes``: how many worker processes run the activities with ``process=True``. None means the
+      number of CPUs.
     - ``takeover_after``: how many seconds an unresponsive node keeps its runs. If its port refuses connections,
       its process has exited, and the other nodes take over immediately. Use the same value on every node.
     - ``zone``: the node's failure domain, such as its rack or data centre. Groups are spread over zones.
@@ -116,6 +118,7 @@ class Node(Calls):
         remove_lost_after: float | None = None,
         stop_grace: float = STOP_GRACE_S,
         takeover_after: float = TAKEOVER_AFTER_S,
+        activity_processes: int | None = None,
         retention: Span = RETENTION,
         id_retention: Span = ID_RETENTION,
         zone: str = "",
@@ -154,6 +157,7 @@ class Node(Calls):
             ),
             stop_grace=timedelta(seconds=stop_grace),
             takeover_after=timedelta(seconds=takeover_after),
+            activity_processes=cpu_count() if activity_processes is None else activity_processes,
             retention=as_span(retention),
             id_retention=as_span(id_retention),
             zone=zone,

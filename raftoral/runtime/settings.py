@@ -230,6 +230,12 @@ SETTINGS: Final = (
         "How long activities in flight may take to finish when the node stops.",
     ),
     Setting(
+        "activity_processes",
+        COUNT,
+        None,
+        "How many worker processes run activities with process=True (default: the number of CPUs).",
+    ),
+    Setting(
         "takeover_after",
         SECONDS,
         TAKEOVER_AFTER_S,

@@ -1,4 +1,6 @@
-"""Counts runs, and finds the ones that need attention. Counting reads no runs unless there is a filter.
+"""Counts runs, and finds the ones that need attention.
+
+Counting reads runs only for a filter on other fields than status, workflow and version.
 
 Groups keep counters for what they store: status, version, and why a run stopped. The current step of a live run
 is known only from replaying it, so each owner counts steps in memory.
@@ -83,15 +85,8 @@ class Counts:
                 for step_key, number, _ in (await self._step_counts())[0]
             ]
         elif {*by} <= {"status", "workflow", "version"}:
-            has_counters = not where and self._routing.supports("count")
-            stored = (
-                self._gather_rows("run.count", self.of_groups)
-                if has_counters
-                else self._count_by_listing(where)
-            )
-            rows = [
-                (status, name, "", v, 0, number) for status, name, v, number, *_ in await stored
-            ]
+            stored = await self._totals(where)
+            rows = [(status, name, "", v, 0, number) for status, name, v, number, *_ in stored]
         else:
             raise InvalidInput(
                 "count by status, workflow, version or step; step cannot be combined with status or a filter"
@@ -227,6 +222,20 @@ class Counts:
             views = (read_response(QueueView, each) for each in listed)
             return any(each.name == name and not each.declared for each in views)
         return False
+
+    async def _totals(self, where: str) -> list[Any]:
+        """Return [status, workflow, version, count] rows of the matching runs, from the counters if possible."""
+        if not self._routing.supports("count"):
+            return await self._count_by_listing(where)
+        if not where:
+            return await self._gather_rows("run.count", self.of_groups)
+        from raftoral.runtime.visibility.filters import where_of  # It loads the parser.
+
+        parsed = where_of(where)
+        if not parsed.reads_only_totals:
+            return await self._count_by_listing(where)
+        rows = await self._gather_rows("run.count", self.of_groups)
+        return [row for row in rows if parsed.matches_total(*row[:3])]
 
     async def _count_by_listing(self, where: str) -> list[Any]:
         """Return [status, workflow, version, count] rows by listing every run that matches ``where``."""

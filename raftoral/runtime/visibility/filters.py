@@ -14,6 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache, partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, get_args
 
 from raftoral.errors import InvalidInput
@@ -81,7 +82,8 @@ class Where:
         """The checkpoints that the filter reads."""
         self.ranged: set[str] = set()
         """The checkpoints that it compares with ``<``, ``<=``, ``>`` or ``>=``."""
-        self.reads_step = False
+        self.fields: set[str] = set()
+        """The other fields that it reads."""
         if len(text) > LENGTH_MAX:
             raise InvalidInput(f"a filter can have at most {LENGTH_MAX:,} characters")
         diagnostics, tree = Diagnostics(), None
@@ -93,6 +95,21 @@ class Where:
         """The filter as a `Predicate`."""
         self.alternatives = _alternatives(tree)
         """Every matching run meets all conditions of at least one alternative. Used to choose indexes."""
+
+    @property
+    def reads_step(self) -> bool:
+        """Whether the filter needs the replay of a live run."""
+        return "step" in self.fields
+
+    @property
+    def reads_only_totals(self) -> bool:
+        """Whether the filter reads only the fields by which groups count their runs."""
+        return not self.cells and self.fields <= {"status", "workflow", "version"}
+
+    def matches_total(self, status: str, workflow: str, version: int) -> bool:
+        """Return whether a filter that `reads_only_totals` matches the runs with these fields."""
+        run: Any = SimpleNamespace(status=status, name=workflow, version=version, attributes={})
+        return self.matches(run, 0)
 
     def _predicate(self, node: ast.Expr, depth: int) -> Predicate:
         """Compile an expression to a predicate, and record the checkpoints that it reads."""
@@ -134,7 +151,7 @@ class Where:
                 read: Callable[[RunView, int], object] = partial(_read_checkpoint, cell.text)
             case ast.Name(_, name) if name in _FIELDS:
                 expected, read = _check_literal(name, _literal(right)), _FIELDS[name][1]
-                self.reads_step |= name == "step"
+                self.fields.add(name)
             case _:
                 raise _invalid_filter(f"the fields are {', '.join(_FIELDS)} and checkpoints.NAME")
         return lambda run, now: _compare(op, read(run, now), expected)

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from raftoral import Node, settings
 from raftoral.codec import unpack
+from raftoral.errors import UsageError
 from raftoral.registry.app import Registry
 from raftoral.replay.context import ActivityContext, Pulse
 from raftoral.replay.effects import Activity, Compute
@@ -224,5 +226,25 @@ def test_a_worker_that_cannot_be_started_fails_only_its_attempt(monkeypatch):
                 patched.setattr(sys, "executable", "false")
                 assert (await Call(attempts, spawning.pid).outcome).value[0] == "ProcessDied"
             assert (await Call(attempts, spawning.pid).outcome).ok
+
+    asyncio.run(main())
+
+
+def test_the_size_of_the_pool_is_a_setting(tmp_path, monkeypatch):
+    """A third call waits until one of two workers is free."""
+    monkeypatch.setenv("RAFTORAL_ACTIVITY_PROCESSES", "2")
+    size = Node(**settings()).config.activity_processes
+    with pytest.raises(UsageError, match="--activity-processes must be a whole number, 1 or more"):
+        Node(activity_processes=0)
+    files = [tmp_path / name for name in "ab"]
+
+    async def main():
+        async with pool(size) as attempts:
+            calls = [Call(attempts, spawning.convert, str(file), "wait") for file in files]
+            third = Call(attempts, spawning.pid)
+            await until_async(lambda: all(file.exists() for file in files))
+            assert not third.started.done()
+            calls[0].attempt.cancel()
+            assert (await third.outcome).ok
 
     asyncio.run(main())
