@@ -184,7 +184,7 @@ def _wait_size(source: Node) -> Size:
 
 def _compute_size(clauses: list[Any]) -> Size:
     """Return the size of one activity call: its result, failed attempts, `at_most_once` events and deadline."""
-    policy, _, deadline, *_, once = clauses
+    policy, _, deadline, _, _, once, *_ = clauses
     attempts = 1 if policy is None else int(policy[0])
     failures = attempts - 1
     if failures > 10:
