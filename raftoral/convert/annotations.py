@@ -45,10 +45,13 @@ class Resolved(NamedTuple):
     missing: dict[str, str]
 
 
-def resolve(owner: Any) -> Resolved:
-    """Resolve the annotations of a function, or of a class and its bases. Unresolvable ones become `Any`."""
+def resolve(owner: Any, *, metadata: bool = False) -> Resolved:
+    """Resolve the annotations of a function, or of a class and its bases. Unresolvable ones become `Any`.
+
+    With ``metadata``, `Annotated` types are kept.
+    """
     with suppress(Exception):
-        return Resolved(typing.get_type_hints(owner), {})
+        return Resolved(typing.get_type_hints(owner, include_extras=metadata), {})
     resolved = Resolved({}, {})
     for source in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         try:
@@ -58,7 +61,7 @@ def resolve(owner: Any) -> Resolved:
         for name, annotation in annotations.items():
             resolved.missing.pop(name, None)
             try:
-                resolved.hints[name] = _evaluate(annotation, source)
+                resolved.hints[name] = _evaluate(annotation, source, metadata)
             except Exception as error:
                 resolved.hints[name], resolved.missing[name] = (
                     _fallback_type(annotation),
@@ -72,7 +75,7 @@ def _fallback_type(annotation: object) -> Any:
     return typing.ClassVar[Any] if "ClassVar" in str(annotation) else Any
 
 
-def _evaluate(annotation: object, owner: Any) -> Any:
+def _evaluate(annotation: object, owner: Any, metadata: bool) -> Any:
     """Evaluate one annotation in the scope of ``owner``, importing ``TYPE_CHECKING`` names on demand."""
     module = sys.modules.get(getattr(owner, "__module__", ""))
     names = getattr(owner, "__globals__", None) or (vars(module) if module else {})
@@ -85,7 +88,7 @@ def _evaluate(annotation: object, owner: Any) -> Any:
         holder = type("Holder", (), vars(holder))
     while True:
         try:
-            return typing.get_type_hints(holder, names, local)["it"]
+            return typing.get_type_hints(holder, names, local, include_extras=metadata)["it"]
         except NameError as error:
             imports = {} if module is None else _type_checking_imports(module)
             if error.name in local or error.name not in imports:

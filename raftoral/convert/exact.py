@@ -20,11 +20,12 @@ from decimal import Decimal
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from raftoral.convert import raw, validators
 from raftoral.convert.classes import BARE_CONTAINERS, PRIMITIVE_TYPES, conversion_of
 from raftoral.convert.hints import UNRESOLVED
 from raftoral.convert.layouts import COMPUTED, layout_of
 from raftoral.convert.places import Unreadable, ValueMismatch, path_segment
-from raftoral.convert.tagged_decode import ENTERING, LENIENT, STRICT, reader_of
+from raftoral.convert.tagged_decode import ENTERING, LENIENT, STRICT, VALIDATING, reader_of
 from raftoral.convert.tagged_encode import Writer, holds_objects
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.tagged import (
@@ -56,6 +57,7 @@ _JSON_ATOMS: Final = PRIMITIVE_TYPES | {float}
 _JSON_DEPTH_MAX: Final = 16
 _UNCHECKED: Final = "$unchecked"
 """The tag of a run's input that has not been validated yet."""
+_SEQUENCES: Final = (list, tuple, deque)
 _RAW_TYPES: Final = (dict, list, tuple, set, frozenset, str, int, float, Decimal, bytearray, Tagged)
 """Types whose values a reader either converts to the declared type or rejects."""
 
@@ -67,9 +69,20 @@ class Values:
     (`raftoral.tagged`). ``kind`` is a declared type, and ``at`` is the value's name in error messages.
     """
 
+    is_exact = True
+    """Whether stored values have tags."""
+
+    def __init__(self, *, validating: bool = True) -> None:
+        """``validating`` is false for the runs of release 0.4, which must replay as they were recorded.
+
+        That release skipped the checks of `raftoral.convert.validators`, and accepted dumps that lose a field.
+        """
+        self._mode = VALIDATING if validating else 0
+        self._write = Writer(_verify_exactly if validating else _verify).write
+
     def encode(self, value: object, at: str = "") -> Value:
         """Return the stored form of a value without checking it against a type."""
-        return _with_input_errors(at, _write, value)  # type: ignore[no-any-return]
+        return _with_input_errors(at, self._write, value)  # type: ignore[no-any-return]
 
     def encode_input(self, given: list[Any] | dict[str, Any]) -> Value:
         """Like `encode`, for a workflow's arguments. The order of named arguments is ignored."""
@@ -87,15 +100,33 @@ class Values:
             return value  # type: ignore[return-value]
         if kind is UNRESOLVED or ((kind is Any or type(value) is kind) and _is_json_like(value)):
             return self.encode(value, at)
-        return _with_input_errors(at, _round_trip, value, kind)[0]  # type: ignore[no-any-return]
+        return _with_input_errors(at, self._round_trip, value, kind)[0]  # type: ignore[no-any-return]
 
     def encode_payload(self, value: object, kinds: Sequence[Any], at: str) -> Value:
         """Like `encode_as`, for a message that may be received as any of ``kinds``."""
-        return self.encode_as(value, typing.Union[tuple(kinds)], at)  # noqa: UP007
+        kind = typing.Union[tuple(kinds)]  # type: ignore[valid-type]  # noqa: UP007
+        return self.encode_as(self.validate_bare(value, kind, at), kind, at)
+
+    def validate_bare(self, value: object, kind: Any, at: str = "") -> Any:
+        """Apply the constraints and validators that ``kind`` declares outside of classes, and return the value."""
+        if not (self._mode and validators.has_bare_checks(kind)):
+            return value
+        stored = self.encode(value, at)
+        prepared = _with_input_errors(at, raw.prepare, stored, kind, _read_entering)
+        validated = _with_input_errors(at, validators.validate_bare, prepared, kind)
+        return validated if validators.has_bare_validators(kind) else value
+
+    def validate_annotated(
+        self, value: object, function: Callable[..., Any], name: str, at: str = ""
+    ) -> Any:
+        """Like `validate_bare`, for the parameter ``name`` (or ``"return"``) of a function."""
+        kind = validators.checked_annotations(function).get(name)
+        return value if kind is None else self.validate_bare(value, kind, at)
 
     def encode_result(self, value: object, kind: Any) -> Value:
         """Like `encode_as`, for an activity's result. If ``kind`` is None, the workflow receives plain data."""
-        return self.encode(value) if kind is None else self.encode_as(value, kind)
+        # A replay only reads results, so runs of release 0.4 get the current checks too.
+        return EXACT_VALUES.encode(value) if kind is None else EXACT_VALUES.encode_as(value, kind)
 
     def encode_run_result(self, value: object, kind: Any) -> Value:
         """Like `encode_as`, for a run's result. Plain data is accepted even if it does not match ``kind``."""
@@ -127,7 +158,7 @@ class Values:
                 return self.encode(kind(value)), kind(deepcopy(value))
         if value is None:
             return None, None
-        return _with_input_errors("", _round_trip, value, kind)  # type: ignore[no-any-return]
+        return _with_input_errors("", self._round_trip, value, kind)  # type: ignore[no-any-return]
 
     def mark_unchecked(self, given: Value) -> Value:
         """Tag an input as not yet validated by any process that has the workflow's code."""
@@ -148,7 +179,7 @@ class Values:
         if type(stored) is kind and kind in PRIMITIVE_TYPES:
             return stored
         try:
-            return reader_of(kind)(stored, 0)
+            return reader_of(kind)(stored, self._mode)
         except ValueMismatch as mismatch:
             field = f" (field `{mismatch.field}`)" if mismatch.field else ""
             raise Unreadable(mismatch.text(at) + field) from None
@@ -157,12 +188,24 @@ class Values:
 
     def read_unchecked(self, stored: Value, kind: Any, at: str = "") -> Any:
         """Like `read`, for a value that may not have been validated against ``kind`` when it was stored."""
-        return _with_input_errors(at, reader_of(kind), stored, ENTERING)
+        return _with_input_errors(at, reader_of(kind), stored, ENTERING | self._mode)
 
-    def read_argument(self, given: Mapping[str, Value], name: str, kind: Any) -> Any:
-        """Return one argument of a run's stored input."""
-        read = self.read_unchecked if outer_tag(given) == _UNCHECKED else self.read
-        return read(given[name], kind, f"input.{name}")
+    def read_message(self, stored: Value, kind: Any) -> Any:
+        """Like `read_unchecked`, with `validate_bare` applied first. A replay must not depend on this."""
+        validated = self.validate_bare(stored, kind)
+        return self.read_unchecked(stored if validated is stored else self.encode(validated), kind)
+
+    def read_argument(
+        self, given: Mapping[str, Value], function: Callable[..., Any], name: str, kind: Any
+    ) -> Any:
+        """Return one argument of a run's stored input. ``function`` is the workflow's."""
+        stored, at = given[name], f"input.{name}"
+        if outer_tag(given) != _UNCHECKED:
+            return self.read(stored, kind, at)
+        validated = self.validate_annotated(stored, function, name, at)
+        return self.read_unchecked(
+            stored if validated is stored else self.encode(validated, at), kind, at
+        )
 
     # -------------------------------------------------------------- comparing
     def fingerprint(self, args: Sequence[object], kwargs: dict[str, object]) -> tuple[Value, Value]:
@@ -193,8 +236,29 @@ class Values:
         """Return whether the stored form of ``source`` equals ``recorded``, apart from compatible class changes."""
         return is_equivalent(stored, recorded)
 
-
-EXACT_VALUES: Final = Values()
+    def _round_trip(self, value: Any, kind: Any) -> tuple[Any, Any]:
+        """Write a value, read it back and compare. Return the stored form and the value that was read back."""
+        stored, read, entering = self._write(value), reader_of(kind), ENTERING | self._mode
+        try:
+            restored = read(stored, entering | STRICT)
+        except ValueMismatch:
+            pass
+        else:
+            _compare(value, restored)
+            return stored, restored
+        # Not yet of the declared type: validate it as raw data, and store what the validators produce.
+        converted = read(stored, entering)
+        _compare(value, converted)
+        try:
+            validated = self._write(converted)
+            _compare(converted, read(validated, entering))
+        except ValueMismatch:
+            if holds_objects(stored):
+                raise
+            # The validators produce something that cannot be stored, such as a `SecretStr`.
+            return stored, converted
+        _mark_generated(stored, converted, validated)
+        return validated, converted
 
 
 def are_plain(values: Sequence[Any]) -> bool:
@@ -242,52 +306,31 @@ def _with_input_errors(at: str, function: Callable[..., Any], *arguments: Any) -
         raise InvalidInput(ValueMismatch(_TOO_DEEP).text(at)) from None
 
 
-def _round_trip(value: Any, kind: Any) -> tuple[Any, Any]:
-    """Write a value, read it back and compare. Return the stored form and the value that was read back."""
-    stored, read = _write(value), reader_of(kind)
-    try:
-        restored = read(stored, ENTERING | STRICT)
-    except ValueMismatch:
-        pass
-    else:
-        _compare(value, restored)
-        return stored, restored
-    # Not yet of the declared type: validate it as raw data, and store what the validators produce.
-    converted = read(stored, ENTERING)
-    _compare(value, converted)
-    try:
-        validated = _write(converted)
-        _compare(converted, read(validated, ENTERING))
-    except ValueMismatch:
-        if holds_objects(stored):
-            raise
-        # The validators produce something that cannot be stored, such as a `SecretStr`.
-        return stored, converted
-    _mark_generated(stored, converted, validated)
-    return validated, converted
+def _read_entering(stored: Any, kind: Any) -> Any:
+    return reader_of(kind)(stored, ENTERING | VALIDATING)
 
 
-def _mark_generated(raw: Any, converted: Any, stored: Any) -> None:
+def _mark_generated(sent: Any, converted: Any, stored: Any) -> None:
     """Mark the fields that validation filled in, so that equal raw data still counts as the same input.
 
-    ``raw`` is the stored form before validation, ``converted`` the validated object, and ``stored`` its stored
+    ``sent`` is the stored form before validation, ``converted`` the validated object, and ``stored`` its stored
     form. This sets the `IMPLIED` flag, in place, on fields of ``stored`` with a computed default, such as a fresh
     UUID.
     """
-    if isinstance(stored, list) and isinstance(raw, list) and isinstance(converted, (list, tuple)):
-        for parts in zip(raw, converted, stored, strict=False):
+    if isinstance(stored, list) and isinstance(sent, list) and isinstance(converted, (list, tuple)):
+        for parts in zip(sent, converted, stored, strict=False):
             _mark_generated(*parts)
-    if not isinstance(stored, dict) or not isinstance(raw, dict) or outer_tag(raw)[:1] == RECORD:
+    if not isinstance(stored, dict) or not isinstance(sent, dict) or outer_tag(sent)[:1] == RECORD:
         return
     if isinstance(converted, Mapping):
-        for parts in zip(raw.values(), converted.values(), stored.values(), strict=False):
+        for parts in zip(sent.values(), converted.values(), stored.values(), strict=False):
             _mark_generated(*parts)
     elif outer_tag(stored)[:1] == RECORD and (layout := layout_of(type(converted))) is not None:
         marks = dict(zip(stored, marks_of(stored).ljust(len(stored), b"\0"), strict=True))
         for field in layout.fields:
-            given = next((key for key in (*field.aliases, field.key) if key in raw), None)
+            given = next((key for key in (*field.aliases, field.key) if key in sent), None)
             if given is not None and field.key in stored:
-                _mark_generated(raw[given], getattr(converted, field.attribute), stored[field.key])
+                _mark_generated(sent[given], getattr(converted, field.attribute), stored[field.key])
             elif field.default is COMPUTED and (
                 marks[field.key] & UNSET or not layout.tracks_unset
             ):
@@ -314,7 +357,7 @@ def _compare(value: Any, restored: Any) -> None:
         for (key, item), other in zip(value.items(), restored.values(), strict=False):
             if item is not other:
                 _compare_at(path_segment(key), item, other)
-    elif isinstance(value, (list, tuple, deque)) and isinstance(restored, (list, tuple, deque)):
+    elif isinstance(value, _SEQUENCES) and isinstance(restored, _SEQUENCES):
         for at, (item, other) in enumerate(zip(value, restored, strict=False)):
             if item is not other:
                 _compare_at(f"[{at}]", item, other)
@@ -381,8 +424,8 @@ def _has_equality(kind: Any) -> bool:
     return kind.__eq__ is not object.__eq__
 
 
-def _verify(value: Any, stored: Any) -> None:
-    """Raise `ValueMismatch` unless the application's code rebuilds an equal object from the stored form."""
+def _verify(value: Any, stored: Any) -> Any:
+    """Return the object that the application's code rebuilds from the stored form, if `_compare` accepts it."""
     try:
         restored = reader_of(type(value))(stored, 0)
     except UsageError as error:
@@ -397,7 +440,47 @@ def _verify(value: Any, stored: Any) -> None:
                 raise ValueMismatch(
                     "this attribute cannot be stored, and is not made again", f".{name}"
                 )
+    return restored
 
 
-_write: Final = Writer(_verify).write
+def _verify_exactly(value: Any, stored: Any) -> None:
+    """Raise `ValueMismatch` unless the application's code rebuilds an equal object from the stored form."""
+    _check_unchanged(value, _verify(value, stored))
+
+
+def _check_unchanged(value: Any, restored: Any) -> None:
+    """Raise `ValueMismatch` if a part of a rebuilt object differs. `_compare` takes such a part for raw data."""
+    layout = layout_of(type(value))
+    if layout is not None and _is_same_class(type(value), type(restored)):
+        value, restored = (
+            {
+                **{name: getattr(each, name, None) for _, name, _, _, _ in layout.fields},
+                **layout.extras(each),
+            }
+            for each in (value, restored)
+        )
+    elif type(value) is type(restored) and not _has_equality(type(value)):
+        if not hasattr(value, "model_dump"):
+            return
+        value, restored = value.model_dump(), restored.model_dump()
+    if isinstance(value, Mapping) and isinstance(restored, Mapping):
+        is_equal = value.keys() == restored.keys()
+        parts = [(path_segment(key), value[key], restored[key]) for key in value if is_equal]
+    elif isinstance(value, _SEQUENCES) and isinstance(restored, _SEQUENCES):
+        is_equal = len(value) == len(restored)
+        pairs = enumerate(zip(value, restored, strict=False))
+        parts = [(f"[{at}]", *pair) for at, pair in pairs]
+    elif value is None or isinstance(value, _RAW_TYPES):
+        is_equal, parts = value == restored or repr(value) == repr(restored), []
+    else:
+        return  # `_compare` has compared it.
+    if not is_equal:
+        raise ValueMismatch("this would come back with another value; store all that it holds")
+    for step, item, other in parts:
+        validators.at_place(step, _check_unchanged, item, other)
+
+
 _write_unverified: Final = Writer(None).write
+
+EXACT_VALUES: Final = Values()
+RELEASE_0_4_VALUES: Final = Values(validating=False)

@@ -118,6 +118,9 @@ PER_ANNOTATION: Final = Hints(resolve)
 ALL_OR_NOTHING: Final = Hints(_all_or_nothing)
 """One unresolvable annotation makes them all `Any`. Runs from release 0.3 were recorded this way."""
 
+WITH_METADATA: Final = Hints(functools.partial(resolve, metadata=True))
+"""Like `PER_ANNOTATION`, but `Annotated` types keep their constraints and validators."""
+
 hints_of: Final = PER_ANNOTATION.of
 result_type: Final = PER_ANNOTATION.result_type
 flow_result: Final = PER_ANNOTATION.flow_result

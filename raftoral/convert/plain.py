@@ -41,6 +41,8 @@ _DefaultsByClass: TypeAlias = dict[frozenset[str], dict[str, bytes]]
 class PlainValues(Values):
     """`Values` without tags. Values from clients or child runs of later releases are stripped of their tags."""
 
+    is_exact = False
+
     def encode(self, value: object, at: str = "") -> Value:
         """Return a value as plain data, without checking it against a type."""
         plain: Any = (
@@ -176,7 +178,7 @@ class PlainValues(Values):
         return (_without_fields(stored, {*subset}) for subset in islice(candidates, FORMS_MAX))
 
 
-PLAIN_VALUES: Final = PlainValues()
+PLAIN_VALUES: Final = PlainValues(validating=False)
 
 
 def _defaulted_fields(source: object) -> _DefaultsByClass:

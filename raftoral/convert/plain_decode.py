@@ -264,14 +264,14 @@ def _read_model(kind: Any, value: Any) -> Any:
         return kind.model_validate(value, **{name: True for name in known if name[:3] == "by_"})
     except ValueError as error:
         if "strict" not in known:
-            raise _from_pydantic_error(error) from None
+            raise from_pydantic_error(error) from None
     # A strict model rejects the string form of its own UUID, and a model that forbids extra fields rejects its
     # own computed fields. So validate leniently, but accept only what the model itself would dump.
     options = {"strict": False, "extra": "ignore", "by_alias": True, "by_name": True}
     try:
         model = kind.model_validate(value, **{name: options[name] for name in known})
     except ValueError as error:
-        raise _from_pydantic_error(error) from None
+        raise from_pydantic_error(error) from None
     errors = []
     for by_alias in (False, True):
         try:
@@ -306,7 +306,7 @@ def _validate_options(kind: Any) -> tuple[str, ...]:
     return tuple(name for name in ("strict", "extra", "by_alias", "by_name") if name in names)
 
 
-def _from_pydantic_error(error: Any) -> PlainMismatch:
+def from_pydantic_error(error: Any) -> PlainMismatch:
     """Convert the first error that Pydantic reports to a `PlainMismatch`."""
     if not hasattr(error, "errors"):
         return PlainMismatch(str(error))

@@ -1,4 +1,4 @@
-"""Convert raw data to a declared type. This is the only place where the application's validators run.
+"""Convert raw data to a declared type. The application's validators run only here and in `validators`.
 
 Raw data is parsed JSON, or a `dict` that a caller passes in place of a model. Objects nested in it are not
 validated again.
@@ -29,14 +29,35 @@ Read: TypeAlias = Callable[[Any, Any], Any]
 """A function that converts a stored value (first argument) to a type (second argument)."""
 
 _AT: Final = "$"
-"""A placeholder for the outermost value's name in error messages, which `validate` strips again."""
+"""A placeholder for the outermost value's name in error messages, which `_with_places` strips again."""
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 
 
-def validate(value: Any, kind: Any, read: Read) -> Any:
-    """Validate raw data and convert it to ``kind``. ``read`` converts a nested stored value to a type."""
+def validate(
+    value: Any, kind: Any, read: Read, check: Callable[[Any, Any], Any] | None = None
+) -> Any:
+    """Validate raw data and convert it to ``kind``. ``read`` converts a nested stored value to a type.
+
+    ``check`` is called with the data and its type first, and returns the data to convert.
+    """
+    prepared = prepare(value, kind, read)
+    return _with_places(from_plain, prepared if check is None else check(prepared, kind), kind)
+
+
+def prepare(value: Any, kind: Any, read: Read) -> Any:
+    """Return stored raw data as plain data and objects, with its money, durations and decimals parsed."""
+    return _with_places(coerce_strings, _prepare(value, [kind], read), kind)
+
+
+def convert_plain(value: Any, kind: Any) -> Any:
+    """Convert data that `prepare` has returned to ``kind``."""
+    return _with_places(from_plain, value, kind)
+
+
+def _with_places(convert: Callable[[Any, Any, str], Any], value: Any, kind: Any) -> Any:
+    """Call a conversion, and raise its `InvalidInput` as a `ValueMismatch`."""
     try:
-        return from_plain(coerce_strings(_prepare(value, [kind], read), kind, _AT), kind, _AT)
+        return convert(value, kind, _AT)
     except InvalidInput as error:
         place, _, reason = str(error).partition(": ")
         raise (

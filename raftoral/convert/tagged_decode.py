@@ -46,6 +46,7 @@ from raftoral.convert.layouts import (
 )
 from raftoral.convert.places import ValueMismatch, path_segment
 from raftoral.convert.tagged_encode import FACTORIES, holds_objects
+from raftoral.convert.validators import validate_raw
 from raftoral.errors import UsageError
 from raftoral.tagged import (
     BUILTIN,
@@ -84,6 +85,8 @@ STRICT: Final = 2
 """Mode flag: do not convert raw data."""
 LENIENT: Final = 4
 """Mode flag: ignore fields that the class does not have."""
+VALIDATING: Final = 8
+"""Mode flag: raw data is also checked by `raftoral.convert.validators`."""
 
 _ATOMS: Final = frozenset(
     {type(None), bool, int, float, str, bytes, bytearray, Decimal, Money, datetime, timedelta, date, time}
@@ -274,7 +277,12 @@ def _convert_raw(value: Any, kind: Any, mode: int) -> Any:
         value, tag = remove_outer_tag(value), ""
     if mode & STRICT or tag not in ("", NUMBER, "$tuple", "$text", "$int"):
         raise _mismatch(value, kind)
-    return raw.validate(value, kind, lambda part, part_kind: reader_of(part_kind)(part, mode))
+    return raw.validate(
+        value,
+        kind,
+        lambda part, part_kind: reader_of(part_kind)(part, mode),
+        validate_raw if mode & VALIDATING else None,
+    )
 
 
 def _mismatch(value: Any, kind: Any) -> ValueMismatch:

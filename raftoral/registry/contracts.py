@@ -1,8 +1,8 @@
 """Check an application's activities against the signatures that `.rwf` workflows declare for them.
 
 Compares names, parameters and result types; a missing annotation matches any type. A `.rwf` workflow passes
-arguments by position and as plain values, so a record arrives as a dict. A result may also be a dataclass with
-the record's fields.
+arguments by position and as plain values, which are converted to the classes that the function declares
+(`raftoral.convert.arguments`). A result may also be a dataclass with the record's fields.
 
 A `Unit` is one compiled `.rwf` workflow. A ``kind`` is a `.rwf` type in list form, such as ``["list", ["int"]]``,
 and an ``annotation`` is a Python type.
@@ -30,6 +30,9 @@ from raftoral.convert import (
     signature_of,
     type_text,
 )
+from raftoral.convert.classes import conversion_of
+from raftoral.convert.layouts import REQUIRED, layout_of
+from raftoral.convert.validators import COLLECTIONS, nested_types, rewrites_raw_data
 from raftoral.lang import ast, boundary
 from raftoral.lang.diagnostics import Diagnostic, Diagnostics
 from raftoral.lang.parse import parse
@@ -53,7 +56,7 @@ _PLAIN: Final[dict[str, tuple[type, ...]]] = {
     "timestamp": (datetime,),
     "money": (Money,),
 }
-_MISMATCHES: Final = ("RWF0702", "RWF0703")
+_MISMATCHES: Final = ("RWF0702", "RWF0703", "RWF0704")
 _LISTS: Final = (list, Sequence, Iterable, Collection)
 _ANY: Final = (Any, object, inspect.Parameter.empty)
 
@@ -66,7 +69,6 @@ class Breach:
     activity: str
     message: str
     help: str
-    warning: bool = False
 
 
 def breaches(unit: Unit, registry: Registry) -> list[Breach]:
@@ -80,7 +82,7 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
             help_ = f'register it: `@activity("{name}")`, in the Registry given to --with'
             mismatches.append(Breach("RWF0701", name, message, help_))
             continue
-        mismatches += _parameter_breaches(name, params, activity.function)
+        mismatches += _parameter_breaches(unit, name, params, activity.function)
         wrong = _result_mismatch(result, result_type(activity.function), fields)
         if wrong:
             message = f"`{name}` is declared to return `{boundary.show(result)}`, but its function returns {wrong}"
@@ -91,11 +93,7 @@ def breaches(unit: Unit, registry: Registry) -> list[Breach]:
 
 def mismatch(unit: Unit, registry: Registry) -> str:
     """Summarize, in one line, up to three signature errors of the activities that the application registers."""
-    found = [
-        breach
-        for breach in breaches(unit, registry)
-        if breach.code in _MISMATCHES and not breach.warning
-    ]
+    found = [breach for breach in breaches(unit, registry) if breach.code in _MISMATCHES]
     return "; ".join(f"{breach.message}: {breach.help} [{breach.code}]" for breach in found[:3])
 
 
@@ -121,7 +119,6 @@ def breach_diagnostics(found: Read, source: Source, registry: Registry) -> tuple
             breach.message,
             spans.get(breach.activity, Span(0, 1)),
             help=(breach.help,),
-            severity="warning" if breach.warning else "error",
         )
         for breach in unique
     )
@@ -144,7 +141,9 @@ def _declaration_spans(source: Source, imported: Mapping[str, Source]) -> dict[s
 
 
 # ------------------------------------------------------------------ parameters
-def _parameter_breaches(name: str, params: list[Any], function: Any) -> Iterator[Breach]:
+def _parameter_breaches(
+    unit: Unit, name: str, params: list[Any], function: Any
+) -> Iterator[Breach]:
     """Yield the mismatches between the declared ``params`` of the activity ``name`` and its function."""
     try:
         parameters = list(signature_of(function).parameters.values())
@@ -178,16 +177,12 @@ def _parameter_breaches(name: str, params: list[Any], function: Any) -> Iterator
         if not _accepts(kind, annotation):
             message = f"`{name}` receives `{declared}` as `{boundary.show(kind)}`, but {annotated}"
             yield Breach("RWF0702", name, message, _type_help(kind))
-        elif _expects_object(kind, annotation):
-            is_single = kind[0] == "record" or (kind[0] == "optional" and kind[1][0] == "record")
-            received = (
-                f"`{declared}` as a dict" if is_single else f"the records in `{declared}` as dicts"
-            )
-            message = f"`{name}` receives {received}, but {annotated}"
+        elif reason := _why_not_convertible(unit, kind, annotation):
+            message = f"`{name}` receives `{declared}` as `{boundary.show(kind)}`, but {reason}"
             hint = (
-                "annotate the record as a dict or a TypedDict; only Python workflows pass objects"
+                "change the class or the declaration; the argument is converted to its annotation"
             )
-            yield Breach("RWF0704", name, message, hint, warning=True)
+            yield Breach("RWF0704", name, message, hint)
     names = [param[0] for param in params]
     function_names = [parameter.name for parameter in positional[: len(params)]]
     if sorted(names) == sorted(function_names) and names != function_names:
@@ -216,17 +211,22 @@ def _accepts(kind: list[Any], annotation: Any) -> bool:
         return True
     if isinstance(annotation, tuple):
         return any(_accepts(kind, part) for part in annotation)
+    if (custom := conversion_of(annotation)) is not None:
+        return _accepts(kind[1] if kind[0] == "optional" and allows_none else kind, custom.stored)
     match kind:
         case ["optional", inner]:
             return allows_none and _accepts(inner, annotation)
         case ["list", inner]:
             outer, parts = _origin_and_args(annotation)
-            return outer in _LISTS and (not parts or _accepts(inner, parts[0]))
+            items = [part for part in parts if part is not Ellipsis]
+            return outer in (*_LISTS, *COLLECTIONS) and all(_accepts(inner, each) for each in items)
         case ["map", inner]:
             outer, parts = _origin_and_args(annotation)
             return outer in (dict, Mapping) and (len(parts) < 2 or _accepts(inner, parts[1]))
         case ["record", _]:
             return _origin_and_args(annotation)[0] in (dict, Mapping) or has_fields(annotation)
+        case ["string"] if is_stored_as_string(annotation) or _is_enum(annotation):
+            return True
         case ["json" | "enum", *_]:
             return True
         case [name, *_]:
@@ -235,19 +235,89 @@ def _accepts(kind: list[Any], annotation: Any) -> bool:
             return True
 
 
-def _expects_object(kind: list[Any], annotation: Any) -> bool:
-    """Return whether a record would arrive as a dict where the annotation expects an object."""
+def _why_not_convertible(
+    unit: Unit, kind: list[Any], annotation: Any, seen: tuple[Any, ...] = ()
+) -> str:
+    """Explain why some value of a record or enum in ``kind`` cannot become the class that ``annotation`` names.
+
+    Returns "" if all can, or if only the actual value can tell. ``seen`` ends the recursion of records.
+    """
     annotation, _ = _strip_none(annotation)
+    outer, parts = _origin_and_args(annotation)
     match kind:
-        case ["record", _]:
-            return has_fields(annotation) and not typing.is_typeddict(annotation)
         case ["optional", inner]:
-            return _expects_object(inner, annotation)
-        case ["list" | "map", inner]:
-            parts = _origin_and_args(annotation)[1]
-            return bool(parts) and _expects_object(inner, parts[-1])
+            return _why_not_convertible(unit, inner, annotation, seen)
+        case ["list", inner] if parts:
+            return _why_not_convertible(unit, inner, parts[0], seen)
+        case ["map", inner] if parts:
+            return _why_not_convertible(unit, inner, parts[-1], seen)
+        case ["enum", name]:
+            return _why_cases_differ(dict(unit.enums)[name], outer)
+        case ["record", name] if (name, outer) not in seen and isinstance(outer, type):
+            return _why_fields_differ(unit, dict(unit.records)[name], outer, (*seen, (name, outer)))
         case _:
-            return False
+            return ""
+
+
+def _may_convert(kind: list[Any], annotation: Any) -> bool:
+    """Return whether the field of a class may hold a value that `_accepts` rejects for a parameter.
+
+    Fields are converted like JSON: numbers to other numbers, and strings to times, money or bytes.
+    """
+    while kind[0] in ("optional", "list", "map"):
+        kind = kind[1]
+    convertible = {
+        "int": (Decimal, Enum),
+        "decimal": (float,),
+        "string": (Decimal, Money, timedelta, datetime, bytes),
+    }.get(kind[0], ())
+    return any(
+        isinstance(part, type) and issubclass(part, convertible)
+        for part in nested_types(annotation, in_records=False)
+    )
+
+
+def _why_cases_differ(cases: list[Any], annotation: Any) -> str:
+    """Explain which case of a `.rwf` enum the class ``annotation`` cannot hold, or return ""."""
+    if not _is_enum(annotation):
+        return ""
+    for case, fields in cases:
+        if fields:
+            return f"the case `{case}` has fields, which `{annotation.__name__}` cannot hold"
+        if not any(member.value == case for member in annotation):
+            return f'`{annotation.__name__}` has no member with the value "{case}"'
+    return ""
+
+
+def _why_fields_differ(unit: Unit, rows: list[Any], record: type, seen: tuple[Any, ...]) -> str:
+    """Explain which field of the class ``record`` a `.rwf` record with these ``rows`` cannot fill, or return ""."""
+    layout = layout_of(record)
+    if layout is None:
+        return ""
+    if rewrites_raw_data(record):
+        return ""
+    derived = {
+        each.name
+        for each in (
+            *getattr(record, "__dataclass_fields__", {}).values(),
+            *getattr(record, "__attrs_attrs__", ()),
+        )
+        if not each.init
+    }
+    # Pydantic and attrs may convert the value of a field.
+    converts = hasattr(record, "__pydantic_validator__") or hasattr(record, "__attrs_attrs__")
+    kinds, annotations = {name: kind for name, kind, _ in rows}, layout.types()
+    for field in layout.fields:
+        kind = next((kinds[key] for key in (field.key, *field.aliases) if key in kinds), None)
+        annotation, name = annotations.get(field.attribute, Any), f"{layout.name}.{field.attribute}"
+        if kind is None:
+            if field.default is REQUIRED and field.attribute not in derived:
+                return f"the record lacks `{name}`, which has no default"
+        elif not (converts or _accepts(kind, annotation) or _may_convert(kind, annotation)):
+            return f"`{name}` is `{type_text(annotation)}`, not `{boundary.show(kind)}`"
+        elif reason := _why_not_convertible(unit, kind, annotation, seen):
+            return reason
+    return ""
 
 
 # ------------------------------------------------------------------ results
@@ -292,8 +362,7 @@ def _result_mismatch(
                 accepted = (int,)
             if name == "string" and isinstance(inner, type) and is_stored_as_string(inner):
                 return ""
-            is_enum = isinstance(inner, type) and issubclass(inner, Enum)
-            return "" if inner in accepted or is_enum else f"`{type_text(annotation)}`"
+            return "" if inner in accepted or _is_enum(inner) else f"`{type_text(annotation)}`"
         case _:
             return ""
 
@@ -328,6 +397,10 @@ def _underlying(annotation: Any) -> Any:
     if typing.get_origin(annotation) is typing.Literal:
         return reduce(or_, map(type, typing.get_args(annotation)))
     return annotation
+
+
+def _is_enum(annotation: Any) -> bool:
+    return isinstance(annotation, type) and issubclass(annotation, Enum)
 
 
 def _origin_and_args(annotation: Any) -> tuple[Any, tuple[Any, ...]]:

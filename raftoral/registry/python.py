@@ -7,7 +7,6 @@ A ``rules`` argument is the replay semantics that the run started with: ``rules.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
@@ -112,10 +111,17 @@ def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
         )
         given = [given] if is_sole_argument else rules.values.fields(given)
     bound = _bind(workflow, given)
+    passed = {*bound.arguments}  # No library validates defaults.
     bound.apply_defaults()
-    to_store = partial(rules.hints.to_store, workflow.function)
+    values, function = rules.values, workflow.function
     return {
-        name: rules.values.encode_as(value, to_store(name, kinds.get(name, Any)), f"input.{name}")
+        name: values.encode_as(
+            values.validate_annotated(value, function, name, f"input.{name}")
+            if name in passed
+            else value,
+            rules.hints.to_store(function, name, kinds.get(name, Any)),
+            f"input.{name}",
+        )
         for name, value in bound.arguments.items()
     }
 
@@ -164,7 +170,10 @@ def python_arguments(
     if not isinstance(stored, dict):
         raise UsageError(f"the input of {workflow.name} is no map")
     kinds = rules.hints.of(workflow.function)
-    return {name: rules.values.read_argument(stored, name, kinds.get(name, Any)) for name in stored}
+    return {
+        name: rules.values.read_argument(stored, workflow.function, name, kinds.get(name, Any))
+        for name in stored
+    }
 
 
 def as_input(args: Sequence[object], kwargs: Mapping[str, object]) -> object:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from raftoral.convert import flow_result, hints_of, schema_of
+from raftoral.convert import flow_result, schema_of
+from raftoral.convert.constraints import with_schema_constraints
+from raftoral.convert.hints import WITH_METADATA
 from raftoral.lang.evaluate.program import load
 from raftoral.registry.definition import Interface
 from raftoral.values import Money
@@ -45,7 +47,9 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
     components: dict[str, Schema] = {}
 
     def schema(kind: Any) -> Schema:
-        found, referenced = schema_of(kind, f"#/components/schemas/{prefix}{{name}}")
+        found, referenced = schema_of(
+            with_schema_constraints(kind), f"#/components/schemas/{prefix}{{name}}"
+        )
         components.update({f"{prefix}{name}": _portable(each) for name, each in referenced.items()})
         for name, each in referenced.items():
             if each == _MONEY_AS_A_CLASS:  # Money is a string in JSON.
@@ -64,7 +68,7 @@ def schemas_of(definition: Definition, registry: Registry) -> Schemas:
         kinds = boxes.accepted(noun).kinds
         return {name: _any_of(map(schema, each)) for name, each in kinds.items()}
 
-    hints = hints_of(workflow.function)
+    hints = WITH_METADATA.of(workflow.function)
     fields = [
         (name, schema(hints.get(name, Any)), item.default is item.empty)
         for name, item in workflow.signature.parameters.items()

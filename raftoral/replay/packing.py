@@ -19,7 +19,8 @@ from raftoral.codec import (
     unpack,
     unpack_trusted,
 )
-from raftoral.convert.exact import EXACT_VALUES, are_plain
+from raftoral.convert.exact import are_plain
+from raftoral.convert.validators import checked_annotations
 from raftoral.errors import Cancelled, NonDeterminismError, RaftoralError, WorkflowFailed
 from raftoral.replay.failures import run_failure
 from raftoral.replay.history import (
@@ -212,9 +213,11 @@ def stored_result(
             if function is None
             else hints.to_store(function, "return", hints.result_type(function))
         )
-        is_untyped = rules.values is EXACT_VALUES and (kind is dict or kind is Any or kind is None)
+        is_untyped = rules.values.is_exact and (kind is dict or kind is Any or kind is None)
         if is_untyped and type(value) is dict and (both := pack_flat(value)):
             return both
+        if function is not None and "return" in checked_annotations(function):
+            value = rules.values.validate_annotated(value, function, "return")
         stored = rules.values.encode_result(value, kind)
         return stored, pack_value(stored)
     except (RaftoralError, RecursionError) as error:

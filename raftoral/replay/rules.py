@@ -16,6 +16,7 @@ from functools import cache
 from typing import Final
 
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, Values
+from raftoral.convert.exact import RELEASE_0_4_VALUES
 from raftoral.convert.hints import ALL_OR_NOTHING, PER_ANNOTATION, Hints
 from raftoral.formats import supports
 
@@ -66,6 +67,7 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    values=RELEASE_0_4_VALUES,
     extends_full_history=False,
     omits_failures=False,
     marks_stray_parts=False,

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack
 from raftoral.convert import EXACT_VALUES, PLAIN_VALUES, result_as
+from raftoral.convert.arguments import convert_arguments
 from raftoral.deprecated import start_arguments
 from raftoral.errors import (
     Cancelled,
@@ -558,10 +559,14 @@ class World:
         """Call an activity or its mock with copied arguments, and run a coroutine to completion."""
         call = wait.effect.call
         real = self.registry.implementation(call)[0]
-        function = self.choose(
-            call.activity, real and with_timeouts(real, wait, context.pulse, self.clock)
-        )
+        timed = real and with_timeouts(real, wait, context.pulse, self.clock)
+        function = self.choose(call.activity, timed)
         args, kwargs = deepcopy((call.args, dict(call.kwargs)))
+        if call.function is None:
+            # A mock gets plain data, unless it has annotations of its own.
+            args, kwargs = convert_arguments(
+                real if real and function is timed else function, args, kwargs
+            )
         variables = copy_context()
         variables.run(attempt_context.set, context)
         result = variables.run(function, *args, **kwargs)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -34,6 +35,18 @@ def many(claim: list[Claim]) -> int:
     return len(claim)
 
 
+class Grade(Enum):
+    """An enum whose second value is not the name of the case."""
+
+    LOW = "Low"
+    HIGH = "high"
+
+
+def graded(claim: Grade) -> int:
+    """Expect a member of an enum."""
+    return len(claim.name)
+
+
 def number(claim: int) -> int:
     """Expect a number."""
     return claim
@@ -53,6 +66,10 @@ def declared(kind: str, function: Any) -> tuple[Unit, Registry]:
     """Return a workflow that passes a ``kind`` to `fraud.score`, and a registry with ``function``."""
     text = f"""
         record Claim {{ id: string }}
+        record Thin {{ note: string }}
+        record Numbered {{ id: int }}
+        enum Grade {{ Low High }}
+        enum Verdict {{ Low(why: string) }}
         activity fraud.score(claim: {kind}) -> int timeout 5s
         workflow w version 1 (claim: {kind}) -> int {{
           compute score = fraud.score(claim)
@@ -67,16 +84,28 @@ def declared(kind: str, function: Any) -> tuple[Unit, Registry]:
     ("kind", "function", "code", "message"),
     [
         (
-            "Claim",
+            "Thin",
             one,
             "RWF0704",
-            "`fraud.score` receives `claim` as a dict, but its annotation is `Claim`",
+            "`fraud.score` receives `claim` as `Thin`, but the record lacks `Claim.id`, which has no default",
         ),
         (
-            "list<Claim>",
+            "list<Numbered>",
             many,
             "RWF0704",
-            "`fraud.score` receives the records in `claim` as dicts, but its annotation is `list[Claim]`",
+            "`fraud.score` receives `claim` as `list<Numbered>`, but `Claim.id` is `str`, not `int`",
+        ),
+        (
+            "Grade",
+            graded,
+            "RWF0704",
+            '`fraud.score` receives `claim` as `Grade`, but `Grade` has no member with the value "High"',
+        ),
+        (
+            "Verdict",
+            graded,
+            "RWF0704",
+            "`fraud.score` receives `claim` as `Verdict`, but the case `Low` has fields, which `Grade` cannot hold",
         ),
         (
             "string",
@@ -103,7 +132,16 @@ def test_a_breach_names_both_sides(kind: str, function: Any, code: str, message:
     unit, registry = declared(kind, function)
     assert [(each.code, each.message) for each in breaches(unit, registry)] == [(code, message)]
     reason = mismatch(unit, registry)
-    assert reason.endswith(f"[{code}]") == is_mismatch(reason) == (code != "RWF0704")
+    assert reason.endswith(f"[{code}]")
+    assert is_mismatch(reason)
+
+
+@pytest.mark.parametrize(
+    ("kind", "function"), [("Claim", one), ("list<Claim>", many), ("string", graded)]
+)
+def test_a_class_that_the_argument_converts_to_is_no_breach(kind: str, function: Any) -> None:
+    """Records and strings are converted before the call."""
+    assert breaches(*declared(kind, function)) == []
 
 
 def test_a_mismatch_from_release_0_4_is_recognized() -> None:

@@ -6,7 +6,7 @@ representation): plain nested lists. `raftoral.lang.ir.Unit` documents the rows 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftoral.lang.check import constants
 from raftoral.lang.check.functions import link_functions
@@ -65,7 +65,7 @@ class _UnitBuilder:
         workflow, node = self.workflow, self.workflow.node
         numbers, functions = link_functions(workflow.calls, self.functions)
         self.errors_read = errors_read(workflow.body, functions)
-        errors = {*workflow.raises, *self.errors_read}
+        errors = {*workflow.raises, *self.errors_read, *self.errors_inspected(functions)}
         activities = []
         for activity in sorted(workflow.activities.values(), key=lambda entry: entry.name.text):
             raises = sorted(activity.origin.error_names(activity.definition.raises))
@@ -129,6 +129,24 @@ class _UnitBuilder:
             ],
             places=places or (),  # type: ignore[arg-type]
         )
+
+    def errors_inspected(self, functions: Node) -> set[str]:
+        """Return the errors that a `catch` binds and whose fields the program may read, wherever they come from."""
+        caught: set[str] = set()
+        fields: set[str] = set()
+        todo: list[Any] = [self.workflow.body, functions]
+        while todo:
+            match node := todo.pop():
+                case ["try", _, list(catches), _]:
+                    caught.update(*(names for names, slot, _ in catches if slot is not None))
+                case ["error_field", _, str(name)]:
+                    fields.add(name)
+                case _:
+                    pass
+            if isinstance(node, list) and node[:1] != ["const"]:
+                todo += node
+        known = self.known.errors
+        return {name for name in caught if name in known and fields & known[name].fields.keys()}
 
     def type(self, kind: Type) -> Node:
         """Encode a type for the IR, and include its records and enums in the unit."""

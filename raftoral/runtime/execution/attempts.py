@@ -28,6 +28,7 @@ from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
+from raftoral.convert.arguments import convert_arguments
 from raftoral.owner import decisions
 from raftoral.owner.protocol import StepRefused
 from raftoral.registry.calls import refusal
@@ -278,6 +279,8 @@ class Attempts:
             return
         attempt.context.memory.settle = partial(self._settle, attempt, parts)
         args, kwargs = _copy_arguments(call.args, call.kwargs)
+        if call.function is None:
+            args, kwargs = convert_arguments(function, args, kwargs)
         attempt.call = partial(function, *args, **kwargs)
         if interceptors := self._registry.interceptors:
             attempt.call = intercept(attempt.call, interceptors, attempt.variables[attempting])

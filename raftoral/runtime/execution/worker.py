@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
-import inspect
 import queue
 import signal
 import socket
@@ -21,7 +20,8 @@ from traceback import format_exception
 from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import pack, unpack, unpack_record
-from raftoral.convert import result_as, signature_of
+from raftoral.convert import holds_objects, result_as
+from raftoral.convert.arguments import Arguments, converted_parameters, map_arguments, read_argument
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.context import ActivityContext, Pulse, attempt_context
@@ -180,7 +180,7 @@ class Worker:
             function = _find(*location)
             args, kwargs = cast("list[Any]", unpack(arguments))
             _check_binds(function, args, kwargs)
-            args, kwargs = _convert_arguments(function, rules, args, kwargs)
+            args, kwargs = _convert_arguments(function, rules, args, kwargs, by_name=not typed)
             call = partial(function, *args, **kwargs)
             value = (
                 django_support.with_request_cleanup(call)() if django_support.in_use() else call()
@@ -241,21 +241,22 @@ def _import_main(file: str) -> ModuleType:
 
 
 def _convert_arguments(
-    function: Callable[..., Any], rules: Rules, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Convert the arguments to the types that the function declares."""
-    bound = signature_of(function).bind(*args, **kwargs)
-    hints, read = rules.hints.of(function), rules.values.read_unchecked
-    for name, value in bound.arguments.items():
-        kind = hints.get(name, Any)
-        match bound.signature.parameters[name].kind:
-            case inspect.Parameter.VAR_POSITIONAL:
-                bound.arguments[name] = tuple(read(each, kind, name) for each in value)
-            case inspect.Parameter.VAR_KEYWORD:
-                bound.arguments[name] = {key: read(v, kind, key) for key, v in value.items()}
-            case _:
-                bound.arguments[name] = read(value, kind, name)
-    return bound.args, bound.kwargs
+    function: Callable[..., Any],
+    rules: Rules,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    by_name: bool,
+) -> Arguments:
+    """Convert the arguments to the types that the function declares. Those of a call ``by_name`` are raw data."""
+    hints, raw = rules.hints.of(function), converted_parameters(function) if by_name else ()
+
+    def convert(value: Any, name: str) -> Any:
+        if name in raw and not holds_objects(value):
+            return read_argument(function, value, name)
+        return rules.values.read_unchecked(value, hints.get(name, Any), name)
+
+    return map_arguments(function, args, kwargs, convert)
 
 
 def main() -> None:

@@ -118,7 +118,7 @@ def request_of(
     values = context.rules.values
     plain = [values.encode([*call.args], "args"), values.encode(dict(call.kwargs), "kwargs")]
     heartbeat = EXACT_VALUES.encode(context.last_heartbeat)
-    rules = [context.rules.number, values is EXACT_VALUES]
+    rules = [context.rules.number, values.is_exact]
     results = context.pulse.results
     return encode_frame(
         "run",

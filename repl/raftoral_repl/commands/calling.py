@@ -15,6 +15,7 @@ from contextvars import copy_context
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
+from raftoral.convert.arguments import convert_arguments
 from raftoral.errors import RaftoralError
 from raftoral.ids import Epoch, RunId
 from raftoral.registry.app import Registry
@@ -58,9 +59,10 @@ def call_activity(session: Session, step: PendingStep) -> Generator[Line | str, 
     context_vars = copy_context()
     context_vars.run(attempt_context.set, context)
     try:
-        result = context_vars.run(
-            function, *deepcopy(invocation.args), **deepcopy(dict(invocation.kwargs))
-        )
+        args, kwargs = deepcopy((invocation.args, dict(invocation.kwargs)))
+        if invocation.function is None:
+            args, kwargs = convert_arguments(function, args, kwargs)
+        result = context_vars.run(function, *args, **kwargs)
         if inspect.iscoroutine(result):
             result = context_vars.run(asyncio.run, result)
         definition, packed = (

@@ -1,0 +1,106 @@
+"""Convert the arguments of an activity to the types that its function declares.
+
+A caller that knows an activity only by name, as every `.rwf` workflow does, passes plain data. The history records
+that data, so converting it here does not affect a replay.
+"""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections import deque
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+from raftoral.convert.annotations import signature_of
+from raftoral.convert.classes import cached, conversion_of, is_stored_as_string
+from raftoral.convert.exact import EXACT_VALUES
+from raftoral.convert.hints import WITH_METADATA, hints_of
+from raftoral.convert.layouts import layout_of
+from raftoral.convert.tagged_encode import holds_objects
+from raftoral.convert.validators import has_checks, nested_types
+from raftoral.errors import InvalidInput
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+def names_classes(kind: Any) -> bool:
+    """Return whether a type mentions a class that plain data must be converted to, such as an enum."""
+    return any(_is_not_plain(part) for part in nested_types(kind, in_records=False))
+
+
+def _is_not_plain(kind: Any) -> bool:
+    outer: Any = typing.get_origin(kind) or kind
+    return inspect.isclass(typing.get_origin(kind) or kind) and (
+        outer in (tuple, set, frozenset, deque)
+        or layout_of(outer) is not None
+        or conversion_of(outer) is not None
+        or is_stored_as_string(outer)
+        or issubclass(outer, Enum)
+    )
+
+
+@cached
+def converted_parameters(function: Callable[..., Any]) -> frozenset[str]:
+    """Return the names of the parameters whose types plain data must be converted to, or checked against."""
+    return frozenset(
+        name
+        for name, kind in WITH_METADATA.of(function).items()
+        if name != "return" and (names_classes(kind) or has_checks(kind))
+    )
+
+
+def convert_arguments(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Arguments:
+    """Return the arguments of a call by name, with plain data converted. Raises `InvalidInput` for invalid data."""
+    try:
+        names = converted_parameters(function)
+        if names:
+            signature_of(function).bind(*args, **kwargs)
+    except TypeError:  # An unhashable callable, or a decorator that supplies some arguments.
+        names = frozenset()
+    if not names:
+        return tuple(args), dict(kwargs)
+
+    def convert(value: Any, name: str) -> Any:
+        if name not in names:
+            return value
+        try:
+            stored = EXACT_VALUES.encode(value)
+        except InvalidInput:
+            return value  # An object from a Python workflow, which need not be storable.
+        return value if holds_objects(stored) else read_argument(function, stored, name)
+
+    return map_arguments(function, args, kwargs, convert)
+
+
+def read_argument(function: Callable[..., Any], stored: Any, name: str) -> Any:
+    """Validate stored raw data for the parameter ``name``, and return it as the declared type."""
+    checked = EXACT_VALUES.validate_annotated(stored, function, name, name)
+    kind = hints_of(function).get(name, Any)
+    return EXACT_VALUES.read_unchecked(EXACT_VALUES.encode(checked, name), kind, name)
+
+
+def map_arguments(
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    change: Callable[[Any, str], Any],
+) -> Arguments:
+    """Return the arguments of a call with ``change(argument, name of its parameter)`` applied to each."""
+    bound = signature_of(function).bind(*args, **kwargs)
+    for name, value in bound.arguments.items():
+        match bound.signature.parameters[name].kind:
+            case inspect.Parameter.VAR_POSITIONAL:
+                bound.arguments[name] = tuple(change(each, name) for each in value)
+            case inspect.Parameter.VAR_KEYWORD:
+                bound.arguments[name] = {key: change(each, name) for key, each in value.items()}
+            case _:
+                bound.arguments[name] = change(value, name)
+    # Keep keywords as keywords: a decorator may depend on how they are passed.
+    by_name = {key: bound.kwargs.get(key, bound.arguments.get(key)) for key in kwargs}
+    return bound.args[: len(args)], by_name

@@ -1,0 +1,221 @@
+"""Read the constraints that annotations declare, such as ``Field(gt=0)``, and check values against them.
+
+The *metadata* of an `Annotated` type may come from msgspec, Pydantic or ``annotated_types``. A *constraint* only
+accepts or rejects a value, so it can be checked any number of times. A *validator* is code that may also convert it.
+Pydantic is imported only for metadata that the application has created with it.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+import types
+import typing
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+
+import msgspec
+
+from raftoral.convert.classes import cached
+from raftoral.convert.hints import WITH_METADATA
+from raftoral.convert.layouts import arguments_of, layout_of
+from raftoral.convert.places import ValueMismatch
+from raftoral.convert.plain_decode import from_pydantic_error
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+T = TypeVar("T")
+
+UNIONS: Final = (typing.Union, types.UnionType)
+
+_LIBRARIES: Final = ("annotated_types", "pydantic", "msgspec")
+_STRING_CONVERSIONS: Final = ("strip_whitespace", "to_lower", "to_upper")
+_PYDANTIC_ONLY: Final = ("pattern", "max_digits", "decimal_places", "allow_inf_nan")
+"""The constraints whose meaning Pydantic defines. Its regular expressions, for example, are not Python's."""
+
+
+def _is_multiple(value: Any, factor: Any) -> bool:
+    if isinstance(value, float) or isinstance(factor, float):
+        return math.isfinite(value) and math.isclose(round(value / factor) * factor, value)
+    return not value % factor
+
+
+_TESTS: Final[dict[str, tuple[Callable[[Any, Any], object], str]]] = {
+    "gt": (operator.gt, "a value > {}"),
+    "ge": (operator.ge, "a value >= {}"),
+    "lt": (operator.lt, "a value < {}"),
+    "le": (operator.le, "a value <= {}"),
+    "multiple_of": (_is_multiple, "a multiple of {}"),
+    "min_length": (lambda value, bound: len(value) >= bound, "a length >= {}"),
+    "max_length": (lambda value, bound: len(value) <= bound, "a length <= {}"),
+    "pattern": (lambda value, pattern: re.search(pattern, value), "a string that matches {!r}"),
+}
+"""The test and the description of each constraint, by the attribute name that all three libraries use."""
+
+
+def cached_by_type(function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Memoize a function of a type, unless the type is unhashable because of its metadata."""
+    memoized = cached(function)
+
+    def lookup(kind: Any) -> T:
+        try:
+            hash(kind)
+        except TypeError:
+            return function(kind)
+        return memoized(kind)
+
+    return lookup
+
+
+def metadata_of(kind: Any) -> list[Any]:
+    """Return the constraints and validators of an `Annotated` type; an empty list for any other type."""
+    if typing.get_origin(kind) is not Annotated:
+        return []
+    items = (
+        item
+        for each in kind.__metadata__
+        for item in (each.metadata if type(each).__name__ == "FieldInfo" else [each])
+    )
+    return [item for item in items if is_validator(item) or _is_constraint(item)]
+
+
+def is_validator(item: Any) -> bool:
+    """Return whether an item of metadata makes Pydantic run code on a value, or convert it."""
+    if hasattr(item, "__get_pydantic_core_schema__"):
+        return not type(item).__name__.endswith("Serializer")
+    return _library_of(item) == "pydantic" and any(
+        getattr(item, name, None) for name in _STRING_CONVERSIONS
+    )
+
+
+def _is_constraint(item: Any) -> bool:
+    names = (*_TESTS, *_PYDANTIC_ONLY, "tz", "func")
+    return (
+        _library_of(item) in _LIBRARIES
+        and not type(item).__name__.endswith("Serializer")
+        and any(getattr(item, name, None) is not None for name in names)
+    )
+
+
+def _library_of(item: Any) -> str:
+    return type(item).__module__.partition(".")[0]
+
+
+def check_constraints(value: Any, metadata: Iterable[Any]) -> None:
+    """Raise `ValueMismatch` unless a value satisfies the constraints in ``metadata``. Validators are skipped."""
+    for item in metadata:
+        if value is None or is_validator(item):
+            continue
+        # A constraint on a union applies only to the members that it fits.
+        with suppress(TypeError):
+            if expected := _violation(value, item):
+                raise ValueMismatch(f"Expected {expected}")
+
+
+def _violation(value: Any, item: Any) -> str:
+    """Describe the values that a constraint expects, or return "" if it accepts ``value``."""
+    if _library_of(item) == "pydantic" and any(
+        getattr(item, name, None) is not None for name in _PYDANTIC_ONLY
+    ):
+        validate_with_pydantic(value, Annotated[type(value), item])
+        return ""
+    for name, (test, description) in _TESTS.items():
+        if (bound := getattr(item, name, None)) is not None and not test(value, bound):
+            return description.format(bound)
+    if (zone := getattr(item, "tz", None)) is not None and hasattr(value, "tzinfo"):
+        is_aware = zone is not False
+        if (value.tzinfo is not None) != is_aware:
+            return f"a time {'with' if is_aware else 'without'} a zone"
+    if (predicate := getattr(item, "func", None)) is not None and not predicate(value):
+        return f"a value that satisfies `{getattr(predicate, '__name__', 'its predicate')}`"
+    return ""
+
+
+# ------------------------------------------------------------------ Pydantic
+@cached_by_type
+def adapter_of(kind: Any) -> Any:
+    """Return Pydantic's validator for a type, or None if it does not support the type."""
+    from pydantic import PydanticUserError, TypeAdapter
+
+    try:
+        return TypeAdapter(kind)
+    except PydanticUserError:
+        return None
+
+
+def validate_with_pydantic(value: Any, kind: Any, **options: Any) -> Any:
+    """Return a value as Pydantic converts it to ``kind``, or raise `ValueMismatch`."""
+    if (adapter := adapter_of(kind)) is None:
+        raise ValueMismatch("Pydantic cannot validate the type that is declared for this value")
+    try:
+        return adapter.validate_python(value, **options)
+    except ValueError as error:
+        mismatch = from_pydantic_error(error)
+        raise ValueMismatch(str(mismatch), mismatch.place) from None
+    except (Exception, SystemExit) as error:  # The application's validators may raise anything.
+        raise ValueMismatch(f"{type(error).__name__}: {error}") from None
+
+
+# ------------------------------------------------------------------ annotations
+@cached_by_type
+def field_types(kind: Any) -> dict[str, Any]:
+    """Return the annotations of a record class or `TypedDict` with their metadata, by attribute."""
+    outer = typing.get_origin(kind) or kind
+    layout, hints = layout_of(outer), dict(WITH_METADATA.of(outer))
+    if layout is not None:
+        declared = layout.types()
+        hints = {
+            name: hints.get(name, declared.get(name, Any))
+            for name in (field.attribute for field in layout.fields)
+        }
+        for name, info in pydantic_fields(outer).items():
+            hints[name] = Annotated[info.annotation, info]
+    arguments = arguments_of(kind)
+    for base in outer.__mro__:
+        for generic in vars(base).get("__orig_bases__", ()):
+            arguments = {
+                variable: _substitute(argument, arguments)
+                for variable, argument in arguments_of(generic).items()
+            } | arguments
+    return {name: _substitute(hint, arguments) for name, hint in hints.items()}
+
+
+def pydantic_fields(kind: Any) -> dict[str, Any]:
+    """Return Pydantic's descriptions of the fields of a model or dataclass; none for another class."""
+    return getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+
+
+def _substitute(kind: Any, arguments: dict[Any, Any]) -> Any:
+    """Replace the type variables in a type. Unlike `with_arguments`, this keeps its metadata."""
+    if isinstance(kind, TypeVar):
+        return arguments.get(kind, kind)
+    variables = getattr(kind, "__parameters__", ()) if typing.get_origin(kind) else ()
+    if not (variables and arguments):
+        return kind
+    return kind[tuple(arguments.get(each, each) for each in variables)]
+
+
+def with_schema_constraints(kind: Any) -> Any:
+    """Return a type with its constraints as `msgspec.Meta`, from which JSON schemas are built."""
+    origin, parts = typing.get_origin(kind), typing.get_args(kind)
+    if origin is Annotated:
+        bounds = {
+            name: getattr(bound, "pattern", bound)
+            for item in metadata_of(kind)
+            for name in _TESTS
+            if (bound := getattr(item, name, None)) is not None
+        }
+        inner = with_schema_constraints(parts[0])
+        with suppress(TypeError, ValueError):  # JSON schemas cannot limit every type.
+            constrained = Annotated[inner, msgspec.Meta(**bounds)]  # type: ignore[valid-type]
+            msgspec.inspect.type_info(constrained)
+            return constrained if bounds else inner
+        return inner
+    if origin is typing.Literal or not parts:
+        return kind
+    converted = tuple(map(with_schema_constraints, parts))
+    if converted == parts:
+        return kind
+    return (typing.Union if origin in UNIONS else origin)[converted]

@@ -1,0 +1,349 @@
+"""Apply to raw data the constraints and validators that msgspec would skip when it converts that data.
+
+These are the metadata of `Annotated` types (see `constraints`), the validators of Pydantic dataclasses, and attrs
+converters. A Pydantic model applies its own.
+
+A *bare* part of a value is one that no record class contains, such as an argument or an item of a list. Raw data
+for a record is validated once, since the stored object has a tag. A bare part has none, so its validators may run
+again, and must accept their own output.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from raftoral.convert.annotations import signature_of
+from raftoral.convert.classes import cached, conversion_of, is_stored_as_string
+from raftoral.convert.constraints import (
+    UNIONS,
+    adapter_of,
+    cached_by_type,
+    check_constraints,
+    field_types,
+    is_validator,
+    metadata_of,
+    pydantic_fields,
+    validate_with_pydantic,
+)
+from raftoral.convert.hints import WITH_METADATA, has_fields, type_text
+from raftoral.convert.layouts import is_root, layout_of
+from raftoral.convert.places import ValueMismatch, path_segment
+from raftoral.convert.plain_encode import to_plain
+from raftoral.convert.raw import convert_plain, unwrap_alias
+from raftoral.errors import UsageError
+from raftoral.values import Money
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+
+
+def nested_types(kind: Any, *, in_records: bool) -> Iterator[Any]:
+    """Yield a type and the types nested in it, with their metadata. ``in_records`` includes those of fields."""
+    pending = [kind]
+    for part in pending:
+        yield part
+        outer = typing.get_origin(part) or part
+        if (underlying := unwrap_alias(part)) is not part:
+            inner = [underlying]
+        elif is_typed_dict(outer) or (in_records and layout_of(outer) is not None):
+            inner = [*field_types(part).values()]
+        else:
+            inner = [] if outer is typing.Literal else [*typing.get_args(part)]
+        pending += [each for each in inner if each not in pending]
+
+
+def is_typed_dict(kind: Any) -> bool:
+    """Return whether a class is a `TypedDict`, from `typing` or from its backport."""
+    return isinstance(kind, type) and hasattr(kind, "__required_keys__")
+
+
+@cached_by_type
+def has_bare_checks(kind: Any) -> bool:
+    """Return whether a type declares constraints or validators for the bare parts of its values."""
+    return any(
+        metadata_of(part) or _is_marker(part) for part in nested_types(kind, in_records=False)
+    )
+
+
+@cached_by_type
+def has_bare_validators(kind: Any) -> bool:
+    """Return whether `validate_bare` may convert a value of this type."""
+    return any(
+        any(map(is_validator, metadata_of(part))) or _is_marker(part)
+        for part in nested_types(kind, in_records=False)
+    )
+
+
+@cached_by_type
+def has_checks(kind: Any) -> bool:
+    """Return whether a type declares anything that this module applies, at any depth."""
+    return any(
+        metadata_of(part) or _is_marker(part) or _needs_constructor(typing.get_origin(part) or part)
+        for part in nested_types(kind, in_records=True)
+    )
+
+
+@cached
+def checked_annotations(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the annotations of a function that `has_bare_checks` holds for, by parameter name or "return"."""
+    hints = {**WITH_METADATA.of(function), "return": WITH_METADATA.result_type(function)}
+    return {name: kind for name, kind in hints.items() if has_bare_checks(kind)}
+
+
+def validate_raw(value: Any, kind: Any) -> Any:
+    """Check raw data at any depth. Return it with the parts replaced that validators have converted."""
+    return _validate(value, kind, in_records=True)
+
+
+def validate_bare(value: Any, kind: Any) -> Any:
+    """Like `validate_raw`, but only for the bare parts. Rejects a validator that would convert a value twice."""
+    result = _validate(value, kind, in_records=False)
+    if has_bare_validators(kind):
+        try:
+            is_stable = to_plain(_validate(result, kind, in_records=False)) == to_plain(result)
+        except ValueMismatch:
+            is_stable = False
+        if not is_stable and repr(result) != repr(value):  # NaN is not equal to itself.
+            raise ValueMismatch(
+                "a validator of this value changes or rejects its own output. Outside of a class it may run "
+                "more than once; move it to a field of a model"
+            )
+    return result
+
+
+def rewrites_raw_data(kind: Any) -> bool:
+    """Return whether a class may accept keys that are not its fields: it preprocesses them, or reads nested ones."""
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    if decorators is None:
+        return any("InitVar" in str(each) for each in WITH_METADATA.of(kind).values())
+    validators = (*decorators.model_validators.values(), *decorators.root_validators.values())
+    return (
+        any(each.info.mode != "after" for each in validators)
+        or getattr(kind, "__pydantic_custom_init__", False)
+        or is_root(kind)
+        or any(
+            "AliasPath" in repr(info.validation_alias) for info in pydantic_fields(kind).values()
+        )
+    )
+
+
+def _is_marker(kind: Any) -> bool:
+    """Return whether a class only tells Pydantic how to validate another type, as `EmailStr` does."""
+    return (
+        isinstance(kind, type)
+        and kind.__module__.startswith("pydantic.")
+        and hasattr(kind, "__get_pydantic_core_schema__")
+        and not (has_fields(kind) or is_stored_as_string(kind) or hasattr(kind, "get_secret_value"))
+    )
+
+
+def _is_pydantic_dataclass(kind: Any) -> bool:
+    return hasattr(kind, "__dataclass_fields__") and "__pydantic_validator__" in vars(kind)
+
+
+def _needs_constructor(kind: Any) -> bool:
+    """Return whether a class validates in its constructor, which msgspec does not call."""
+    return isinstance(kind, type) and (
+        _is_pydantic_dataclass(kind)
+        or any(each.converter for each in getattr(kind, "__attrs_attrs__", ()))
+    )
+
+
+@cached_by_type
+def _is_foreign_to_pydantic(kind: Any) -> bool:
+    """Return whether a type mentions a class whose raw data only Raftoral can convert."""
+    return any(
+        part is Money
+        or conversion_of(part) is not None
+        or hasattr(part, "__attrs_attrs__")
+        or hasattr(part, "__struct_fields__")
+        for part in nested_types(kind, in_records=True)
+    )
+
+
+def _validate(value: Any, kind: Any, *, in_records: bool) -> Any:
+    """Apply what ``kind`` declares. A value of another type is returned as it is, for the conversion to reject."""
+    if not (has_checks(kind) if in_records else has_bare_checks(kind)):
+        return value
+    validate = partial(_validate, in_records=in_records)
+    outer, parts = typing.get_origin(kind) or kind, typing.get_args(kind)
+    if outer is Annotated:
+        return _validate_annotated(value, kind, validate)
+    if outer in UNIONS:
+        return _validate_union(value, parts, validate)
+    if (underlying := unwrap_alias(kind)) is not kind:
+        return validate(value, underlying)
+    if _is_marker(kind):
+        return validate_with_pydantic(value, kind)
+    if is_typed_dict(outer):
+        return _validate_fields(value, field_types(kind), validate)
+    if layout_of(outer) is not None:
+        return _validate_record(value, kind)
+    return map_items(value, kind, validate)
+
+
+def map_items(value: Any, kind: Any, change: Callable[[Any, Any], Any]) -> Any:
+    """Return a container of the type ``kind`` with ``change(item, its type)`` applied to its keys and items."""
+    outer, parts = typing.get_origin(kind), typing.get_args(kind)
+    if not isinstance(outer, type) or not parts:
+        return value
+    if issubclass(outer, Mapping):
+        if not isinstance(value, Mapping) or len(parts) != 2:
+            return value
+        items = {
+            at_place(path_segment(key), change, key, parts[0]): at_place(
+                path_segment(key), change, item, parts[1]
+            )
+            for key, item in value.items()
+        }
+        if len(items) < len(value):
+            raise ValueMismatch("two keys of this map become the same key")
+        return items
+    if not isinstance(value, COLLECTIONS):
+        return value
+    kinds = parts if outer is tuple and parts[-1] is not Ellipsis else parts[:1] * len(value)
+    if len(kinds) != len(value):
+        return value
+    pairs = enumerate(zip(value, kinds, strict=True))
+    changed = [at_place(f"[{at}]", change, *pair) for at, pair in pairs]
+    return type(value)(changed) if type(value) in COLLECTIONS else changed
+
+
+def at_place(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function, and prepend the path segment ``step`` to the location of a mismatch."""
+    try:
+        return function(*arguments)
+    except ValueMismatch as mismatch:
+        raise mismatch.inside(step) from None
+
+
+def _validate_annotated(value: Any, kind: Any, validate: Callable[[Any, Any], Any]) -> Any:
+    inner, metadata = kind.__origin__, metadata_of(kind)
+    if any(map(is_validator, metadata)):
+        if _is_foreign_to_pydantic(inner) or adapter_of(kind) is None:
+            value = convert_plain(validate_raw(value, inner), inner)
+            kind = Annotated[(Any, *metadata)]
+        return validate_with_pydantic(value, kind)
+    value = validate(value, inner)
+    if isinstance(value, (*COLLECTIONS, Mapping)) and typing.get_origin(inner) not in (
+        set,
+        frozenset,
+    ):
+        check_constraints(value, metadata)  # Converting it would not change its length.
+    elif metadata:
+        check_constraints(_converted_if_valid(value, inner), metadata)
+    return value
+
+
+def _converted_if_valid(value: Any, kind: Any) -> Any:
+    try:
+        return convert_plain(value, kind)
+    except (ValueMismatch, UsageError):
+        return value
+
+
+def _validate_union(value: Any, parts: tuple[Any, ...], validate: Callable[[Any, Any], Any]) -> Any:
+    """Validate a value as the member of a union that it matches."""
+    members = [part for part in parts if part is not type(None)]
+    if value is None and len(members) < len(parts):
+        return None
+    if len(members) == 1:
+        return validate(value, members[0])
+    matches, errors = [], []
+    for member in members:
+        try:
+            validated = validate(value, member)
+        except ValueMismatch as mismatch:
+            errors.append(mismatch)
+            continue
+        try:
+            matches.append((validated, convert_plain(validated, member)))
+        except (ValueMismatch, UsageError):
+            continue
+    if not matches:
+        if errors:
+            raise errors[0]
+        return value
+    if not any(has_fields(type(converted)) for _, converted in matches):
+        return next((each for each, new in matches if type(new) is type(value)), matches[0][0])
+    objects = [converted for _, converted in matches]
+    exact = [each for each in objects if to_plain(each) == to_plain(value)] or objects
+    if len(exact) > 1:
+        raise ValueMismatch(
+            f"It could be {' and '.join(type_text(type(each)) for each in exact)}. Tell them apart by a "
+            "field, such as `kind: Literal['card'] = 'card'`"
+        )
+    return exact[0]
+
+
+def _validate_fields(
+    value: Any, kinds: Mapping[str, Any], validate: Callable[[Any, Any], Any]
+) -> Any:
+    """Validate the items of a map. ``kinds`` holds their types, by key."""
+    if not isinstance(value, dict):
+        return value
+    return {
+        key: at_place(f".{key}", validate, item, kinds.get(key, Any)) for key, item in value.items()
+    }
+
+
+def _validate_record(value: Any, kind: Any) -> Any:
+    """Validate the raw data for a record class. An object is returned as it is."""
+    outer = typing.get_origin(kind) or kind
+    layout, by_attribute = layout_of(outer), field_types(kind)
+    assert layout is not None
+    if hasattr(outer, "model_validate"):
+        return value
+    kinds = {field.key: by_attribute[field.attribute] for field in layout.fields}
+    if layout.positional and type(value) in (list, tuple):
+        in_order = [*[Any] * len(layout.constants), *kinds.values(), *[Any] * len(value)]
+        pairs = enumerate(zip(value, in_order, strict=False))
+        return [at_place(f"[{at}]", validate_raw, *pair) for at, pair in pairs]
+    if not isinstance(value, dict):
+        return value
+    if _is_pydantic_dataclass(outer):
+        return _build_pydantic_dataclass(value, kind, kinds)
+    if _needs_constructor(outer):
+        return _build_attrs(value, outer, kinds)
+    return _validate_fields(value, kinds, validate_raw)
+
+
+def _build_pydantic_dataclass(value: dict[str, Any], kind: Any, kinds: Mapping[str, Any]) -> Any:
+    foreign = {key: each.__origin__ for key, each in kinds.items() if _is_foreign_to_pydantic(each)}
+    fields = _validate_fields(value, foreign, _validate_and_convert)
+    supported = signature_of(adapter_of(kind).validate_python).parameters
+    options = {name: True for name in ("by_alias", "by_name") if name in supported}
+    if getattr(kind, "__pydantic_config__", {}).get("strict"):
+        options["strict"] = False  # A strict dataclass accepts only its own instances.
+    return validate_with_pydantic(fields, kind, **options)
+
+
+def _build_attrs(value: dict[str, Any], kind: Any, kinds: Mapping[str, Any]) -> Any:
+    """Call the constructor of an attrs class. A converter also gets data that is not of its field's type."""
+    arguments = {}
+    for field in kind.__attrs_attrs__:
+        if field.init and field.name in value:
+            convert = _converted_if_valid if field.converter else _validate_and_convert
+            item = at_place(f".{field.name}", convert, value[field.name], kinds[field.name])
+            arguments[getattr(field, "alias", None) or field.name.lstrip("_")] = item
+        elif field.init and repr(field.default) == "NOTHING":
+            raise ValueMismatch(f"Object missing required field `{field.name}`")
+    try:
+        built = kind(**arguments)
+    except (Exception, SystemExit) as error:  # Converters and validators may raise anything.
+        raise ValueMismatch(f"{type(error).__name__}: {error}") from None
+    for field in kind.__attrs_attrs__:
+        if field.converter:
+            item, metadata = getattr(built, field.name), metadata_of(kinds[field.name])
+            at_place(f".{field.name}", check_constraints, item, metadata)
+    return built
+
+
+def _validate_and_convert(value: Any, kind: Any) -> Any:
+    return convert_plain(validate_raw(value, kind), kind)
