@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from contextvars import Context
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, assert_never
 
 from raftoral.errors import RaftoralError, UsageError, WorkflowFailed
@@ -43,6 +44,7 @@ from raftoral.replay.history import (
     ValueRecorded,
     encode,
 )
+from raftoral.replay.retry_delay import RETRY_AFTER
 from raftoral.replay.waits import (
     CallbackWait,
     ChildWait,
@@ -62,7 +64,6 @@ from raftoral.values import format_span, millis_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Sequence
-    from datetime import timedelta
 
     from raftoral.values import Value
 
@@ -313,7 +314,7 @@ def attempt_event(
     if not isinstance(outcome, BaseException):
         return ActivityEnded(wait.path, wait.call, True, outcome, wait.attempt, wait.cleanup)
     failure = to_stored_failure(outcome, explained=wait.rules.explains_failures)
-    failure, used, is_refused = _without_part_marks(finalize_failure(failure, unsure=wait.unsure))
+    failure, used, is_refused, delay = _without_marks(finalize_failure(failure, unsure=wait.unsure))
     classes = outcome.classes if isinstance(outcome, WorkflowFailed) else ()
     options = wait.effect.options
     policy = options.policy
@@ -338,7 +339,8 @@ def attempt_event(
     ):
         spread = policy.jitter_percent
         spread = state.random_below(2 * spread + 1) - spread if spread else 0
-        at = due_after(policy.pause_after(failures, spread), state.now())
+        pause = max(policy.pause_after(failures, spread), timedelta(milliseconds=delay))
+        at = due_after(pause, state.now())
         if wait.due is None or at < wait.due:
             if used or wait.parts or wait.reached is not None:
                 failure = _with_detail(failure, PROGRESS, [max(used, reached), forgiven])
@@ -346,13 +348,19 @@ def attempt_event(
     return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt, wait.cleanup)
 
 
-def _without_part_marks(failure: Failure) -> tuple[Failure, int, bool]:
-    """Return a failure without its details about parts, the number of parts used, and whether one was refused."""
+def _without_marks(failure: Failure) -> tuple[Failure, int, bool, int]:
+    """Return a failure without its temporary details, then those: parts used, a part refused, the delay requested."""
     name, message, details, *rest = failure
     assert isinstance(details, dict)
     own = dict(details)
     used, is_refused = own.pop(PARTS_USED, 0), own.pop(PART_REFUSED, False)
-    return [name, message, own, *rest], used if isinstance(used, int) else 0, is_refused is True
+    delay = own.pop(RETRY_AFTER, 0)
+    return (
+        [name, message, own, *rest],
+        used if isinstance(used, int) else 0,
+        is_refused is True,
+        delay if isinstance(delay, int) else 0,
+    )
 
 
 def _with_detail(failure: Failure, key: str, value: Value) -> Failure:

@@ -17,6 +17,7 @@ from raftoral.convert.tagged_encode import holds_objects
 from raftoral.errors import Cancelled, CorruptionError, InvalidInput, LimitExceeded, WorkflowFailed
 from raftoral.replay.frames import entry_package, own_frames
 from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of
+from raftoral.replay.retry_delay import RETRY_AFTER, requested_delay
 from raftoral.replay.rules import CURRENT, EARLIER, Rules
 from raftoral.replay.tracebacks import message_of, traceback_of
 
@@ -145,14 +146,16 @@ def attempt_failure(
 ) -> Failure:
     """Return an attempt's failure: `failure_of` the exception, plus the data that only the live exception has.
 
-    That is whether the outcome is unknown, the classes, the traceback and, with ``located``, the innermost line
-    of the application's own code.
+    That is whether the outcome is unknown, the delay that it requests, the classes, the traceback and, with
+    ``located``, the innermost line of the application's own code.
     """
     failure: Any = failure_of(error, declared, rules)
     outcome = outcome_of(error)
     implied = _MAYBE_DONE if outcome == UNKNOWN else _NOT_REACHED
     if outcome != FAILED and failure[0] not in implied:
         failure[2]["outcome"] = outcome
+    if delay := requested_delay(error):
+        failure[2][RETRY_AFTER] = delay
     frames = own_frames(error, entry_package(error)) if located else []
     where = _sanitize(str(frames[-1]), WHERE_MAX) if frames else ""
     return _with_origin(failure, where, _class_names(error), traceback_of(error))

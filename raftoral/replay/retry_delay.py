@@ -1,0 +1,34 @@
+"""The delay that an exception requests before the next attempt, with its attribute ``retry_after``."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from decimal import Decimal
+from typing import Final
+
+from raftoral.values import parse_span
+
+RETRY_AFTER: Final = "raftoral.retry_after"
+"""A temporary key in a failure's details, for the owner: the requested delay in milliseconds."""
+
+DELAY_MAX_S: Final = 86_400
+
+
+def requested_delay(error: BaseException) -> int:
+    """Return the milliseconds that an exception asks to wait, at most a day; 0 if it states no duration.
+
+    ``retry_after`` is a number of seconds, also as text, or a `timedelta`, or a span such as ``"5m"``. Libraries use
+    the name for other things too, so any other value is no request. Never raises.
+    """
+    with suppress(
+        Exception
+    ):  # The attribute is missing, its property raises, or it is no duration.
+        delay = error.retry_after  # type: ignore[attr-defined]
+        if isinstance(delay, str):
+            delay = parse_span(delay) if delay[-1].isalpha() else float(delay)
+        if isinstance(delay, timedelta):
+            delay = delay.total_seconds()
+        if isinstance(delay, int | float | Decimal) and not isinstance(delay, bool) and delay > 0:
+            return round(min(delay, DELAY_MAX_S) * 1000)
+    return 0
