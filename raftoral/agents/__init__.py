@@ -9,53 +9,31 @@ Requires ``pip install 'raftoral[pydantic-ai]'``. Only this package and the demo
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from copy import copy
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 try:
-    from pydantic import TypeAdapter
     from pydantic_ai.capabilities import AbstractCapability
-    from pydantic_ai.exceptions import ModelRetry, ToolFailed, UnexpectedModelBehavior
-    from pydantic_ai.messages import (
-        ModelMessagesTypeAdapter,
-        ModelResponse,
-        ToolReturn,
-        ToolReturnContent,
-    )
+    from pydantic_ai.exceptions import ModelAPIError, UnexpectedModelBehavior
+
+    from raftoral.agents.responses import CompactingModel, Request, StoringModel
+    from raftoral.agents.tool_results import Call
 except ImportError as missing:
     raise ImportError(
         "durable agents need a recent Pydantic AI: pip install -U 'raftoral[pydantic-ai]'"
     ) from missing
 
-from raftoral.agents import metering
 from raftoral.agents.digests import digest, normalize_messages
-from raftoral.errors import UsageError
+from raftoral.agents.turn import Turn
 from raftoral.replay.context import attempt_context
-from raftoral.runtime.remembering import remember
+from raftoral.replay.tracebacks import causes_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from pydantic_ai import RunContext
-    from pydantic_ai.messages import ToolCallPart
-    from pydantic_ai.models import ModelRequestContext
-
-    from raftoral.replay.context import ActivityContext
+    from pydantic_ai.messages import ModelResponse, ToolCallPart
+    from pydantic_ai.models import Model, ModelRequestContext
 
 __all__ = ["Durable"]
-
-_RESPONSE: Final = TypeAdapter(ModelResponse)
-_RESULTS: Final[dict[str, TypeAdapter[Any]]] = {
-    "": TypeAdapter(ToolReturnContent),
-    "ToolReturn": TypeAdapter(ToolReturn),
-}
-_REFUSALS: Final[dict[str, Callable[[str], Exception]]] = {
-    "ModelRetry": ModelRetry,
-    "ToolFailed": ToolFailed,
-}
-"""The exceptions that a tool raises for the model to read. They are stored like results."""
 
 
 class Durable(AbstractCapability[Any]):
@@ -63,21 +41,19 @@ class Durable(AbstractCapability[Any]):
 
     Outside an activity it does nothing. Give each agent a ``name``. Stored parts are looked up by that name and
     by a digest of everything that determines the response: prompt, history, ``deps``, instructions, model,
-    settings and tools. If any of these differs in a later attempt, such as a prompt that contains the time of
-    day, the model is called again, so take changing values from a part or from the workflow.
+    settings and tools. If any of these differs in a later attempt, the model is called again. If the arguments of
+    the run are the same and a finished tool could then repeat, the workflow's run parks instead. So take changing
+    values, such as the time of day, from a part or from the workflow.
 
-    A response is limited to 256 KiB. If the last response was unusable (`UnexpectedModelBehavior`), or a hook of
-    another capability rejected it, the next attempt requests it again.
+    A response is limited to 256 KiB. If the last response was unusable (`UnexpectedModelBehavior`), or a hook
+    raised an error for it, the next attempt requests it again, unless one of its tools has run.
     """
 
-    _request = ""
-    """The part name of the last model request in this agent run."""
+    _turn: Turn | None = None
+    """The parts of this agent run; None outside an activity."""
 
-    _run: tuple[ActivityContext, str, str]
-    """The context in which this agent run started, the agent's name, and the digest of the run's arguments."""
-
-    _parts: ActivityContext | None = None
-    """The context that stores requests and tool results. Set on first use, when the instructions are known."""
+    _request: Request | None = None
+    """The last model request of this agent run."""
 
     async def for_run(self, ctx: RunContext[Any]) -> Durable:
         """Return a copy of the capability for one agent run."""
@@ -85,146 +61,63 @@ class Durable(AbstractCapability[Any]):
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         """Run the agent, prefixing its parts with the name of this agent run."""
-        if attempt_context.get(None) is None:
+        if (outer := attempt_context.get(None)) is None:
             return await handler()
         agent = None if ctx.agent is None else ctx.agent.name
         input_digest = digest(
             ctx.prompt, normalize_messages(ctx.messages), ctx.deps, ctx.user_id, ctx.metadata
         )
-        self._run = attempt_context.get(), agent or "agent", input_digest
-        with _prefix_parts(*self._run):
+        self._turn = Turn(outer, agent or "agent", input_digest)
+        with self._turn.running():
             try:
                 return await handler()
-            except UnexpectedModelBehavior:
-                if self._request and self._parts is not None:
-                    self._parts.forget(self._request)
+            except Exception as error:
+                if isinstance(error, UnexpectedModelBehavior) and self._request is not None:
+                    self._turn.forget(self._request.name)
+                _pass_on_retry_delay(error)
                 raise
-
-    async def _remember(self, part: str, function: Callable[[], Any]) -> Any:
-        """Return the stored result named ``part`` of this agent run; if there is none, call and store ``function``."""
-        if self._parts is None:
-            outer, agent, input_digest = self._run
-            name = outer.inside(f"{agent}-{digest(input_digest, part)}").part
-            self._parts = replace(outer, part=outer.memory.claim_next(name))
-        token = attempt_context.set(self._parts)
-        try:
-            return await remember(part, function)
-        finally:
-            attempt_context.reset(token)
 
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: Any, handler: Any
     ) -> ModelResponse:
-        """Call the model once for each step of the agent run, or return the stored response."""
-        if attempt_context.get(None) is None:
-            result: ModelResponse = await handler(request_context)
-            return result
+        """Run one step's request with all its hooks, on stored responses where there are any."""
+        if self._turn is None:
+            response: ModelResponse = await handler(request_context)
+            return response
+        self._request = Request(self._turn, ctx, request_context)
+        return await self._request.run(lambda: handler(request_context))
 
-        was_called = False
+    async def prepare_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        """Serve a response that needs no model, and make a compaction of the history durable."""
+        if self._request is not None:
+            self._request.skip_if_final()
+            if any(map(_can_compact, ctx.capabilities.values())):
+                request_context.model = CompactingModel(request_context.model, self._request)
+        return request_context
 
-        async def call_model() -> list[Any]:
-            nonlocal was_called
-            was_called = True
-            with metering.measure(ctx.usage) as spent:
-                response = await handler(request_context)
-            # The agent counts a stored response's own usage, but not that of rejected responses or compactions.
-            own = [each.usage for each in (response, *(response.failed_attempts or ()))]
-            extra_usage = metering.encode_counters(spent, *filter(None, own))
-            return [_RESPONSE.dump_json(response, exclude_none=True), extra_usage]
-
-        self._request = f"request-{ctx.run_step}-{_request_digest(request_context)}"
-        response, extra_usage = await self._remember(self._request, call_model)
-        if not was_called:
-            metering.restore(ctx.usage, extra_usage)
-        return _RESPONSE.validate_json(response)
+    def get_wrapper_model(self, model: Model) -> Model | None:
+        """Return a model that stores its responses."""
+        return None if self._request is None else StoringModel(model, self._request)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: Any, args: Any, handler: Any
     ) -> Any:
         """Execute a tool once for each call by the model, or return the stored result."""
-        if attempt_context.get(None) is None:
+        if self._turn is None:
             return await handler(args)
-
-        was_called = False
-
-        async def call_tool() -> list[Any]:
-            nonlocal was_called
-            was_called = True
-            with metering.measure(ctx.usage) as spent:
-                outcome = await _call_tool(handler, args)
-            return [*outcome, metering.encode_counters(spent), _new_messages(ctx, call)]
-
-        # Nested in the request, so that forgetting a response also forgets the results of its tools.
-        request = self._request or f"request-{ctx.run_step}"
-        part = f"{request}/{call.tool_name}-{digest(call.tool_call_id, call.args)}"
-        kind, result, spent, enqueued = await self._remember(part, call_tool)
-        if not was_called:
-            metering.restore(ctx.usage, spent)
-            for messages, priority, placement in enqueued:
-                content = ModelMessagesTypeAdapter.validate_json(messages)
-                ctx.enqueue(*content, priority=priority, placement=placement)
-        if kind in _REFUSALS:
-            raise _REFUSALS[kind](result)
-        return _RESULTS[kind].validate_json(result)
+        request = f"request-{ctx.run_step}" if self._request is None else self._request.name
+        return await Call(self._turn, request, ctx, call).run(lambda: handler(args))
 
 
-async def _call_tool(handler: Any, args: Any) -> tuple[str, str | bytes]:
-    """Call a tool. Return the kind of its result or refusal, and its stored form."""
-    try:
-        result = await handler(args)
-    except Exception as error:
-        # The agent wraps the tool's exception in one of its own.
-        refusal = error if isinstance(error, ModelRetry | ToolFailed) else error.__cause__
-        if not isinstance(refusal, ModelRetry | ToolFailed):
-            raise
-        return "ModelRetry" if isinstance(refusal, ModelRetry) else "ToolFailed", refusal.message
-    kind = "ToolReturn" if isinstance(result, ToolReturn) else ""
-    return kind, _RESULTS[kind].dump_json(result)
+def _can_compact(capability: AbstractCapability[Any]) -> bool:
+    return type(capability).compact_history is not AbstractCapability.compact_history
 
 
-def _new_messages(ctx: RunContext[Any], call: ToolCallPart) -> list[list[Any]]:
-    """Return the messages that a tool call added to the conversation with ``ctx.enqueue``."""
-    return [
-        [ModelMessagesTypeAdapter.dump_json(each.messages), each.priority, each.placement]
-        for each in ctx.pending_messages or ()
-        if getattr(each, "_tool_call", None) == (call.tool_call_id, ctx.run_step)
-    ]
-
-
-def _request_digest(request: ModelRequestContext) -> str:
-    """Return the digest of a model request."""
-    parameters = request.model_request_parameters
-    tools = [*parameters.function_tools, *parameters.output_tools]
-    return digest(
-        request.model.system,
-        request.model.model_name,
-        request.model.settings,
-        request.model_settings,
-        normalize_messages(request.messages),
-        [part.content for part in parameters.instruction_parts or ()],
-        {tool.name: (tool.description, tool.parameters_json_schema) for tool in tools},
-        parameters.native_tools,
-        parameters.output_mode,
-        parameters.output_object,
-    )
-
-
-@contextmanager
-def _prefix_parts(outer: ActivityContext, agent: str, input_digest: str) -> Iterator[None]:
-    """Prefix the names of parts remembered in this block with the agent's name and ``input_digest``.
-
-    A second run with the same prefix uses ``prefix#2``. Raises `UsageError` if the two run concurrently.
-    """
-    memory, full = outer.memory, outer.inside(f"{agent}-{input_digest}").part
-    if full in memory.running_names:
-        raise UsageError(
-            f"two runs of agent {agent!r} with the same prompt and deps are running concurrently, and a retry "
-            "could not tell them apart; put each into a part: `remember(f'city-{city}', ask, city)`"
-        )
-    memory.running_names.add(full)
-    token = attempt_context.set(replace(outer, part=memory.claim_next(full)))
-    try:
-        yield
-    finally:
-        attempt_context.reset(token)
-        memory.running_names.discard(full)
+def _pass_on_retry_delay(error: Any) -> None:
+    """Give an error the ``Retry-After`` of the model errors that caused it: the shortest, if all have one."""
+    delays = [each.retry_after for each in causes_of(error) if isinstance(each, ModelAPIError)]
+    stated = [each for each in delays if each is not None]
+    if stated and stated == delays and not hasattr(error, "retry_after"):
+        vars(error)["retry_after"] = min(stated)

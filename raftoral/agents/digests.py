@@ -37,7 +37,27 @@ _INCIDENTAL: Final = frozenset({"metadata", "retry", "timestamp", "tool_call_id"
 
 def digest(*values: object) -> str:
     """Return a 16-byte digest of the values, encoded as 22 characters."""
-    return urlsafe_b64encode(_Reader().read(values)).decode().rstrip("=")
+    return _Reader().digest(values)
+
+
+def request_digests(request: Any) -> tuple[str, dict[str, str]]:
+    """Return the digest of a `ModelRequestContext`, and a short one for each of its inputs."""
+    model, parameters = request.model, request.model_request_parameters
+    tools = [*parameters.function_tools, *parameters.output_tools]
+    inputs = {
+        "model": (model.system, model.model_name),
+        "settings": (model.settings, request.model_settings),
+        "history": (normalize_messages(request.messages),),
+        "instructions": ([part.content for part in parameters.instruction_parts or ()],),
+        "tools": (
+            {tool.name: (tool.description, tool.parameters_json_schema) for tool in tools},
+            parameters.native_tools,
+        ),
+        "output": (parameters.output_mode, parameters.output_object),
+    }
+    reader = _Reader()
+    whole = reader.digest(tuple(value for values in inputs.values() for value in values))
+    return whole, {name: reader.digest(values)[:8] for name, values in inputs.items()}
 
 
 def normalize_messages(messages: Iterable[Any]) -> list[object]:
@@ -63,6 +83,9 @@ class _Reader:
 
     def __init__(self) -> None:
         self._seen: dict[int, tuple[object, bytes]] = {}
+
+    def digest(self, values: tuple[object, ...]) -> str:
+        return urlsafe_b64encode(self.read(values)).decode().rstrip("=")
 
     def read(self, value: object) -> bytes:
         if id(value) not in self._seen:

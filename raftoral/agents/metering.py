@@ -58,11 +58,12 @@ def encode_counters(spent: Counts, *without: Any) -> dict[str, int | str]:
     return {name: n if isinstance(n, int) else str(n) for name, n in remaining.items() if n > 0}
 
 
-def restore(usage: Any, spent: Mapping[str, int | str]) -> None:
-    """Add stored counters to ``usage``."""
+def restore(usage: Any, spent: Mapping[str, int | str], counted: Counts | None = None) -> None:
+    """Add stored counters to ``usage``, except for what this attempt has ``counted`` again."""
     increment = _original_class(type(usage))()
     for name, text in spent.items():
         number = text if isinstance(text, int) else (Decimal if name == "cost" else float)(text)
+        number = max(number - (counted or {}).get(name, 0), 0)
         if name.startswith(_DETAIL):
             increment.details[name.removeprefix(_DETAIL)] = number
         else:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError
+from raftoral.replay.agent_parts import agent_part_text
 from raftoral.replay.context import LAST_HEARTBEAT, PROGRESS
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
@@ -48,6 +49,7 @@ from raftoral.replay.history import (
     ValueRecorded,
 )
 from raftoral.replay.notation import STORED
+from raftoral.replay.retry_delay import RETRY_AFTER
 from raftoral.replay.text import TEXT_MAX, short, visible
 from raftoral.values import instant_of
 
@@ -61,6 +63,9 @@ if TYPE_CHECKING:
 
 FIELDS_SHOWN: Final = 200
 """The maximum number of characters shown of an error's fields."""
+
+PART_SHOWN: Final = 1_000
+"""The maximum number of characters shown of a part in an event's line."""
 
 
 def describe(event: Event, notation: Notation = STORED) -> str:
@@ -80,6 +85,8 @@ def _describe_event(event: Event, notation: Notation) -> str:
             return f"AttemptFailed {path} attempt {attempt}: {_failure_text(error, notation)}"
         case HeartbeatNoted(path, details):
             return f"HeartbeatNoted {path} {text(details)}"
+        case Remembered(path, part, _, value) if notation.for_display:
+            return f"Remembered {path} {part} = {part_text(event, notation, PART_SHOWN)}"
         case Remembered(path, part, _, value):
             return f"Remembered {path} {part} = {text(value)}"
         case ActivityEnded(path, call, _, _, attempts):
@@ -147,6 +154,8 @@ def field_text(event: Event, field: str, value: Any, notation: Notation) -> str:
             return short(instant_of(value))
         case ActivityEnded() | ChildEnded() | CallbackEnded() as step, "value":
             return outcome_text(step, notation, TEXT_MAX)
+        case Remembered() as part, "value":
+            return part_text(part, notation, TEXT_MAX)
         case ChildRequested(name=name), "input":
             role = "child input"
         case RunStarted() | ContinuedAsNew(), "input":
@@ -162,6 +171,14 @@ def field_text(event: Event, field: str, value: Any, notation: Notation) -> str:
         case _:
             pass
     return notation.value(value, role, name, TEXT_MAX)
+
+
+def part_text(event: Remembered, notation: Notation, columns: int) -> str:
+    """Format the result of a part. For an agent, that is what the model said or the tool returned."""
+    text = agent_part_text(event.part, event.value)
+    if text is None:
+        return notation.value(event.value, columns=columns)
+    return text if len(text) <= columns else f"{text[: columns - 3]}..."
 
 
 def outcome_text(
@@ -201,7 +218,7 @@ def fields_text(details: Mapping[str, Value], notation: Notation = STORED, error
     own = {
         key: each
         for key, each in details.items()
-        if key not in (LAST_HEARTBEAT, PARTS_TO_REDO, PROGRESS)
+        if key not in (LAST_HEARTBEAT, PARTS_TO_REDO, PROGRESS, RETRY_AFTER)
     }
     if own.get("outcome") == "unknown":
         del own["outcome"]

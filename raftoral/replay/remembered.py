@@ -46,6 +46,7 @@ class Memory:
         "_settled",
         "_tries",
         "_used",
+        "has_skipped_changes",
         "redo",
         "refusal",
         "running_names",
@@ -71,6 +72,8 @@ class Memory:
         self.settle: Settling | None = None
         self.unreadable = ""
         """Why the code cannot read a settled part. If the attempt fails then, its run is parked instead."""
+        self.has_skipped_changes = False
+        """Whether a recalled part had changed the activity's state, so that later parts may have other names now."""
         self.redo: dict[str, None] = {}
         """The parts that the next attempt repeats if this one fails."""
         self.running_names: set[str] = set()
@@ -102,6 +105,23 @@ class Memory:
         self.claim(name)
         return name
 
+    def is_claimed(self, part: str) -> bool:
+        """Return whether this attempt has reserved a name."""
+        return part in self._claimed
+
+    def earlier_names(self) -> Collection[str]:
+        """Return the names of the parts that earlier attempts settled."""
+        return self._known.keys()
+
+    def names(self) -> set[str]:
+        """Return the names of the parts that this attempt or an earlier one settled."""
+        return {*self._known, *self._used}
+
+    def peek(self, part: str) -> Value:
+        """Return a fresh copy of the result that an earlier attempt settled, or None. It does not count as used."""
+        data = self._known.get(part)
+        return None if data is None else cast("Remembered", decode(data)).value
+
     def recall(self, part: str) -> tuple[Value] | None:
         """Return a fresh copy of a part's settled result, in a 1-tuple; None if the part has yet to run.
 
@@ -109,7 +129,7 @@ class Memory:
         """
         if part in self._known:
             self._used.add(part)
-            return (cast("Remembered", decode(self._known[part])).value,)
+            return (self.peek(part),)
         if self.settle is None:
             raise UsageError("an activity with `process=True` cannot remember parts of its work")
         if self.refusal is not None:
@@ -152,7 +172,7 @@ class Memory:
         """Return the number of parts that this attempt has used, including nested ones and excluding forgotten ones."""
         if not self._used:
             return 0
-        parts, redo = {*self._known, *self._used}, [*self.redo]
+        parts, redo = self.names(), [*self.redo]
         return sum(self.has_used(part) and not is_inside(part, redo) for part in parts)
 
     @property

@@ -331,9 +331,8 @@ CLIENT = httpx.Client(trust_env=False)
             "deps": httpx.AsyncClient(headers={"User": user}, verify=False, trust_env=False)
         },
         lambda user: {"deps": (user, orm.Session(create_engine("sqlite://")))},
-        lambda user: {"instructions": f"You serve {user}."},
         lambda user: {"message_history": [ModelRequest.user_text_prompt(f"I am {user}")]},
-        lambda user: {"model_settings": {"extra_headers": {"user": user}}},
+        lambda user: {"deps": user, "instructions": f"You serve {user}."},
         lambda user: {"metadata": {"user": user}},
         lambda user: {"user_id": user},
     ],

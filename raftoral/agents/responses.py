@@ -1,0 +1,299 @@
+"""Stores the model's responses in one step of an agent, and serves them to later attempts.
+
+Responses are stored as the model sent them, beneath all hooks. So a later attempt runs the hooks again, and they
+process the history, deliver messages and reject responses as they did. Errors of the model that preceded a response
+are stored with it and raised again, since they make the agent switch models or compact its history.
+
+A *final* response is one that did not come straight from the model: a hook supplied it, or it was merged from
+suspended segments, or release 0.4 stored it. It has passed the hooks that follow the model, so these are skipped.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from pydantic import TypeAdapter, ValidationError
+from pydantic_ai.exceptions import ModelAPIError, ModelRetry, SkipModelRequest, UsageLimitExceeded
+from pydantic_ai.messages import ModelResponse
+from pydantic_ai.models import CompletedStreamedResponse
+from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_core import to_jsonable_python
+
+from raftoral.agents import metering
+from raftoral.agents.digests import digest, request_digests
+from raftoral.replay.agent_parts import NOTES, notes_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+
+    from pydantic_ai import RunContext
+    from pydantic_ai.messages import ModelMessage
+    from pydantic_ai.models import (
+        Model,
+        ModelRequestContext,
+        ModelRequestParameters,
+        StreamedResponse,
+    )
+    from pydantic_ai.settings import ModelSettings
+
+    from raftoral.agents.turn import Turn
+
+_RESPONSE: Final = TypeAdapter(ModelResponse)
+_NO_REJECTIONS: Final = (ModelRetry, UsageLimitExceeded, OSError)
+"""The errors of a hook that do not say that the response is useless."""
+
+
+class _Stored(NamedTuple):
+    """A stored response. ``errors`` preceded it, and is None if it is final. ``usage`` is what it does not state."""
+
+    response: ModelResponse
+    errors: list[Any] | None
+    usage: dict[str, int | str]
+
+
+class Request:
+    """One step's request to the model, with all the calls that its hooks make of it."""
+
+    def __init__(self, turn: Turn, ctx: RunContext[Any], request: ModelRequestContext) -> None:
+        request_digest, fingerprint = request_digests(request)
+        self.name = f"request-{ctx.run_step}-{request_digest}"
+        self._fingerprint = fingerprint | {"deps": digest(ctx.deps)[:8]}
+        self._turn = turn
+        self._usage = ctx.usage
+        self._responses = 0
+        self._compactions = 0
+        self._errors: list[Any] = []
+        """The errors of the model since its last response."""
+        self._is_stored = False
+        """Whether the last call of the model has a stored response."""
+        self._is_segmented = False
+        self._skip: SkipModelRequest | None = None
+        turn.note_request(self.name, ctx.run_step, self._fingerprint)
+        self._next = self._peek(self.name)
+        """What an earlier attempt stored for the next call of the model."""
+
+    async def run(self, handler: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
+        """Run the step's hooks and its calls of the model, and return the response."""
+        with self._turn.inside(self.name), metering.measure(self._usage) as spent:
+            try:
+                response = await handler()
+            except SkipModelRequest as skip:
+                skip.response = await self._finish(skip.response, spent)
+                if skip is not self._skip:
+                    raise
+                return skip.response
+            except Exception as error:
+                if self._errors and self._next is not None:
+                    self._turn.park(
+                        "its stored response followed an error of the model, from which it no longer recovers. "
+                        "Undo the change to its fallback, rename the agent to start the turn again, or cancel the run"
+                    )
+                if self._is_stored and not isinstance(error, _NO_REJECTIONS):
+                    self._turn.forget(self.name)
+                raise
+            return await self._finish(response, spent)
+
+    def skip_if_final(self) -> None:
+        """Skip the model and the hooks after it if the next stored response is final."""
+        if self._next is not None and self._next.errors is None:
+            self._skip = SkipModelRequest(self._next.response)
+            raise self._skip
+
+    async def _finish(self, response: ModelResponse, spent: metering.Counts) -> ModelResponse:
+        """Return the step's response as a later attempt will have it. Store it if no call of the model did."""
+        # If hooks have left stored responses unused, the tools that have finished belong to the last one.
+        while (stored := self._next) is not None:
+            response = await self._use(stored)
+            metering.restore(self._usage, stored.usage, spent)
+        text = _dump(response)
+        if not self._is_stored:
+            # The agent counts a response's own usage, but not that of rejected responses or compactions.
+            own = [each.usage for each in (response, *(response.failed_attempts or ()))]
+            await self._save(text, None, metering.encode_counters(spent, *filter(None, own)))
+        return _RESPONSE.validate_json(text)
+
+    # -------------------------------------------------------------- calls of the model
+    async def replay(self) -> ModelResponse | None:
+        """Return the stored response to the next call, or raise its stored error. None if the model must be called."""
+        self._is_stored = False
+        stored = self._next
+        if stored is None:
+            self._turn.check_new_response(self.name)
+            return None
+        for encoded in (stored.errors or [])[len(self._errors) :]:
+            self._errors.append(encoded)
+            if (error := _decode_error(encoded)) is not None:
+                raise error
+        return await self._use(stored)
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Wrap a call of the model, and keep its error for the next response."""
+        with self._turn.producing(self._part()):
+            try:
+                yield
+            except ModelAPIError as error:
+                self._errors.append(_encode_error(error))
+                raise
+
+    async def record(self, response: ModelResponse) -> None:
+        """Store a response that the model has just sent, if it is whole."""
+        self._is_segmented |= response.state == "suspended"
+        if response.state == "complete" and not self._is_segmented:
+            await self._save(_dump(response), self._errors, {})
+
+    async def compact(self, call: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
+        """Call the model once to compact the history, or return the stored response."""
+        self._compactions += 1
+        part = f"{self.name}/compaction-{self._compactions}"
+        if (stored := self._peek(part)) is not None:
+            await self._turn.use(part)
+            return stored.response
+        with self._turn.producing(part):
+            text = _dump(await call())
+            await self._turn.save(part, [text, {}])
+        return _RESPONSE.validate_json(text)
+
+    # -------------------------------------------------------------- parts
+    def _part(self) -> str:
+        """Return the name of the next response."""
+        return f"{self.name}/response-{self._responses + 1}" if self._responses else self.name
+
+    def _peek(self, part: str) -> _Stored | None:
+        if (value := self._turn.peek(part)) is None:
+            return None
+        return _Stored(_RESPONSE.validate_json(value[0]), notes_of(value).get("errors"), value[1])
+
+    async def _use(self, stored: _Stored) -> ModelResponse:
+        await self._turn.use(self._part())
+        self._advance()
+        return stored.response
+
+    async def _save(self, text: str, errors: list[Any] | None, usage: dict[str, int | str]) -> None:
+        notes = json.dumps(
+            {"fingerprint": self._fingerprint, "errors": errors}, separators=(",", ":")
+        )
+        await self._turn.save(self._part(), [f'{text[:-1]},"{NOTES}":{notes}}}', usage])
+        self._advance()
+
+    def _advance(self) -> None:
+        self._responses += 1
+        self._errors, self._is_stored = [], True
+        self._next = self._peek(self._part())
+
+
+class StoringModel(WrapperModel):
+    """Serves the calls of one `Request`. Streams stay live, and are stored with their last chunk."""
+
+    def __init__(self, wrapped: Model, request: Request) -> None:
+        super().__init__(wrapped)
+        self._request = request
+
+    async def request(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+    ) -> ModelResponse:
+        """Return the stored response, or else request and store one."""
+        if (response := await self._request.replay()) is None:
+            with self._request.calling():
+                response = await super().request(messages, model_settings, model_request_parameters)
+                await self._request.record(response)
+        return response
+
+    @asynccontextmanager
+    async def request_stream(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+        run_context: RunContext[Any] | None = None,
+    ) -> AsyncGenerator[StreamedResponse]:
+        """Stream the stored response, one event for each of its parts, or else stream and store a new one."""
+        if (response := await self._request.replay()) is not None:
+            yield CompletedStreamedResponse(
+                response, model_request_parameters=model_request_parameters, replay_events=True
+            )
+            return
+        with self._request.calling():
+            async with super().request_stream(
+                messages, model_settings, model_request_parameters, run_context
+            ) as stream:
+                yield stream
+            await self._request.record(stream.get())
+
+
+class CompactingModel(WrapperModel):
+    """The model that hooks get for compacting the history, which the wrapper for requests does not cover."""
+
+    def __init__(self, wrapped: Model, request: Request) -> None:
+        super().__init__(wrapped.wrapped if isinstance(wrapped, CompactingModel) else wrapped)
+        self._request = request
+
+    def _with_serving_wrapper(self, wrap: Callable[[Model], Model]) -> Model:
+        """Step aside for the step's own request."""
+        return self.wrapped._with_serving_wrapper(wrap)  # noqa: SLF001
+
+    async def request(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+    ) -> ModelResponse:
+        """Request a summary once."""
+        return await self._request.compact(
+            lambda: self.wrapped.request(messages, model_settings, model_request_parameters)
+        )
+
+    async def compact_messages(
+        self, request_context: ModelRequestContext, *, instructions: str | None = None
+    ) -> ModelResponse:
+        """Request the provider's own compaction once."""
+        return await self._request.compact(
+            lambda: self.wrapped.compact_messages(request_context, instructions=instructions)
+        )
+
+
+def _dump(response: ModelResponse) -> str:
+    """Return a response as JSON, without the fields that are None unless one of them is required."""
+    text = _RESPONSE.dump_json(response, exclude_none=True)
+    try:
+        _RESPONSE.validate_json(text)
+    except ValidationError:
+        text = _RESPONSE.dump_json(response)
+    return text.decode()
+
+
+def _encode_error(error: ModelAPIError) -> list[Any]:
+    """Return an error's class, text and public attributes, except the headers, which may hold secrets."""
+    state = {
+        name: None if name == "headers" else value
+        for name, value in vars(error).items()
+        if not name.startswith("_")
+    }
+    return [
+        _name_of(type(error)),
+        str(error),
+        to_jsonable_python(state, fallback=str, bytes_mode="base64"),
+    ]
+
+
+def _decode_error(encoded: list[Any]) -> ModelAPIError | None:
+    """Reverse `_encode_error`. Return None if the error's class no longer exists."""
+    name, text, state = encoded
+    kinds = [ModelAPIError]
+    while kinds:
+        kind = kinds.pop()
+        if _name_of(kind) == name:
+            error = kind.__new__(kind, text)
+            vars(error).update(state)
+            return error
+        kinds += kind.__subclasses__()
+    return None
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"

@@ -1,0 +1,224 @@
+"""Records how a tool call steers its agent run through `RunContext`, and repeats that with the stored result.
+
+Pydantic AI copies the context for toolsets and hooks, and each copy keeps its class and fields. So the class of the
+call's own context is swapped for a subclass that reports to a `Recording`. A recorded *action* is the list
+``[method, capability, arguments]``, where ``capability`` is the id of the one whose hook acted, or None for the tool.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Annotated, Any
+
+from pydantic import Discriminator, TypeAdapter
+from pydantic_ai import RunContext
+from pydantic_ai._enqueue import PendingMessage
+from pydantic_ai.exceptions import ToolRetryError
+from pydantic_ai.messages import CapabilityEvent, CustomEvent, ModelMessagesTypeAdapter
+from pydantic_core import to_jsonable_python
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftoral.agents.turn import Turn
+
+_acting: ContextVar[bool] = ContextVar("acting", default=False)
+"""Set during an action. What its listeners and validators do is not recorded, since it repeats with the action."""
+
+
+@dataclass
+class Recording:
+    """The actions of one tool call. ``messages`` has the contents of its ``enqueue`` actions, in their order."""
+
+    turn: Turn
+    actions: list[list[Any]] = field(default_factory=list)
+    messages: list[list[Any]] = field(default_factory=list)
+    obstacle: str = ""
+    """What the call did that cannot be repeated, if anything."""
+    rejection: ToolRetryError | None = None
+    """The error with which the agent last rejected a submitted output."""
+    work_before: tuple[Any, ...] | None = None
+    """The run's background work when the call first accessed it."""
+
+    @contextmanager
+    def attached(self, ctx: RunContext[Any]) -> Iterator[None]:
+        """Record the actions on ``ctx`` and on the copies that are made of it in this block."""
+        ctx.__class__ = _RecordingContext
+        vars(ctx)["_recording"] = self
+        try:
+            yield
+        finally:
+            ctx.__class__ = RunContext
+            del vars(ctx)["_recording"]
+            if self.work_before is not None and any(
+                work not in self.work_before for work in ctx.in_flight.live()
+            ):
+                self.obstacle = "started work with `ctx.in_flight`, which ended with its attempt"
+
+    def has_cancelled(self) -> bool:
+        """Return whether the call has cancelled the agent run."""
+        return any(method == "cancel" for method, _, _ in self.actions)
+
+
+@dataclass(repr=False, kw_only=True)
+class _RecordingContext(RunContext[Any]):
+    """A context that reports the calls of all methods that steer the run."""
+
+    _recording: Recording | None = None
+
+    def _note(self, method: str, arguments: Callable[[], Any]) -> None:
+        if self._recording is None or _acting.get():
+            return
+        try:
+            stored = to_jsonable_python(arguments(), inf_nan_mode="constants")
+        except (TypeError, ValueError):
+            self._recording.obstacle = f"passed a value to `ctx.{method}` that cannot be stored"
+        else:
+            self._recording.actions.append([method, self._id_of(self._capability), stored])
+
+    def _id_of(self, capability: Any) -> str | None:
+        if capability is None or isinstance(capability, str):
+            return capability
+        found = (key for key, each in self.capabilities.items() if each is capability)
+        return next(found, capability.id)
+
+    def cancel(self) -> None:
+        self._note("cancel", dict)
+        super().cancel()
+
+    def load_capability(self, capability: Any) -> bool:
+        is_new = super().load_capability(capability)
+        self._note("load_capability", lambda: {"capability": self._id_of(capability)})
+        return is_new
+
+    def request_compaction(self, **options: Any) -> None:
+        super().request_compaction(**options)
+        scope = self._id_of(options.get("capability"))
+        self._note("request_compaction", lambda: options | {"capability": scope})
+
+    def dequeue(self, enqueue_id: str) -> bool:
+        if is_found := super().dequeue(enqueue_id):
+            self._note("dequeue", lambda: {"enqueue_id": enqueue_id})
+        return is_found
+
+    def set_enqueue_priority(self, enqueue_id: str, priority: Any) -> bool:
+        if is_found := super().set_enqueue_priority(enqueue_id, priority):
+            arguments = {"enqueue_id": enqueue_id, "priority": priority}
+            self._note("set_enqueue_priority", lambda: arguments)
+        return is_found
+
+    def enqueue(self, *content: Any, **options: Any) -> str | None:
+        enqueue_id = super().enqueue(*content, **options)
+        recording = self._recording
+
+        def arguments() -> dict[str, Any]:
+            assert recording is not None
+            (pending,) = (m for m in self.pending_messages or () if m.enqueue_id == enqueue_id)
+            text = ModelMessagesTypeAdapter.dump_json(pending.messages).decode()
+            # The conversation has the messages in the form that a later attempt reads.
+            pending.messages = ModelMessagesTypeAdapter.validate_json(text)
+            recording.messages.append([text, pending.priority, pending.placement])
+            recording.turn.enqueued.add(pending.enqueue_id)
+            return {"enqueue_id": enqueue_id, "call": pending._tool_call}  # noqa: SLF001
+
+        if enqueue_id is not None:
+            self._note("enqueue", arguments)
+        return enqueue_id
+
+    async def emit(self, event: Any, /) -> Any:
+        with _action():
+            emitted = await super().emit(event)
+        self._note("emit", lambda: _event_adapter().dump_json(event).decode())
+        return emitted
+
+    async def submit_output(self, tool_name: str, args: dict[str, Any]) -> None:
+        arguments = {"tool_name": tool_name, "args": args}
+        try:
+            with _action():
+                await super().submit_output(tool_name, args)
+        except ToolRetryError as rejection:
+            self._note("submit_output", lambda: arguments)
+            if self._recording is not None:
+                self._recording.rejection = rejection
+            raise
+        self._note("submit_output", lambda: arguments)
+
+    @property
+    def in_flight(self) -> Any:
+        registry = super().in_flight
+        recording = self._recording
+        if recording is not None and recording.work_before is None and not _acting.get():
+            recording.work_before = registry.live()
+        return registry
+
+
+@contextmanager
+def _action() -> Iterator[None]:
+    token = _acting.set(True)
+    try:
+        yield
+    finally:
+        _acting.reset(token)
+
+
+def _event_adapter() -> TypeAdapter[Any]:
+    """Return an adapter for events. It knows only the event classes that exist when it is built."""
+    return TypeAdapter(Annotated[CustomEvent | CapabilityEvent, Discriminator("event_kind")])
+
+
+async def repeat(ctx: RunContext[Any], recording: Recording) -> None:
+    """Repeat the actions of a stored call. Sets ``rejection``, and ``obstacle`` if one of them is now impossible."""
+    messages = iter(recording.messages)
+    for method, owner, arguments in recording.actions:
+        actor = ctx if owner is None else replace(ctx, _capability=ctx.capabilities.get(owner))
+        match method:
+            case "enqueue":
+                _enqueue(ctx, recording.turn, next(messages), **arguments)
+            case "emit":
+                await actor.emit(_event_adapter().validate_json(arguments))
+            case "submit_output":
+                try:
+                    await actor.submit_output(**arguments)
+                except ToolRetryError as rejection:
+                    recording.rejection = rejection
+            case "request_compaction":
+                scope = ctx.capabilities.get(arguments["capability"])
+                actor.request_compaction(**arguments | {"capability": scope})
+            case "dequeue" | "set_enqueue_priority":
+                if not getattr(actor, method)(**arguments):
+                    recording.obstacle = (
+                        f"called `ctx.{method}` for a message that no tool had enqueued"
+                    )
+            case _:
+                getattr(actor, method)(**arguments)
+    for content in messages:  # Release 0.4 stored messages, but no actions.
+        _enqueue(
+            ctx,
+            recording.turn,
+            content,
+            PendingMessage([]).enqueue_id,
+            (ctx.tool_call_id, ctx.run_step),
+        )
+    if recording.has_cancelled():
+        await asyncio.sleep(0)  # The run ends before the next tool starts.
+
+
+def _enqueue(
+    ctx: RunContext[Any], turn: Turn, content: list[Any], enqueue_id: str, call: Any
+) -> None:
+    """Enqueue a stored message. Ids grow with time, so they restore the order among parallel tools."""
+    text, priority, placement = content
+    messages = ModelMessagesTypeAdapter.validate_json(text)
+    queue = ctx.pending_messages
+    assert queue is not None
+    later = (
+        index
+        for index, each in enumerate(queue)
+        if each.enqueue_id in turn.enqueued and each.enqueue_id > enqueue_id
+    )
+    pending = PendingMessage(messages, priority, enqueue_id, placement, call and tuple(call))
+    queue.insert(next(later, len(queue)), pending)
+    turn.enqueued.add(enqueue_id)

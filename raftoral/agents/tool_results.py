@@ -1,0 +1,222 @@
+"""Executes a tool call once, and stores how it ended and how it steered the agent run.
+
+The model reads a stored result exactly as it would read the tool's own. Every attempt, the first one too, continues
+with the stored form, in which objects have become dicts. `raftoral.replay.agent_parts` describes the layout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from pydantic import ConfigDict, TypeAdapter, ValidationError
+from pydantic_ai._run_context import get_current_run_context
+from pydantic_ai.exceptions import (
+    ApprovalRequired,
+    CallDeferred,
+    ModelRetry,
+    ToolFailed,
+    ToolFailedError,
+    ToolRetriesExceeded,
+    ToolRetryError,
+)
+from pydantic_ai.messages import ToolReturn, ToolReturnContent, ToolReturnPart
+from pydantic_core import PydanticCustomError, from_json
+
+from raftoral.agents import metering, steering
+from raftoral.agents.digests import digest
+from raftoral.replay.agent_parts import RETRY, ToolPart
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from pydantic_ai import RunContext
+    from pydantic_ai.messages import ToolCallPart
+
+    from raftoral.agents.turn import Turn
+
+_JSON: Final[TypeAdapter[Any]] = TypeAdapter(Any, config=ConfigDict(ser_json_bytes="base64"))
+"""Serializes as Pydantic AI does for the model."""
+_CONTENT: Final[TypeAdapter[Any]] = TypeAdapter(ToolReturnContent)
+_TOOL_RETURN: Final[TypeAdapter[Any]] = TypeAdapter(ToolReturn)
+_READERS: Final[dict[str, Callable[[str], Any]]] = {
+    "": _CONTENT.validate_json,
+    "data": from_json,
+    "tuple": lambda text: tuple(from_json(text)),
+}
+"""The ways to read a result: with its files; without, if data only looks like a file; as one value, not as items."""
+_DEFERRALS: Final = ("ApprovalRequired", "CallDeferred")
+
+
+class Call:
+    """One call of a tool, by the response to ``request``."""
+
+    def __init__(self, turn: Turn, request: str, ctx: RunContext[Any], call: ToolCallPart) -> None:
+        self._turn = turn
+        self._request = request
+        self._ctx = get_current_run_context() or ctx
+        """The context that the tool gets. A hook's is a copy."""
+        self._tool = call.tool_name
+        # Nested in the request, so that forgetting a response also forgets the results of its tools.
+        self._part = f"{request}/{call.tool_name}-{digest(call.tool_call_id, call.args)}"
+        # A deferred call can be executed again in the same turn, once it is approved.
+        self._deferral = f"{self._part}/deferred{'-again' * self._ctx.tool_call_approved}"
+
+    async def run(self, handler: Callable[[], Awaitable[Any]]) -> Any:
+        """Return or raise the stored outcome of the call, or else execute it."""
+        self._turn.note_call(self._part, has_effect=True)
+        for part in (self._deferral, self._part):
+            if (stored := self._turn.peek(part)) is not None:
+                await self._turn.use(part)
+                return await self._replay(ToolPart.decode(stored))
+        self._turn.check_new_call(self._request, self._ctx.run_step)
+        with self._turn.producing(self._part):
+            return await self._execute(handler)
+
+    async def _execute(self, handler: Callable[[], Awaitable[Any]]) -> Any:
+        recording = steering.Recording(self._turn)
+        try:
+            with (
+                self._turn.inside(self._part),
+                metering.measure(self._ctx.usage) as spent,
+                recording.attached(self._ctx),
+            ):
+                result = await handler()
+        except (Exception, asyncio.CancelledError) as error:
+            if (outcome := self._encode_error(error, recording)) is not None:
+                await self._save(outcome, recording, spent)
+            raise
+        try:
+            outcome = _encode_result(result)
+            result = _decode_result(outcome)
+        except (TypeError, ValueError):
+            outcome = ToolPart("", "null")
+            recording.obstacle = f"returned a {type(result).__name__} that cannot be stored as JSON"
+        await self._save(outcome, recording, spent)
+        return result
+
+    async def _save(
+        self, outcome: ToolPart, recording: steering.Recording, spent: metering.Counts
+    ) -> None:
+        stored = outcome._replace(
+            usage=metering.encode_counters(spent),
+            messages=recording.messages,
+            actions=recording.actions,
+            obstacle=recording.obstacle,
+        )
+        await self._turn.save(
+            self._deferral if outcome.kind in _DEFERRALS else self._part, stored.encode()
+        )
+
+    def _encode_error(self, error: BaseException, recording: steering.Recording) -> ToolPart | None:
+        """Return the outcome for an exception that the agent acts on; None for a failure, which is not stored."""
+        if isinstance(error, asyncio.CancelledError):
+            return ToolPart("Cancelled", "") if recording.has_cancelled() else None
+        if error is recording.rejection:
+            return ToolPart("OutputRejected", "")
+        is_exhausted = isinstance(error, ToolRetriesExceeded) and error.tool_name == self._tool
+        # The agent wraps the tool's exception in one of its own.
+        is_wrapped = is_exhausted or isinstance(error, ToolRetryError | ToolFailedError)
+        match error.__cause__ if is_wrapped else error:
+            case ModelRetry() | ValidationError() as retry:
+                self._turn.note_call(self._part, has_effect=False)
+                # A retry beyond the tool's budget fails the attempt, so the next one calls the tool again.
+                return None if self._ctx.retry >= self._ctx.max_retries else _encode_retry(retry)
+            case ToolFailed(message=message):
+                return ToolPart("ToolFailed", message)
+            case ApprovalRequired() | CallDeferred() as deferral:
+                kind = "CallDeferred" if isinstance(deferral, CallDeferred) else "ApprovalRequired"
+                try:
+                    return ToolPart(kind, _JSON.dump_json(vars(deferral)).decode())
+                except (TypeError, ValueError):
+                    return None
+            case _:
+                return None
+
+    async def _replay(self, stored: ToolPart) -> Any:
+        recording = steering.Recording(
+            self._turn, [*stored.actions], [*stored.messages], stored.obstacle
+        )
+        if not recording.obstacle:
+            metering.restore(self._ctx.usage, stored.usage)
+            await steering.repeat(self._ctx, recording)
+        if stored.kind == "OutputRejected" and recording.rejection is None:
+            recording.obstacle = "submitted an output that was rejected, and is now accepted"
+        if recording.obstacle:
+            self._turn.park(
+                f"its finished tool {self._tool} {recording.obstacle}. Rename the agent to start the turn again "
+                "and repeat its tools, or cancel the run"
+            )
+        if stored.kind in ("", "ToolReturn"):
+            return _decode_result(stored)
+        if stored.kind == RETRY:
+            self._turn.note_call(self._part, has_effect=False)
+        raise (recording.rejection if stored.kind == "OutputRejected" else None) or _decode_error(
+            stored
+        )
+
+
+def _encode_result(result: Any) -> ToolPart:
+    """Return the outcome for a result. Raises `ValueError` if the model would read its stored form differently."""
+    value = result.return_value if isinstance(result, ToolReturn) else result
+    text = _JSON.dump_json(value, by_alias=True).decode()
+    expected = _as_read_by_model(value)
+    for form, read in _READERS.items():
+        if _as_read_by_model(restored := read(text)) == expected:
+            if isinstance(result, ToolReturn):
+                text = _TOOL_RETURN.dump_json(replace(result, return_value=restored)).decode()
+                return ToolPart("ToolReturn", text, form=form)
+            return ToolPart("", text, form=form)
+    raise ValueError("JSON changes the result")
+
+
+def _decode_result(stored: ToolPart) -> Any:
+    if stored.kind == "":
+        return _READERS[stored.form](stored.text)
+    result = _TOOL_RETURN.validate_json(stored.text)
+    if stored.form:
+        value = from_json(stored.text)["return_value"]
+        result.return_value = tuple(value) if stored.form == "tuple" else value
+    return result
+
+
+def _as_read_by_model(value: Any) -> list[object]:
+    """Return the texts and files that providers are sent for a result, whether they take one text or several."""
+    part = ToolReturnPart("", value, tool_call_id="")
+    items = part.content_items(mode="str")
+    return [
+        part.model_response_str(),
+        *(each if isinstance(each, str) else _JSON.dump_json(each) for each in items),
+    ]
+
+
+def _encode_retry(retry: ModelRetry | ValidationError) -> ToolPart:
+    if isinstance(retry, ModelRetry):
+        return ToolPart(RETRY, retry.message)
+    return ToolPart(RETRY, retry.json(include_url=False, include_context=False), form=retry.title)
+
+
+def _decode_error(stored: ToolPart) -> BaseException:
+    match stored.kind:
+        case "Cancelled":
+            return asyncio.CancelledError()
+        case "ToolFailed":
+            return ToolFailed(stored.text)
+        case "ApprovalRequired":
+            return ApprovalRequired(from_json(stored.text)["metadata"])
+        case "CallDeferred":
+            fields = from_json(stored.text)
+            return CallDeferred(fields["metadata"], kind=fields["kind"])
+        case _ if stored.form:
+            errors: list[Any] = [
+                {
+                    **each,
+                    "type": PydanticCustomError(each["type"], each["msg"]),
+                    "loc": tuple(each["loc"]),
+                }
+                for each in from_json(stored.text)
+            ]
+            return ValidationError.from_exception_data(stored.form, errors)
+        case _:
+            return ModelRetry(stored.text)

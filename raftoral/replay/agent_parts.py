@@ -1,0 +1,118 @@
+"""The stored layout of a durable agent's parts, which `raftoral.agents` writes and displays read.
+
+A response is ``[JSON text, usage]``, and a tool's outcome ``[kind, text, usage, messages]``. Release 0.4 stored bytes
+for JSON text. Its nodes read these parts during an upgrade, so what it lacks is in *notes*, where it does not look:
+under a key of the response's JSON, and in a last entry of ``messages`` that enqueues nothing.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+NOTES: Final = "raftoral"
+RETRY: Final = "ModelRetry"
+"""The kind of outcome with which a tool asks the model to call it again."""
+
+_REQUEST: Final = re.compile(r"-[\w-]{22}(#\d+)?/request-\d+")
+
+
+class ToolPart(NamedTuple):
+    """How a tool call ended.
+
+    ``kind`` is empty for a plain result, and otherwise names the wrapper or the exception. ``form`` says how to read
+    ``text``. For ``messages``, ``actions`` and ``obstacle``, see `raftoral.agents.steering`.
+    """
+
+    kind: str
+    text: str
+    usage: Mapping[str, int | str] = {}
+    messages: Sequence[list[Any]] = ()
+    form: str = ""
+    actions: Sequence[list[Any]] = ()
+    obstacle: str = ""
+
+    def encode(self) -> list[Any]:
+        """Return the value to store."""
+        notes = {"form": self.form, "actions": self.actions, "obstacle": self.obstacle}
+        notes = {name: each for name, each in notes.items() if each}
+        last = [["[]", NOTES, json.dumps(notes)]] if notes else []
+        return [self.kind, self.text, dict(self.usage), [*self.messages, *last]]
+
+    @classmethod
+    def decode(cls, value: Sequence[Any]) -> ToolPart:
+        """Reverse `encode`."""
+        kind, text, usage, entries = value
+        messages = [each for each in entries if each[1] != NOTES]
+        notes = json.loads(entries[-1][2]) if len(messages) < len(entries) else {}
+        known = {name: each for name, each in notes.items() if name in cls._fields}
+        return cls(
+            kind, text.decode() if isinstance(text, bytes) else text, usage, messages, **known
+        )
+
+
+def notes_of(response: Sequence[Any]) -> dict[str, Any]:
+    """Return the notes of a stored response; empty if release 0.4 stored it."""
+    notes: dict[str, Any] = json.loads(response[0]).get(NOTES, {})
+    return notes
+
+
+def fingerprint_of(response: Any) -> dict[str, str]:
+    """Return the digests of the inputs of a stored response's request; empty if there are none."""
+    return {} if response is None else dict(notes_of(response).get("fingerprint", {}))
+
+
+def agent_part_text(name: str, value: Any) -> str | None:
+    """Format a model's response or a tool's outcome for people. Return None for any other part. Never raises."""
+    if not _REQUEST.search(name):
+        return None
+    # A hook or a tool may have remembered a value of its own, in any shape.
+    with suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        match value:
+            case [str() | bytes() as text, dict()]:
+                return "; ".join(map(_response_part_text, json.loads(text)["parts"]))
+            case [str(), str() | bytes(), dict(), list()]:
+                return _outcome_text(ToolPart.decode(value))
+            case _:
+                pass
+    return None
+
+
+def _response_part_text(part: dict[str, Any]) -> str:
+    match part:
+        case {"part_kind": "text", "content": content}:
+            return _json_text(content)
+        case {"part_kind": "tool-call", "tool_name": tool}:
+            args = part.get("args") or ""
+            return f"{tool}({args if isinstance(args, str) else _json_text(args)})"
+        case _:
+            return f"{part['part_kind']} {_json_text(_without_files(part.get('content')))}"
+
+
+def _outcome_text(outcome: ToolPart) -> str:
+    if outcome.obstacle:
+        text = f"the tool {outcome.obstacle}"
+    elif outcome.kind in ("", "ToolReturn"):
+        result = json.loads(outcome.text, object_hook=_without_files)
+        text = _json_text(result["return_value"] if outcome.kind else result)
+    else:
+        text = f"{outcome.kind}: {outcome.text}".removesuffix(": ")
+    return text + "".join(f", with ctx.{method}()" for method, _, _ in outcome.actions)
+
+
+def _without_files(value: Any) -> Any:
+    """Replace binary content, which is stored as base64, by its type and size."""
+    match value:
+        case {"kind": "binary", "data": str(data), "media_type": str(media_type)}:
+            return f"<{media_type}, {len(data.rstrip('=')) * 3 // 4:,} bytes>"
+        case _:
+            return value
+
+
+def _json_text(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False)
