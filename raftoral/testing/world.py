@@ -66,8 +66,10 @@ from raftoral.owner.protocol import (
     Parked,
     PartDone,
     SettlementRefused,
+    StepRefused,
     TimeReached,
 )
+from raftoral.registry import calls
 from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
 from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
@@ -591,10 +593,14 @@ class World:
         live.core.step(self._outcome(live, path, attempt))
         return True
 
-    def _outcome(self, live: LiveRun, path: str, attempt: Attempt) -> AttemptEnded:
+    def _outcome(self, live: LiveRun, path: str, attempt: Attempt) -> AttemptEnded | StepRefused:
         """Convert a finished attempt's result or exception to the input for the run's owner."""
         if isinstance(attempt.outcome, BaseException):
             context = attempt.context
+            if reason := context.memory.unreadable:
+                return StepRefused(
+                    path, calls.refusal(attempt.effect.call.activity, path, reason), ran=True
+                )
             failure = attempt_failure(
                 attempt.outcome, attempt.effect.call.errors, context.rules, located=False
             )
