@@ -15,6 +15,7 @@ from raftoral.cli.options import (
     AllowChangedCompensations,
     Sign,
     Url,
+    after_change,
     client,
     fail,
     print_error,
@@ -70,8 +71,21 @@ def amend(
             print(
                 f"{definition} is amended; {count} live runs continue with the new code{condition}"
             )
+            with after_change():
+                _print_failed(http, definition)
     if not changed:
         print("nothing to change: this code is already deployed")
+
+
+def _print_failed(http: Client, definition: Definition) -> None:
+    """Print how to continue the failed runs of an amended version, if it has any."""
+    from raftoral.runtime.explanations import retry_all_command
+
+    name, version = definition.name, definition.version
+    if http.list("failed", name, 1, version=version):
+        print(
+            f"its failed runs stay failed until you retry them: {retry_all_command(name, version)} --dry-run"
+        )
 
 
 def _read_workflows(file: str) -> Iterator[tuple[Workflow[..., Any] | Definition, Definition]]:

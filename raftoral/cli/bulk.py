@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from hashlib import sha256
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
@@ -14,6 +14,7 @@ from raftoral.cli.options import (
     AllowChangedCompensations,
     AsJson,
     Reason,
+    RetryVersion,
     Url,
     Where,
     client,
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
     from raftoral.client.clients import Client
     from raftoral.runtime.views import RunView
+
+Action: TypeAlias = "Callable[[Client, RunView], object]"
 
 app = typer.Typer(
     no_args_is_help=True, help="Retry, cancel, signal or migrate runs that match a filter."
@@ -62,17 +65,38 @@ def count(
 
 
 @app.command()
-def retry(where: Where, yes: Yes = False, dry_run: DryRun = False, node: Url = DEFAULT_URL) -> None:
+def retry(
+    where: Where,
+    version: RetryVersion = None,
+    other_undo: AllowChangedCompensations = False,
+    yes: Yes = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only show which runs can be retried.")
+    ] = False,
+    node: Url = DEFAULT_URL,
+) -> None:
     """Retry runs that did not complete. Repeating the command retries only runs that failed again."""
+
+    def action(http: Client, run: RunView, *, dry_run: bool = False) -> None:
+        http.retry(
+            run.id,
+            generation=run.generation,
+            version=version,
+            other_undo=other_undo,
+            dry_run=dry_run,
+        )
+
+    def check(http: Client, run: RunView) -> None:
+        from raftoral.errors import UsageError
+
+        if version is not None:
+            action(http, run, dry_run=True)
+        elif refusal := http.show(run.id).retry_refusal:  # This needs only the scope `read`.
+            raise UsageError(f"a retry cannot continue run {run.id}: {refusal}")
+
     ended = ("failed", "cancelled", "terminated")
     _apply_to_matching(
-        "retry",
-        where,
-        ended,
-        yes,
-        dry_run,
-        node,
-        lambda http, run: http.retry(run.id, generation=run.generation),
+        "retry", where, ended, yes, dry_run, node, action, check=check, version=version
     )
 
 
@@ -152,21 +176,59 @@ def _apply_to_matching(
     yes: bool,
     dry_run: bool,
     node: str,
-    action: Callable[[Client, RunView], object],
+    action: Action,
+    *,
+    check: Action | None = None,
+    version: int | None = None,
 ) -> None:
     """Preview the matching runs, prompt for confirmation, then apply the action to exactly those runs.
 
     Exits with 1 if the action fails for any run.
 
-    ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview.
+    ``verb`` names the action in the output. ``yes`` skips the prompt, and ``dry_run`` stops after the preview,
+    and after a ``check`` of each run that raises what the action would. ``version`` is where the action moves runs.
     """
+    from raftoral.cli import render
+
+    if not where.strip():
+        refuse("--where is empty; for all runs write --where 'version > 0'")
+
+    with client(node) as http:
+        runs = [*iter_runs(http, statuses, where=where)]
+        names = sorted({run.name for run in runs})
+        if version is not None and len(names) > 1:
+            refuse(
+                f"a version belongs to one workflow, and these runs have {len(names)}: {', '.join(names[:5])}. "
+                f'Add `workflow == "{names[0]}"` to the filter'
+            )
+        kinds = [
+            f"{run.name}@{run.version} {run.status} {run.error.name if run.error else ''}".strip()
+            for run in runs
+        ]
+        for kind, number in Counter(kinds).most_common():
+            render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
+        target = f" on version {version}" * (version is not None)
+        print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}{target}")
+        if dry_run and check is not None and runs:
+            refusals = _apply_to_each(http, runs, check, "check")
+            for refusal in refusals:
+                render.line(refusal)
+            print(f"{len(runs) - len(refusals):,} would be accepted, {len(refusals):,} refused")
+        if dry_run or not runs or not (yes or typer.confirm("Continue?", abort=True, err=True)):
+            return
+        failures = _apply_to_each(http, runs, action, verb)
+    for failure in failures:
+        print_error(failure)
+    print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")
+    raise typer.Exit(1 if failures else 0)
+
+
+def _apply_to_each(http: Client, runs: list[RunView], action: Action, label: str) -> list[str]:
+    """Apply an action to the runs concurrently, and return a line for each one that it failed for."""
     from concurrent.futures import ThreadPoolExecutor
 
     from raftoral.cli import render
     from raftoral.errors import Forbidden, RaftoralError, Unauthenticated
-
-    if not where.strip():
-        refuse("--where is empty; for all runs write --where 'version > 0'")
 
     def attempt(run: RunView) -> str:
         try:
@@ -177,25 +239,8 @@ def _apply_to_matching(
             return f"{run.id}: {error}"
         return ""
 
-    with client(node) as http:
-        runs = [*iter_runs(http, statuses, where=where)]
-        kinds = [
-            f"{run.name}@{run.version} {run.status} {run.error.name if run.error else ''}".strip()
-            for run in runs
-        ]
-        for kind, number in Counter(kinds).most_common():
-            render.line(f"{number:>7,}  {kind}, such as {runs[kinds.index(kind)].id}")
-        print(f"{len(runs):,} run{'s' * (len(runs) != 1)} to {verb}")
-        if dry_run or not runs or not (yes or typer.confirm("Continue?", abort=True, err=True)):
-            return
-        pool = ThreadPoolExecutor(CONCURRENCY)
-        try:
-            failures = [
-                *filter(None, render.with_progress(pool.map(attempt, runs), verb, len(runs)))
-            ]
-        finally:
-            pool.shutdown(cancel_futures=True)
-    for failure in failures:
-        print_error(failure)
-    print(f"{len(runs) - len(failures):,} succeeded, {len(failures):,} failed")
-    raise typer.Exit(1 if failures else 0)
+    pool = ThreadPoolExecutor(CONCURRENCY)
+    try:
+        return [*filter(None, render.with_progress(pool.map(attempt, runs), label, len(runs)))]
+    finally:
+        pool.shutdown(cancel_futures=True)

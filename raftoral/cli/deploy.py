@@ -262,19 +262,28 @@ def _send_deploy(
 
 
 def _canary_hints(http: Client, deployed: Sequence[DefinitionView]) -> Iterator[str]:
-    """Yield lines that report the effective share of each version, and the callers that bypass it."""
+    """Yield lines that report the effective share of each new version, and the callers that bypass it.
+
+    If no version is new, say that the shares stay as they are.
+    """
     from raftoral.runtime.canary_views import pinned_callers
 
     views = http.definitions()
-    for view in deployed:
+    new = [view for view in deployed if view.new]
+    newest = {view.name: view for view in sorted(deployed, key=lambda each: each.version)}
+    for view in new or newest.values():
         version = f"{view.name}@{view.version}"
+        others = [each for each in views if each.name == view.name and each.version < view.version]
         if not view.new:
             yield f"{version} keeps its share of {view.share} %; `raftoral versions activate` changes it"
         elif view.percent == 100:
             yield f"{version} takes all new runs, since no older version is active"
         else:
+            when = "once the nodes have its code, " * (view.state == "draft")
+            older = [str(each.version) for each in others if each.share]
+            rest = f", and version {' or '.join(older)} the rest" * bool(older)
             compare = f"raftoral versions compare {shlex.quote(view.name)}"
-            yield f"{version} takes {view.percent} % of the new runs. Watch it: {compare}"
+            yield f"{when}{version} takes {view.percent} % of the new runs{rest}. Watch it: {compare}"
             yield from pinned_callers(views, view.name)
 
 

@@ -9,9 +9,11 @@ import typer
 
 from raftoral.cli.options import (
     DEFAULT_URL,
+    AllowChangedCompensations,
     AsJson,
     Reason,
     Request,
+    RetryVersion,
     RunIdArgument,
     Url,
     client,
@@ -113,6 +115,11 @@ def retry(
         bool,
         typer.Option("--new-key", help="Use new idempotency keys for the retried steps."),
     ] = False,
+    version: RetryVersion = None,
+    other_undo: AllowChangedCompensations = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only check that the retry would be accepted.")
+    ] = False,
     node: Url = DEFAULT_URL,
     as_json: AsJson = False,
 ) -> None:
@@ -120,7 +127,7 @@ def retry(
 
     The results of completed steps are kept. The failed step is attempted again with the same idempotency key.
     Steps that were compensated are repeated with new keys. If a compensation failed, the run continues with that
-    compensation.
+    compensation. With --version, the run keeps its id and continues on that version, if its history replays on it.
     """
     from raftoral.errors import Forbidden
 
@@ -130,9 +137,20 @@ def retry(
         except Forbidden:  # A retry needs only the scope `act`.
             view = None
         ended = None if view is None else view.generation
-        generation = http.retry(run_id, generation=ended, new_keys=new_key)
+        generation = http.retry(
+            run_id,
+            generation=ended,
+            new_keys=new_key,
+            version=version,
+            other_undo=other_undo,
+            dry_run=dry_run,
+        )
     # A run that was cancelled or terminated, or that failed outside a step, has no failed step (`standing`).
     start = f" from step `{visible(view.standing[0].path)}`" if view and view.standing else ""
+    start += f" on version {version}" * (version is not None)
+    if dry_run:
+        report_success(f"run {run_id} can be retried{start}; nothing was changed", as_json)
+        return
     report_success(
         f"retrying {run_id}{start} (generation {generation})", as_json, {"generation": generation}
     )

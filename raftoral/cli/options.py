@@ -68,6 +68,12 @@ AllowChangedCompensations = Annotated[
         help="Accept new code that would compensate completed steps differently.",
     ),
 ]
+RetryVersion = Annotated[
+    int | None,
+    typer.Option(
+        "--version", min=1, help="Continue on this version, if the history replays on it."
+    ),
+]
 Sign = Annotated[
     Path | None,
     typer.Option(

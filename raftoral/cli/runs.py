@@ -62,7 +62,8 @@ def run(
         str | None, typer.Option("--id", help="The id of the run. Default: a new unique id.")
     ] = None,
     version: Annotated[
-        int | None, typer.Option("--version", min=1, help="Default: the newest version.")
+        int | None,
+        typer.Option("--version", min=1, help="Default: the version that new runs take."),
     ] = None,
     policy: Annotated[
         str,
@@ -402,13 +403,17 @@ def _child_lines(http: Client, run_id: str, depth: int) -> Iterator[str]:
 
 def _suggested_commands(view: RunView) -> list[str]:
     """Return suggested commands for a run that is failed, parked or paused."""
+    from raftoral.runtime.explanations import is_retry_promising, retry_command
+
     run_id = shlex.quote(view.id)
     if view.status == "failed":
         retry = f"`raftoral retry {run_id}` continues it from the failure"
+        moved = f"`{retry_command(view)}` continues it on that version"
         return [
             f"`raftoral history {run_id}` lists its steps",
             f"`raftoral repl {run_id}` opens it in the debugger",
-            *([] if view.retry_refusal else [retry]),
+            *[retry] * is_retry_promising(view),
+            *[moved] * (view.retry_version not in (0, view.version)),
         ]
     if view.status == "parked" and view.owner:
         return [

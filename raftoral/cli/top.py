@@ -13,7 +13,7 @@ from raftoral.cli import render
 from raftoral.cli.options import DEFAULT_URL, AsJson, Url, Where, client, notations_for
 from raftoral.errors import Unavailable
 from raftoral.runtime.canary_views import rollback_line
-from raftoral.runtime.explanations import cause_line, duration_text, headline, why
+from raftoral.runtime.explanations import cause_line, duration_text, headline, waiting_line, why
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,6 +28,7 @@ Table: TypeAlias = tuple[str, tuple[str, ...], list[tuple[str, ...]]]
 def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     """List runs that need attention, grouped by cause.
 
+    Runs that wait for a signal are listed apart, unless their workflow declares the signal as unattended.
     With --json each cause has a filter (`where`) for `raftoral list` and `raftoral bulk`.
     """
     with client(node) as http:
@@ -35,10 +36,10 @@ def attention(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
     if as_json:
         render.json(report)
         return
-    title, columns, rows = _causes_table(report, len(report.causes))
-    print(title)
-    if rows:
-        render.table(columns, rows)
+    for title, columns, rows in _cause_tables(report, len(report.causes)):
+        print(title)
+        if rows:
+            render.table(columns, rows)
     for view in report.rollbacks:
         print(f"{rollback_line(view)}. See `raftoral versions compare {shlex.quote(view.name)}`")
 
@@ -80,7 +81,7 @@ def _build_screen(http: Client, where: str) -> list[Table]:
             ("severity", "message"),
             [(each.severity, each.text) for each in cluster.warnings[:3]],
         ),
-        _causes_table(http.attention(), 8),
+        *_cause_tables(http.attention(), 8),
         (
             f"Runs: {totals or 'none'}",
             ("id", "workflow", "node", "pending step"),
@@ -97,19 +98,17 @@ def _build_screen(http: Client, where: str) -> list[Table]:
     ]
 
 
-def _causes_table(report: AttentionView, limit: int) -> Table:
-    """Return a table of the first ``limit`` causes for which runs need attention."""
-    rows: list[tuple[str, ...]] = [
-        (
-            f"{c.runs:,}",
-            f"{c.workflow} v{c.version}",
-            c.examples[0],
-            duration_text(_now() - c.since),
-            cause_line(c),
-        )
-        for c in report.causes[:limit]
-    ]
-    return headline(report), ("runs", "workflow", "first", "since", "cause"), rows
+def _cause_tables(report: AttentionView, limit: int) -> Iterator[Table]:
+    """Yield a table of problems, and one of waits if there are any. Together they have ``limit`` causes at most."""
+    rows: dict[bool, list[tuple[str, ...]]] = {False: [], True: []}
+    for c in report.causes[:limit]:
+        age = duration_text(_now() - c.since)
+        row = f"{c.runs:,}", f"{c.workflow} v{c.version}", c.examples[0], age, cause_line(c)
+        rows[c.kind == "waits"].append(row)
+    columns = "runs", "workflow", "first", "since", "cause"
+    yield headline(report), columns, rows[False]
+    if title := waiting_line(report):
+        yield title, columns, rows[True]
 
 
 def _now() -> int:

@@ -24,7 +24,9 @@ from raftoral.cli.options import (
     Where,
     after_change,
     client,
+    fail,
     has_subcommand,
+    print_error,
     refuse,
     signature_of,
 )
@@ -196,6 +198,9 @@ def _print_unaffected(http: Client, name: str) -> None:
                 f"{name}@{version} takes no new runs. {number:,} are live: "
                 f"raftoral migrate {shlex.quote(name)} --from {version} --to {current}"
             )
+    for version in shares:
+        if version > current and not shares[version] and shares[current]:
+            _print_failed(http, name, version, current)
     for line in pinned_callers(views, name):
         print(line)
     for schedule in http.schedules():
@@ -245,30 +250,67 @@ def migrate(
 
     A version is compatible with a run if the run's history replays on it. Migrated runs keep their ids,
     checkpoints, timers and pending messages. Incompatible runs stay on their version and are listed. You can
-    migrate back in the same way, as long as the older version is compatible. Exit code 1: at least one run was
-    not migrated.
+    migrate back in the same way, as long as the older version is compatible. Failed runs move with
+    `retry --version` instead. Exit code 1: at least one run was not migrated.
     """
     from raftoral.cli import render
     from raftoral.cli.compatibility import LIVE_STATUSES, iter_runs
-    from raftoral.errors import RunConflict, RunEnded, Unavailable
+    from raftoral.errors import Forbidden, RunConflict, RunEnded, Unavailable
 
-    moved, stayed = 0, 0
+    moved, stayed, ended = 0, 0, 0
     with client(node) as http:
-        ids = run or [
-            each.id for each in iter_runs(http, LIVE_STATUSES, name=name, version=old, where=where)
-        ]
+        ids = [*dict.fromkeys(run or ())]
+        if ids:
+            try:
+                _check_named_runs(http, ids, name, old, new)
+            except Forbidden as error:  # A migration needs only the scope `operate`.
+                print_error(f"the runs are not compared with the workflow and --from: {error}")
+        else:
+            http.definition(name, new)  # Fails if there is no such version.
+            live = iter_runs(http, LIVE_STATUSES, name=name, version=old, where=where)
+            ids = [each.id for each in live]
         for each in render.with_progress(ids, f"migrating the runs of {name}", len(ids)):
             try:
                 http.migrate(each, new, other_undo=other_undo)
                 moved += 1
             except RunEnded:
-                continue
+                ended += 1
             except (RunConflict, Unavailable) as error:
                 stayed += 1
                 render.line(str(error).splitlines()[0])
-    print(f"{moved} runs continue with {name}@{new}, {stayed} stay on version {old}")
+        meanwhile = f", {ended} ended before they could move" * bool(ended)
+        print(f"{moved} runs continue with {name}@{new}, {stayed} stay on version {old}{meanwhile}")
+        if not run and not where:
+            with after_change():
+                _print_failed(http, name, old, new)
     if stayed:
         raise typer.Exit(1)
+
+
+def _check_named_runs(http: Client, ids: list[str], name: str, old: int, new: int) -> None:
+    """Exit with 1 unless each run is a live run of version ``old`` of the workflow, or has moved to ``new`` already."""
+    for view in map(http.show, ids):
+        found = (
+            f"nothing was migrated: run {view.id} of {view.name}@{view.version} is {view.status}"
+        )
+        if view.name != name or view.version not in (old, new):
+            fail(f"{found}, and the command names {name}@{old}")
+        if view.ended:
+            retry = f". `raftoral retry {shlex.quote(view.id)} --version {new}` continues it, if its history replays"
+            fail(found + retry * (view.status != "completed"))
+
+
+def _print_failed(http: Client, name: str, old: int, new: int) -> None:
+    """Print how to continue the failed runs of version ``old`` on ``new``, if it has any."""
+    from raftoral.runtime.explanations import plural, retry_all_command
+
+    key = name, old, "failed"
+    for each in http.count("workflow", "version", "status"):
+        if (each.workflow, each.version, each.status) == key:
+            print(
+                f"{name}@{old} also has {plural(each.runs, 'failed run')}: "
+                f"{retry_all_command(name, old, new)} --dry-run"
+            )
 
 
 def _set_state(node: str, version: str, state: str, note: str) -> None:

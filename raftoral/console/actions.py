@@ -11,7 +11,7 @@ from shlex import join
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
-from raftoral.runtime.explanations import plural
+from raftoral.runtime.explanations import is_retry_promising, plural
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -82,12 +82,39 @@ def _with_reason(run_id: str, verb: str, effect: str, *words: str) -> Action:
     return action._replace(fields=_REASON, once="request")
 
 
+def _retry(run: RunView, version: int = 0) -> Action:
+    """Return the action that retries a run, on another ``version`` if there is one."""
+    words = ("--version", version) if version else ()
+    action = _run_action(run.id, "retry", "act", f"The run {_RETRY}", *words)
+    return _on_version(action._replace(body={"generation": run.generation}), version)
+
+
+def _on_version(retry: Action, version: int) -> Action:
+    """Return a retry that continues on ``version``, or ``retry`` itself for 0."""
+    if not version:
+        return retry
+    return retry._replace(
+        label=f"{retry.label} on version {version}",
+        effect=f"{retry.effect} A run whose history does not replay on version {version} stays as it is.",
+        scope="operate",
+        body={**retry.body, "version": version},
+    )
+
+
+def _other_version(run: RunView) -> int:
+    return 0 if run.retry_version == run.version else run.retry_version
+
+
+def recovery_actions(run: RunView) -> list[Action]:
+    """Return the actions that continue a stopped run, on its own version and on another one."""
+    moved = [_retry(run, version)] if (version := _other_version(run)) else []
+    return [*filter(None, [recovery_action(run)]), *moved]
+
+
 def recovery_action(run: RunView) -> Action | None:
-    """Return the action that continues a stopped run (retry or resume), or None."""
-    if run.ended and run.status != "completed" and not run.retry_refusal:
-        return _run_action(run.id, "retry", "act", f"The run {_RETRY}")._replace(
-            body={"generation": run.generation}
-        )
+    """Return the action that continues a stopped run on its own version (retry or resume), or None."""
+    if run.ended and run.status != "completed" and is_retry_promising(run):
+        return _retry(run)
     if run.status == "paused" or (run.status == "parked" and run.owner):
         effect = (
             "The run skips the queue and starts now."
@@ -184,21 +211,27 @@ def _form_field(name: str, label: str, schema: dict[str, Any], *, required: bool
     return Field(name, label, is_text, required, str(example), choices)
 
 
-def of_cause(cause: CauseView) -> Action | None:
-    """Return the action that retries all runs with one failure cause, or None for other kinds of cause."""
-    if cause.kind != "failed":
+def of_cause(cause: CauseView, example: RunView | None) -> Action | None:
+    """Return the action that retries all runs with one failure cause, if it works for the ``example`` of them."""
+    if cause.kind != "failed" or example is None:
+        return None
+    is_plain = is_retry_promising(example)
+    version = 0 if is_plain else _other_version(example)
+    if not (is_plain or version):
         return None
     number = min(cause.runs, BULK_MAX)
     label = "Retry" if number == 1 else f"Retry {'all ' * (number == cause.runs)}{number:,}"
     effect = f"{plural(number, 'run')} of {cause.workflow}. Each run {_RETRY}"
     path = f"/v1/runs?limit={number}&where={segment(cause.where)}"
-    return Action(
-        label, effect, _command("bulk", "retry", "--where", cause.where), "act", path, each="retry"
-    )
+    words = ("--version", version) if version else ()
+    command = _command("bulk", "retry", "--where", cause.where, *words)
+    return _on_version(Action(label, effect, command, "act", path, each="retry"), version)
 
 
-def of_canary(view: ComparisonView) -> Iterator[Action]:
-    """Yield the actions that change the share of a canary, promote it, or roll it back."""
+def of_canary(view: ComparisonView, state: str) -> Iterator[Action]:
+    """Yield the actions that change the share of a canary, promote it, or roll it back, if its ``state`` is active."""
+    if state != "active":
+        return
 
     def activate(label: str, version: int, effect: str, *words: str) -> Action:
         command = _command("versions", "activate", f"{view.name}@{version}", *words)
@@ -214,9 +247,9 @@ def of_canary(view: ComparisonView) -> Iterator[Action]:
         "--percent",
         "N",
     )._replace(fields=(Field("percent", "Percent", is_text=False, example="10"),))
-    yield activate("Promote", new, f"Version {new} takes all new runs.")
-    if not view.rolled_back:
-        yield activate("Roll back", old, f"Version {old} takes all new runs, and {new} retires.")
+    if view.canary.percent < 100:
+        yield activate("Promote", new, f"Version {new} takes all new runs.")
+    yield activate("Roll back", old, f"Version {old} takes all new runs, and {new} retires.")
 
 
 def of_schedule(schedule: ScheduleView) -> list[Action]:

@@ -72,13 +72,13 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
         "new": 0,
         "problem": "",
         "attention": None,
-        "refused": set(),
+        "examples": {},
         "totals": Counter(),
         "workflows": [],
     }
     try:
         page["attention"] = await read("attention", max_age_s=3)
-        page["refused"] = await _refused_examples(read, page["attention"])
+        page["examples"] = await _failed_examples(read, page["attention"])
         counts = await read("count", "workflow", "version", "status", max_age_s=3)
         page["workflows"] = sorted({each.workflow for each in counts})
         for each in counts:
@@ -106,14 +106,13 @@ async def runs(read: Read, _name: str, query: Query) -> Variables:
     return page | {"top": top or max((each.started_at + 1 for each in page["rows"]), default=0)}
 
 
-async def _refused_examples(read: Read, attention: AttentionView) -> set[str]:
-    """Check the first example run of each failure cause, and return the ids of those that cannot be retried."""
-    refused = set()
+async def _failed_examples(read: Read, attention: AttentionView) -> dict[str, RunView]:
+    """Return the first example run of each failure cause, by id. Its view says which retry can help."""
+    examples = {}
     for run_id in (each.examples[0] for each in attention.causes if each.kind == "failed"):
         with suppress(RaftoralError):  # The page must load even if one run cannot be read.
-            if (await read("show", run_id, max_age_s=10)).retry_refusal:
-                refused.add(run_id)
-    return refused
+            examples[run_id] = await read("show", run_id, max_age_s=10)
+    return examples
 
 
 async def _notations(read: Read, views: list[RunView]) -> dict[tuple[str, int], Notation]:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
+from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import restored_runs
@@ -25,6 +27,15 @@ if TYPE_CHECKING:
 
 FAILING_FROM_ATTEMPT: Final = 5
 """The attempt number from which a step that is still being retried needs attention."""
+
+
+_PROBLEMS: Final = {
+    "failed": ("has failed", "have failed"),
+    "parked": ("is parked", "are parked"),
+    "failing": ("keeps failing", "keep failing"),
+    "paused": ("is paused", "are paused"),
+}
+"""The kinds of `CauseView` other than a wait, with their singular and plural verbs."""
 
 
 class Why(NamedTuple):
@@ -119,12 +130,49 @@ def _explain_ended(run: RunView, ago: str, notation: Notation) -> Why:
     title = "It failed"
     for step in run.standing:
         title = f"{step.name} failed" + (f" {step.attempt:,} times" if step.attempt > 1 else "")
-    then = f"It failed {ago}, and stays failed until you retry it."
+    return Why("failed", title, _join_parts(name, message), _explain_retry(run, ago))
+
+
+def _explain_retry(run: RunView, ago: str) -> str:
+    """Say what can continue a failed run."""
+    retry = retry_command(run)
+    if run.retry_version == run.version:
+        return f"It failed {ago}. Its code was amended since, and `{retry}` continues it on the new code."
+    if run.code_failed:
+        where = f" at {run.error.where}" if run.error and run.error.where else ""
+        failed = f"The workflow's own code failed it {ago}{where}."
+        if run.retry_version:
+            return f"{failed} `{retry}` continues it on that version."
+        if not run.retry_refusal:
+            return (
+                f"{failed} A retry on the same code fails again, unless repeated steps give other results. "
+                "Correct it with `raftoral amend` and retry then, or deploy a new version and run "
+                f"`{retry} --version N`."
+            )
     if run.retry_refusal:
-        then = (
+        return (
             f"It failed {ago}. A retry cannot continue it: {run.retry_refusal.removesuffix('.')}."
         )
-    return Why("failed", title, _join_parts(name, message), then)
+    return f"It failed {ago}, and stays failed until you retry it."
+
+
+def retry_command(run: RunView) -> str:
+    """Return the command that retries a run, on `RunView.retry_version` if that is another version."""
+    is_other = run.retry_version not in (0, run.version)
+    return f"raftoral retry {shlex.quote(run.id)}" + f" --version {run.retry_version}" * is_other
+
+
+def retry_all_command(name: str, version: int, target: int = 0) -> str:
+    """Return the command that retries the failed runs of a version, on version ``target`` if there is one."""
+    where = f'workflow == {literal(name)} and version == {version} and status == "failed"'
+    return f"raftoral bulk retry --where {shlex.quote(where)}" + f" --version {target}" * bool(
+        target
+    )
+
+
+def is_retry_promising(run: RunView) -> bool:
+    """Return whether a retry on a run's own version is accepted, and has no reason to fail in the same way."""
+    return not run.retry_refusal and (not run.code_failed or run.retry_version == run.version)
 
 
 def _explain_waiting(steps: list[StandingView], now: int, notation: Notation) -> Why:
@@ -201,15 +249,37 @@ def cause_line(cause: CauseView) -> str:
 
 
 def headline(view: AttentionView) -> str:
-    """Return a summary of how many causes need attention."""
-    number = len(view.causes)
-    things = "1 thing needs" if number == 1 else f"{'More than ' * view.more}{number} things need"
-    parts = [f"{things} attention"] * bool(number)
+    """Say how many runs have a problem. Runs that only wait for a signal have none; see `waiting_line`."""
+    runs = _runs_by_kind(view)
+    parts = [
+        f"{plural(runs[kind], 'run')} {verbs[runs[kind] != 1]}"
+        for kind, verbs in _PROBLEMS.items()
+        if runs[kind]
+    ]
+    is_cut = view.more and view.causes[-1].kind in _PROBLEMS
+    lines = [f"{'At least ' * is_cut}{', '.join(parts)}"] * bool(parts)
     if view.silent:
-        parts.append(
+        lines.append(
             f"No response from node {', '.join(map(str, view.silent))}, so runs may be missing here"
         )
-    return ". ".join(parts) or "Nothing needs attention"
+    return ". ".join(lines) or (
+        "No run has a problem" if view.causes else "Nothing needs attention"
+    )
+
+
+def waiting_line(view: AttentionView) -> str:
+    """Say how many runs wait for a signal that may need a person; empty if there are none."""
+    if not (number := _runs_by_kind(view)["waits"]):
+        return ""
+    runs = f"{'At least ' * view.more}{plural(number, 'run')}"
+    return f"{runs} {'is' if number == 1 else 'are'} waiting for a signal"
+
+
+def _runs_by_kind(view: AttentionView) -> Counter[str]:
+    runs: Counter[str] = Counter()
+    for cause in view.causes:
+        runs[cause.kind] += cause.runs
+    return runs
 
 
 def duration_text(ms: int) -> str:

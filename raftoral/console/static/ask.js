@@ -47,7 +47,7 @@ async function call(url, body) {
     for (const [done, run] of form.runs.entries()) {
       if (!dialog.open) return `Stopped after ${done} of ${form.runs.length} runs.`;
       toast(`${done} of ${form.runs.length} runs`);
-      await call(`${base}/v1/runs/${encodeURIComponent(run.id)}/${form.dataset.each}`, json({ generation: run.generation }))
+      await call(`${base}/v1/runs/${encodeURIComponent(run.id)}/${form.dataset.each}`, json({ ...JSON.parse(form.dataset.body), generation: run.generation }))
         .catch(error => refused.push(`${run.id}: ${error.message}`));
     }
     if (refused.length) throw new Error(`${refused.length} of ${form.runs.length} were refused. ${refused[0]}`);
@@ -90,7 +90,10 @@ async function call(url, body) {
     if (event.target.closest("[data-close]")) dialog.close();
     if (!button) return;
     dialog.replaceChildren(button.nextElementSibling.content.cloneNode(true));
-    $$("[data-name=position]", dialog).forEach(field => { field.value = $("#at").value; });
+    $$("[data-name=position]", dialog).forEach(field => {
+      // A fork cannot include the end of a run.
+      field.value = Math.min($("#at").value, $("#steps").dataset.axis - 1);
+    });
     dialog.showModal();
   });
 
