@@ -87,6 +87,7 @@ NEEDS: Final = {
     "event:done.cleanup": 4,
     "event:child.cleanup": 4,
     "start.sent": 4,
+    "start.lineage": 4,
     "settle.empty": 4,
     "signal.ordered": 4,
     "update.sent": 4,
@@ -130,6 +131,7 @@ FEATURES: Final = {
     "tolerant_peers": 4,  # Nodes ignore unknown fields in the responses of peers.
     "rules_2": 4,  # `raftoral.replay.rules.CURRENT`.
     "fork_origins": 4,  # The peer method `run.copied`.
+    "receipts": 4,  # The peer methods of `raftoral.runtime.control.receipts`.
     "rwf:after until": 2,
     "rwf:compute ... limit": 2,
     "rwf:on newest": 2,

@@ -95,6 +95,7 @@ class StartRun(Command):
     policy, and that of a child's start whatever its version.
 
     ``sent`` is a digest of the request as its caller sent it (`raftoral.machines.deduplication.start_digest`).
+    ``lineage`` is set instead of ``request`` if the cluster itself starts the run (`raftoral.machines.lineage`).
     """
 
     tag = "start"
@@ -118,6 +119,7 @@ class StartRun(Command):
     restored: bool = False
     thorough: bool = False
     sent: str = ""
+    lineage: str = ""
 
 
 @command

@@ -3,7 +3,7 @@
 Ordinary steps are simply repeated. But the lost cluster may already have executed an ``at_most_once`` step, so a
 marked run (`Run.restored`) is *parked*, that is stopped, before such a step until a user resumes it. Children
 inherit the mark, and so do the runs that schedules start for times in the lost period. The key ``R`` stores that
-period.
+period, and ``Q`` the clusters that the state comes from.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 REASON: Final = "the cluster was restored, and this at_most_once step may have been done already: "
 BATCH: Final = 200
 _PERIOD: Final = b"R"
+_SOURCES: Final = b"Q"
 
 
 def mark_runs(txn: Transaction) -> Iterator[None]:
@@ -58,6 +59,17 @@ def mark_starts(txn: Transaction, until: Millis) -> Iterator[None]:
                 )
         start = batch[-1][0] + 1
         yield
+
+
+def add_source(txn: Transaction, cluster: str) -> None:
+    """Record that a group has everything that it had applied in ``cluster`` before the present time of its clock."""
+    txn.put(_SOURCES, pack_record([*sources(txn).items(), (cluster, runs.clock(txn))]))
+
+
+def sources(reader: Reader) -> dict[str, int]:
+    """Return the clusters that a group's state was restored from, oldest first, each with the time of that state."""
+    stored = reader.get(_SOURCES)
+    return {} if stored is None else dict(unpack_record(stored))
 
 
 def may_have_fired(reader: Reader, at: Millis, *, buffered: bool) -> bool:

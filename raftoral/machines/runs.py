@@ -113,7 +113,8 @@ class Run(NamedTuple):
     - ``untold``: the outbox message that reports the run's end to its parent, until it is acknowledged.
     - ``origin``: the group and number of the message that started the run, while a duplicate may still arrive.
     - ``source``: the run and position that it was forked from.
-    - ``request``: the id of the user's request that started it, and its digest; see `split_start`.
+    - ``request``: the id of the user's request that started it, and its digest; see `split_start`. For a run
+      that the cluster started, it holds the lineage (`raftoral.machines.lineage`).
     - ``ended_age``: the group's total uptime when the run ended. ``retention`` and ``id_retention`` count from there
       (`raftoral.machines.retention`).
     """

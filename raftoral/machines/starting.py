@@ -19,6 +19,7 @@ from raftoral.machines import (
     children,
     deduplication,
     keyspace,
+    lineage,
     outbox,
     owners,
     purged_runs,
@@ -186,7 +187,9 @@ def _new_run(
         parent=command.parent,
         search=tuple(command.search),
         origin=() if old is None else old.origin,
-        request=runs.stored_start(command.request, command.sent),
+        request=lineage.as_request(command.lineage)
+        if command.lineage
+        else runs.stored_start(command.request, command.sent),
         retention=command.retention if old is None else max(command.retention, old.retention),
         id_retention=command.id_retention,
         kept_until=runs.NEVER if old is None else old.kept_until,
@@ -249,6 +252,8 @@ def has_same_input(existing: Run, command: commands.StartRun) -> bool:
 
 def _is_of_old_parent(existing: Run, command: commands.StartRun) -> bool:
     """Return whether ``existing`` is the child of an earlier, purged run that had the same id as the new parent."""
+    if command.lineage and command.lineage == lineage.of_run(existing):
+        return False  # It is the same parent, whose group lost its first request in a recovery.
     old, new = parent_of(existing.parent), parent_of(command.parent)
     return old is not None and new is not None and new.path != "" and old.asked < new.asked
 

@@ -23,6 +23,7 @@ from raftoral.runtime.cluster.removal import Removal
 from raftoral.runtime.control.forking import ForkService
 from raftoral.runtime.control.outbox import Outboxes
 from raftoral.runtime.control.queries import Queries
+from raftoral.runtime.control.receipts import Receipts
 from raftoral.runtime.control.requests import Requests
 from raftoral.runtime.control.retry_versions import RetryVersions
 from raftoral.runtime.control.stalled_parents import StalledParents
@@ -107,6 +108,7 @@ class Services:
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
+        self.receipts = Receipts(self.routing)
         self.forks = ForkService(
             self.lookup,
             self.histories,

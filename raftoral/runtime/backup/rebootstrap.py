@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.errors import StorageFailed, UsageError
 from raftoral.ids import MANAGEMENT, GroupId, Millis
-from raftoral.machines import restored_runs
+from raftoral.machines import management, restored_runs
 from raftoral.machines.rebootstrap import reset_topology
 from raftoral.raft.messages import ConfState, SnapshotMeta
 from raftoral.storage.base import Identity
@@ -89,6 +89,7 @@ def _write_store(
                 "group 0 is missing, which holds the workflow definitions and the list of groups"
             )
         _mark_restored(store, complete)
+        _record_source(store)
         cluster = os.urandom(8).hex()
         group_zero = store.group(MANAGEMENT)
         node = reset_topology(group_zero.machine, group_zero.applied, cluster, name)
@@ -116,6 +117,15 @@ def _mark_restored(store: NodeStore, complete: Collection[GroupId]) -> None:
         for _ in chain(live, restored_runs.mark_starts(group_store.machine, now)):
             group_store.stage()
             store.flush(sync=False)
+
+
+def _record_source(store: NodeStore) -> None:
+    """Record in each execution group which cluster its state comes from."""
+    formed = management.cluster(store.group(MANAGEMENT).machine)
+    for group in store.groups():
+        if formed is not None and group != MANAGEMENT:
+            restored_runs.add_source(store.group(group).machine, formed[0])
+            store.group(group).stage()
 
 
 def _import_group(store: NodeStore, place: GroupHeader, chunks: Iterable[bytes]) -> None:

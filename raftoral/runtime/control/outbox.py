@@ -31,7 +31,7 @@ from raftoral.errors import (
     UnknownRun,
 )
 from raftoral.ids import Millis
-from raftoral.machines import children, outbox, queued_runs, refused_starts
+from raftoral.machines import children, lineage, outbox, queued_runs, refused_starts
 from raftoral.machines.commands import (
     Delivered,
     Grant,
@@ -299,7 +299,10 @@ class _Lane:
             if encrypted and isinstance(error, InvalidInput):
                 error = InvalidInput(f"its input does not fit; {WITHHELD}")
             return await self._refuse(number, begin, error)
-        start = replace(start, restored=begin.restored)
+        routing, inherited = self._source.routing, ""
+        if routing.supports("start.lineage"):
+            inherited = lineage.of_start(routing.state(self._source.group), start)
+        start = replace(start, restored=begin.restored, lineage=inherited)
         return Delivered(self._source.group, number, self._source.low(), start.encode())
 
     async def _refuse(self, number: int, begin: Begin, error: RaftoralError) -> _Finished:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack_trusted
 from raftoral.errors import CodecFailed
+from raftoral.machines import lineage
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.packing import pack_result
 
@@ -67,7 +68,7 @@ class NodeResults(PlainResults):
     def __init__(
         self, cached: CachedRun, wait: ComputeWait, loader: Loader, attempts: Attempts
     ) -> None:
-        self.incarnation = str(cached.core.run.started_at)
+        self.incarnation = lineage.of_run(cached.core.run)
         self._cached, self._wait, self._loader, self._vault = cached, wait, loader, cached.vault
         self._attempts, self._loop = attempts, attempts.loop
 

@@ -1,0 +1,62 @@
+"""The *lineage* of a run: what tells it apart from other runs that had or will have its id.
+
+The keys of transactional steps contain it, so it must be the same when a restored cluster starts a run again. A run
+that a caller started has its start time as its lineage. A child, a scheduled run and a run from an application's
+outbox are given one (docs/design/transactions.md). It is stored in `Run.request`, so that the record stays short.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from raftoral.ids import RunId
+from raftoral.machines import keyspace, runs
+from raftoral.machines.children import parent_of
+from raftoral.machines.commands import JOIN
+from raftoral.values import millis_since_epoch
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader
+    from raftoral.machines.commands import StartRun
+    from raftoral.machines.runs import Run
+
+_PREFIX: Final = "~lineage:"
+
+
+def as_request(lineage: str) -> str:
+    """Return the request id that gives a new run this lineage."""
+    return _PREFIX + lineage
+
+
+def of_run(run: Run) -> str:
+    """Return the lineage of a run. Stored rows depend on this formula."""
+    request = runs.split_start(run.request)[0]
+    return request.removeprefix(_PREFIX) if request.startswith(_PREFIX) else str(run.started_at)
+
+
+def of_start(reader: Reader, start: StartRun) -> str:
+    """Return the lineage for a run that a parent or a schedule starts; empty if the parent has been purged.
+
+    ``reader`` is the state of their group.
+    """
+    parent = parent_of(start.parent)
+    assert parent is not None, "only parents and schedules send starts"
+    if not parent.path:
+        return f"schedule {_reuses_of_time(reader, parent.id, start)}"
+    run = runs.find(reader, RunId(parent.id))
+    if run is None:
+        return ""
+    if start.policy == JOIN:
+        return of_run(run)
+    # If the first child was purged, the one that a retry starts must not find the rows of compensated steps.
+    retried_as = run.generation if run.keys == parent.generation else run.keys - 1
+    return f"{of_run(run)}+{retried_as}"
+
+
+def _reuses_of_time(reader: Reader, schedule: str, start: StartRun) -> int:
+    """Return how often the id of a backfilled run can have become free since its time; 0 for a firing."""
+    if reader.get(keyspace.scheduled_key(schedule, start.run_id)) is None:
+        return 0
+    due = millis_since_epoch(datetime.fromisoformat(start.run_id.rpartition("@")[2]))
+    return max(0, runs.clock(reader) - due) // max(start.retention, start.id_retention, 1)
