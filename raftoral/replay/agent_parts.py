@@ -67,6 +67,11 @@ def fingerprint_of(response: Any) -> dict[str, str]:
     return {} if response is None else dict(notes_of(response).get("fingerprint", {}))
 
 
+def without_digests(name: str) -> str:
+    """Shorten the name of an agent's part for people: ``desk/request-2/refund``. Other names stay as they are."""
+    return re.sub(r"-[\w-]{22}(?=[#/]|$)", "", name) if _REQUEST.search(name) else name
+
+
 def agent_part_text(name: str, value: Any) -> str | None:
     """Format a model's response or a tool's outcome for people. Return None for any other part. Never raises."""
     if not _REQUEST.search(name):

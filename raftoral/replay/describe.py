@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError
-from raftoral.replay.agent_parts import agent_part_text
+from raftoral.replay.agent_parts import agent_part_text, without_digests
 from raftoral.replay.context import LAST_HEARTBEAT, PROGRESS
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
@@ -86,7 +86,8 @@ def _describe_event(event: Event, notation: Notation) -> str:
         case HeartbeatNoted(path, details):
             return f"HeartbeatNoted {path} {text(details)}"
         case Remembered(path, part, _, value) if notation.for_display:
-            return f"Remembered {path} {part} = {part_text(event, notation, PART_SHOWN)}"
+            name = without_digests(part)
+            return f"Remembered {path} {name} = {part_text(event, notation, PART_SHOWN)}"
         case Remembered(path, part, _, value):
             return f"Remembered {path} {part} = {text(value)}"
         case ActivityEnded(path, call, _, _, attempts):

@@ -702,13 +702,23 @@ class LaneView:
 
 
 @dataclass(frozen=True, slots=True)
+class PartView:
+    """A result that the activity of the step at ``path`` remembered, as text. ``position`` is that of its event."""
+
+    position: Public[int]
+    path: Public[str]
+    name: Secret[str]
+    text: Secret[str]
+
+
+@dataclass(frozen=True, slots=True)
 class ReplayView:
     """A replay of a run with ``events`` events: the requested ``stops``, and data about the whole run.
 
     ``reached`` maps each source position to the number of events after which the code first reached it or, with
     the suffix ``!``, first raised an error there. ``failures`` lists the first positions that have a mark. If
     source positions and values are missing, ``problem`` says why, and ``fault`` is encrypted, no_code, raised or
-    diverged.
+    diverged. ``parts`` has the last 100 parts up to the stop, if only one stop was requested.
     """
 
     run: Public[str]
@@ -721,3 +731,4 @@ class ReplayView:
     failures: Public[list[int]]
     problem: Secret[str] = ""
     fault: Public[str] = ""
+    parts: Public[list[PartView]] = field(default_factory=list)

@@ -16,13 +16,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RaftoralError
 from raftoral.replay import history as h
-from raftoral.replay.describe import describe, error_line, last_key, outcome_text, step_name
+from raftoral.replay.agent_parts import without_digests
+from raftoral.replay.describe import (
+    describe,
+    error_line,
+    last_key,
+    outcome_text,
+    part_text,
+    step_name,
+)
 from raftoral.replay.failures import as_error
 from raftoral.replay.notation import PYTHON
 from raftoral.runtime.base.sealing import ENCRYPTED
 from raftoral.runtime.execution.step_counts import kind_of
 from raftoral.runtime.explanations import duration_text
-from raftoral.runtime.views import BranchView, LaneView, ReplayView, StopView
+from raftoral.runtime.views import BranchView, LaneView, PartView, ReplayView, StopView
 from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:
@@ -38,6 +46,8 @@ COLUMNS: Final = 200
 LANES_MAX: Final = 60
 BRANCHES_MAX: Final = 12
 LABELS_MAX: Final = 30
+PARTS_MAX: Final = 100
+PART_WIDTH: Final = 2_000
 TIMEOUT: Final = "timeout"
 """The name displayed for a timer that acts as a timeout."""
 
@@ -209,9 +219,24 @@ class Timeline:
         stops = [self._stop(at, nearby, whole and at == first) for at in range(first, last + 1)]
         failures = [*islice((at for at, mark in enumerate(self._marks, 1) if mark), COLUMNS)]
         head = self._run_id, generation, total, self._workflow
+        parts = self._parts(last) if first == last else []
         return ReplayView(
-            *head, stops, self._lanes, self._reached, failures, self._problem, self._fault
+            *head, stops, self._lanes, self._reached, failures, self._problem, self._fault, parts
         )
+
+    def _parts(self, position: int) -> list[PartView]:
+        """Return the last parts that activities remembered in the first ``position`` events."""
+        events = enumerate(islice(self._events, position), 1)
+        parts = [(at, event) for at, event in events if isinstance(event, h.Remembered)]
+        return [
+            PartView(
+                at,
+                event.path,
+                without_digests(event.part),
+                part_text(event, self._notation, PART_WIDTH),
+            )
+            for at, event in parts[-PARTS_MAX:]
+        ]
 
     def _stop(
         self, position: int, nearby: list[tuple[int, int, int, str]], whole: bool
@@ -306,6 +331,9 @@ def _title_and_detail(event: h.Event, name: str, notation: Notation) -> tuple[st
             return f"Attempt {event.attempt} of {name} failed", error_line(
                 as_error(event.error), notation
             )
+        case h.Remembered():
+            value = part_text(event, notation, VALUE_WIDTH)
+            return f"{name} remembered a part", f"{without_digests(event.part)} = {value}"
         case h.ActivityEnded() | h.ChildEnded() | h.CallbackEnded():
             if event.ok:
                 return f"{name} returned", outcome_text(event, notation, VALUE_WIDTH)

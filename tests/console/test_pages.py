@@ -14,7 +14,7 @@ import httpx
 import pytest
 from starlette.applications import Starlette
 
-from raftoral import Client, InvalidInput, Node, Registry
+from raftoral import Client, InvalidInput, Node, Registry, activity, remember
 from raftoral.api import console
 from raftoral.api.access import Caller
 from raftoral.cli import main
@@ -359,6 +359,39 @@ def test_a_mounted_console_of_an_encrypted_cluster(tmp_path: Path) -> None:
             process.kill()
             process.wait()
             assert (await node.stops("c")).events == 9
+
+    asyncio.run(story())
+
+
+def test_parts_are_shown_as_text_to_those_who_may_read_values() -> None:
+    """The page of a run has the parts up to its stop, and never as markup."""
+
+    @activity("read")
+    async def read() -> None:
+        await remember("page-ann", lambda: {"title": HOSTILE})
+        await remember("summary", lambda: "espresso")
+
+    async def story() -> None:
+        async with (
+            Node(Registry(activities=[read]), listen="127.0.0.1:0", groups=1) as node,
+            httpx.AsyncClient(
+                transport=httpx.ASGITransport(node.asgi()), base_url="https://shop.test"
+            ) as web,
+        ):
+            await node.deploy(
+                "activity read() idempotent\nworkflow reading version 1 () { compute read() }"
+            )
+            await node.run("reading", id="r")
+            await web.post("/session", json={"token": await node.create_token("all")})
+            page = (await web.get("/runs/r")).text
+            assert "<dt>compute#0: summary</dt><dd>&#34;espresso&#34;</dd>" in page
+            assert "page-ann" in page
+            assert "<img src=x" not in page
+            assert "espresso" not in (await web.get("/runs/r?at=2")).text
+            await web.post("/session", json={"token": await node.create_token("read")})
+            for path in ("/runs/r", "/runs/r?at=2", "/v1/runs/r/stops"):
+                response = (await web.get(path)).raise_for_status()
+                assert not re.search("espresso|page-ann", response.text)
 
     asyncio.run(story())
 
