@@ -169,12 +169,14 @@ async def _respond(
         return error_response(error, operation, exact=bodies.is_exact(request, "accept"))
 
 
-async def _handle_livez(_node: Served, request: Request) -> Response:
+async def _handle_livez(node: Served, request: Request) -> Response:
+    node._check_alive()  # noqa: SLF001
     return _encode_response(request, responses.Accepted())
 
 
 async def _handle_readyz(node: Served, request: Request) -> Response:
     try:
+        node._check_alive()  # noqa: SLF001
         view = await node.status()
         health = responses.Health(not view.waiting, view.node, view.waiting)
     except Unavailable as error:

@@ -6,6 +6,9 @@ other processes poll the lock, and the first to acquire it takes over.
 
 The process with the lock is called the *holder*, and the others *workers*. The holder writes a *note* with its settings
 into the lock, so that workers can check that theirs match.
+
+A holder whose node fails releases the lock too. It becomes a worker if another process takes over. Otherwise, after a
+storage error, it opens the folder again.
 """
 
 from __future__ import annotations
@@ -18,7 +21,15 @@ import time
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from raftoral.errors import DefinitionRefused, RaftoralError, Unavailable, UsageError
+from raftoral.errors import (
+    CorruptionError,
+    DefinitionRefused,
+    RaftoralError,
+    ReleaseTooOld,
+    StorageFailed,
+    Unavailable,
+    UsageError,
+)
 from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
 from raftoral.registry.interceptors import INTERCEPTED
@@ -28,7 +39,7 @@ from raftoral.runtime import node
 from raftoral.runtime.base.backpressure import lanes
 from raftoral.runtime.handlers import lane_of
 from raftoral.runtime.operations import cluster, definitions, runs
-from raftoral.storage.folder import Claim, FolderInUse, last_command
+from raftoral.storage.folder import Claim, FolderInUse, claimed_at, has_data, last_command
 from raftoral.storage.rocks import can_open
 from raftoral.transport import unix
 from raftoral.transport.unix import UNIX
@@ -58,6 +69,14 @@ RETRY_TIMEOUT_S: Final = 10.0
 """How long a call is retried while no process is the node, or the new node has not reached its peers yet."""
 SERVER_WAIT_S: Final = 1.0
 """How long a client waits for a socket to appear: long enough for one process to take over from another."""
+REOPEN_AFTER_S: Final = 1.0
+REOPEN_AFTER_MAX_S: Final = 30.0
+"""The first and the longest delay before a failed node opens its folder again."""
+RELEASE_WAIT_S: Final = 5.0
+"""How long a new holder waits for a failed one to close its servers."""
+
+_TEMPORARY: Final = (StorageFailed, OSError)
+_PERMANENT: Final = (CorruptionError, ReleaseTooOld)
 
 
 class LocalServer:
@@ -198,17 +217,20 @@ class SharedNode(node.Node):
     _forwards = False
     """Whether this process forwards its calls to the holder instead of being the node."""
     _successor: asyncio.Task[None] | None = None
+    _claimed_at = 0
+    """The `claimed_at` of this process's last claim."""
+    _reopen_after_s = REOPEN_AFTER_S
+    _reopened_at = 0.0
 
     async def _enter(self) -> None:
         """Become the node, or else connect to the process that is the node and take over when it exits."""
         if self.role == "client":
             await self._connect()
             return
+        self._reopen_after_s = REOPEN_AFTER_S
         started, log_after_s, last_note = time.monotonic(), LOG_AFTER_S, ""
         while (held := await self._try_to_become_node()) is not None:
-            self._holder = holder = self._holder or Holder(
-                unix.socket_of(str(self.config.data)), self.registry
-            )
+            holder = self._get_holder()
             if held.note != self._note:
                 # Require the same note twice, because the first may be left over from the previous holder.
                 if held.note and held.note == last_note:
@@ -219,8 +241,7 @@ class SharedNode(node.Node):
                     )
                 last_note = held.note
             elif await holder.is_ready():
-                self.url, self._forwards = holder.url, True
-                self._successor = asyncio.create_task(self._take_over(), name="raftoral-successor")
+                self._become_worker(holder)
                 return
             reason = f"process {held.process} holds its data folder, and {holder.waiting}"
             waited = time.monotonic() - started
@@ -230,6 +251,15 @@ class SharedNode(node.Node):
                 log_after_s *= 10
                 log.warning("this process is waiting: %s", reason)
             await asyncio.sleep(POLL_INTERVAL_S)
+        self._supervise()
+
+    def _get_holder(self) -> Holder:
+        self._holder = self._holder or Holder(unix.socket_of(str(self.config.data)), self.registry)
+        return self._holder
+
+    def _become_worker(self, holder: Holder) -> None:
+        self.url, self._forwards = holder.url, True
+        self._successor = asyncio.create_task(self._take_over(), name="raftoral-successor")
 
     async def _connect(self) -> None:
         """Become a client of the process that is the node; raise `Unavailable` if none can serve."""
@@ -269,14 +299,75 @@ class SharedNode(node.Node):
                 if not self.shared:
                     raise
                 return error
+            self._claimed_at = claimed_at(self.config.data)
+            await self._wait_for_failed_holder(unix.socket_of(self.config.data))
         if self.command:
             log.warning(
                 "the command `%s` becomes the node and executes runs, since no server is running; "
                 'pass role="client" to prevent that, or role="server" if it is intended',
                 self.command,
             )
-        await super()._enter()
+        await self._open()
         return None
+
+    async def _wait_for_failed_holder(self, socket: Path) -> None:
+        """Wait until a failed holder has noticed this process's claim, and has released its addresses."""
+        deadline = time.monotonic() + RELEASE_WAIT_S
+        while self._local is None and unix.is_served(socket) and time.monotonic() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL_S / 5)
+
+    async def _close_failed(self) -> None:
+        await super()._close_failed()
+        if self._claim is not None:
+            self._claim.close()
+
+    async def _recover(self) -> bool:
+        """Become a worker of the process that takes over, or else open the folder again if the cause may pass."""
+        if (data := self.config.data) is None:
+            return False
+        if time.monotonic() - self._reopened_at > 10 * REOPEN_AFTER_MAX_S:
+            self._reopen_after_s = REOPEN_AFTER_S
+        reopen_at = time.monotonic() + self._reopen_after_s
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if claimed_at(data) not in (0, self._claimed_at):
+                async with self._closing:
+                    await self._close()  # The other process needs the addresses.
+                if self.shared and await self._get_holder().is_ready():
+                    self._failure = None
+                    self._become_worker(self._get_holder())
+                    log.info(
+                        "another process has taken over the node; this one forwards its calls to it"
+                    )
+                    return False
+            # A folder that has vanished must not become a new cluster.
+            if (
+                isinstance(self._failure, _TEMPORARY)
+                and time.monotonic() >= reopen_at
+                and has_data(data)
+            ):
+                if await self._reopen():
+                    return True
+                reopen_at = time.monotonic() + self._reopen_after_s
+
+    async def _reopen(self) -> bool:
+        """Try once to open the folder again, and return whether that succeeded."""
+        self._reopened_at = time.monotonic()
+        self._reopen_after_s = min(2 * self._reopen_after_s, REOPEN_AFTER_MAX_S)
+        try:
+            if await self._try_to_become_node() is not None:
+                return False
+        except Exception as error:
+            log.warning("this node cannot open again yet: %s", error)
+            if isinstance(error, _PERMANENT):
+                self._failure = error
+            if self._engine is None:
+                async with self._closing:
+                    await self._close()  # Its servers may be only partly started.
+            await self._close_failed()
+            return False
+        log.warning("this node has opened again after its failure")
+        return True
 
     @property
     def _note(self) -> str:
@@ -288,11 +379,16 @@ class SharedNode(node.Node):
         logged = ""
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            if self.command and last_command(str(self.config.data)) != self.command:
+            data = str(self.config.data)
+            if not has_data(data) or (self.command and last_command(data) != self.command):
                 continue
             try:
                 if await self._try_to_become_node() is None:
                     break
+            except (StorageFailed, *_PERMANENT) as error:
+                log.error("this process cannot take over the node: %s", error)  # noqa: TRY400
+                self._failure = error
+                break
             except Exception as error:
                 # Release the folder and retry. Another process may succeed, or a busy port may become free.
                 await self._close()
@@ -302,7 +398,9 @@ class SharedNode(node.Node):
                     log.error("this process cannot take over the node: %s", logged, exc_info=trace)  # noqa: TRY400
         # Calls in flight continue through the socket, which this process now serves.
         self._forwards = False
-        log.info("this process has taken over node %d", self.id)
+        self._supervise()
+        if self._failure is None:
+            log.info("this process has taken over node %d", self._engine and self._engine.node)
 
     async def _serve(self) -> str:
         """Serve the data folder's Unix socket for the other processes."""
@@ -319,6 +417,7 @@ class SharedNode(node.Node):
         """See `raftoral.runtime.node.Node.stop`. In a process that only calls the node, this returns immediately."""
         if self._process != os.getpid():
             return  # A forked child has nothing to stop.
+        await self._stop_supervising()  # First, because it may start a successor.
         successor, self._successor = self._successor, None
         if successor is not None:
             successor.cancel()

@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 REASON: Final = "it has stalled: "
 """The prefix of the reason of every stalled run."""
 
+CRASH_REASON: Final = "its workflow code may be what ends the nodes' processes: "
+"""The prefix of the reason of a run that no node replays; see `raftoral.runtime.execution.replay_crashes`."""
+
 REFUSALS_MIN: Final = 100
 REFUSED_FOR_MS: Final = 30_000
 """A run is stalled once the same refusal has been repeated this often, and for this long on the group's clock."""

@@ -79,6 +79,7 @@ if TYPE_CHECKING:
     from raftoral.registry.definition import Definition
     from raftoral.runtime.cluster.joining import Membership
     from raftoral.runtime.config import NodeConfig
+    from raftoral.runtime.execution.replay_crashes import ReplayCrashes
     from raftoral.runtime.views import ClusterView, DefinitionView, NodeView
     from raftoral.storage.base import Identity, NodeStore
     from raftoral.storage.folder import Claim
@@ -144,6 +145,8 @@ class Engine:
         """Whether this node is registered in group 0 and running: startup has finished and shutdown has not started."""
         self.phase = "it is opening its data"
         """Describes the current phase of startup or shutdown, for log lines and errors."""
+        self.ticked_at = math.inf
+        """When the loop last did its periodic work, on the monotonic clock. Other threads may read it."""
         self._is_stopping = False
         """Whether a graceful stop has started."""
         self._is_bootstrapping = False
@@ -151,6 +154,7 @@ class Engine:
         self._start_task: asyncio.Task[Any] | None = None
         self._wind_down_task: asyncio.Task[Any] | None = None
         self._store: NodeStore | None = None
+        self._crashes: ReplayCrashes | None = None
         self._is_removed_from_cluster = False
         """Whether this node's own log records its removal, so that its data can be deleted."""
         self._manager: Manager | None = None
@@ -213,6 +217,9 @@ class Engine:
                 else self._environment.open_store()
             )
             self._store = store
+            self._crashes = self._environment.open_crash_notes()
+            if self._crashes is not None and self._crashes.has_crashed:
+                self._watchdog.crashes = self._crashes
             self._watchdog.start()
             membership = await self._load_or_join(store)
             self._wire(store, membership)
@@ -242,6 +249,8 @@ class Engine:
     @property
     def waiting(self) -> str:
         """What this node is waiting for before it can serve requests; empty if it is ready."""
+        if self.failed.done():
+            return "it has failed"
         return waiting_for(self) if hasattr(self, "services") else self.phase
 
     def check_open(self) -> None:
@@ -568,6 +577,9 @@ class Engine:
             self.failed.set_result(error)
 
     def _tick_executors(self) -> None:
+        self.ticked_at = self._environment.clock.monotonic()
+        if self._crashes is not None:
+            self._crashes.tick(self.ticked_at)
         is_leaving = self.node in management.leaving_nodes(self.host.groups[MANAGEMENT].state)
         for executor in self.executors.values():
             executor.tick(leaves_cluster=is_leaving)
@@ -679,6 +691,9 @@ class Engine:
         await self.transport.close()
         self._attempts.close()
         self._watchdog.stop()
+        if self._crashes is not None:
+            self._watchdog.crashes = None
+            self._crashes.close()
         if hasattr(self, "services"):
             self.services.routing.encryption.close()
         if self._store is not None:

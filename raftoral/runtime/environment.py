@@ -16,6 +16,7 @@ from uuid import uuid4
 
 from raftoral.groups.clock import SystemClock
 from raftoral.ids import NodeId
+from raftoral.runtime.execution.replay_crashes import ReplayCrashes
 from raftoral.runtime.execution.watchdog import Watchdog
 from raftoral.storage.base import MigrationNeeded
 from raftoral.storage.disk_space import DiskSpace, disk_space_of
@@ -76,6 +77,8 @@ class Environment:
     """Returns free memory to the operating system."""
     open_folder: Callable[[Callable[[str], None]], Awaitable[NodeStore]] | None = None
     """Used instead of ``open_store`` for a data folder. Opening can be slow, so it takes a progress callback."""
+    open_crash_notes: Callable[[], ReplayCrashes | None] = lambda: None
+    """Opens the notes about replays in the data folder, once the store is open."""
 
 
 async def open_folder(path: str, claim: Claim | None, report: Callable[[str], None]) -> NodeStore:
@@ -126,7 +129,16 @@ def real_environment(
         DiskSpace if config.data is None else partial(disk_space_of, config.data),
         _memory_trimmer(),
         None if config.data is None else partial(open_folder, config.data, claim),
+        partial(_open_crash_notes, config.data),
     )
+
+
+def _open_crash_notes(folder: str | None) -> ReplayCrashes | None:
+    try:
+        return None if folder is None else ReplayCrashes(folder)
+    except OSError as error:
+        log.warning("this node will not notice a run whose code ends its process: %s", error)
+        return None
 
 
 def _memory_trimmer() -> Callable[[], object]:

@@ -77,6 +77,9 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
     if run.status == "parked" and run.reason.startswith(stalls.REASON):
         then = "This is a bug in Raftoral; please report it. Resume the run to try again, or cancel or terminate it."
         return Why("parked", "It is parked", run.reason, then)
+    if run.status == "parked" and run.reason.startswith(stalls.CRASH_REASON):
+        then = "Terminate it. Or fix the cause, such as a lack of memory, and resume it; the nodes may crash again."
+        return Why("parked", "It is parked", run.reason, then)
     if run.status == "parked":
         then = "Nothing is compensated. It stays parked until you fix its code, resume it or cancel it."
         return Why("parked", "It is parked", reword(run.reason), then)

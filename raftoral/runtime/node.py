@@ -8,23 +8,25 @@ methods of `Node` on the application's loop.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import sys
+import time
 from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias, TypeVar, cast, overload
 
-from raftoral.errors import NodeRemoved, NodeStopped, Unavailable, UsageError
+from raftoral.errors import NodeRemoved, NodeStopped, RaftoralError, Unavailable, UsageError
 from raftoral.registry.app import Registry
 from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.effects import Workflow, as_span
 from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig, cpu_count
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.execution.thread_bridge import Bridge
-from raftoral.runtime.execution.threads import loop_in_thread, run_on_loop
+from raftoral.runtime.execution.threads import NODE_THREAD, loop_in_thread, run_on_loop
 from raftoral.runtime.execution.workers import MAIN
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.handlers import LocalTransport
@@ -50,6 +52,11 @@ __all__ = ["HTTP", "LISTEN", "Node"]
 
 T = TypeVar("T")
 R = TypeVar("R")
+
+log = logging.getLogger("raftoral.node")
+
+BLOCKED_AFTER_S: Final = 30.0
+"""A node whose loop has not run for this long fails its liveness probe."""
 
 
 class Node(Calls):
@@ -182,6 +189,10 @@ class Node(Calls):
         self._start: futures.Future[None] | None = None
         self._closing = asyncio.Lock()
         self._claim: Claim | None = None
+        self._http_address = ""
+        self._failure: BaseException | None = None
+        """The error that stopped the last engine, until this process can serve calls again."""
+        self._supervisor: asyncio.Task[None] | None = None
 
     # -------------------------------------------------------------- lifecycle
     @overload
@@ -239,14 +250,77 @@ class Node(Calls):
         self._parent_state = parent_state
 
     async def _enter(self) -> None:
-        """Start the node's thread and engine. `_close` must follow, even if this fails."""
-        loop, self._thread = loop_in_thread("raftoral-node")
-        self._bridge = Bridge(loop)
-        self._loop = loop
-        http = await self._serve()
-        self._engine = await self._call(self._create_engine(asyncio.get_running_loop(), http))
+        """Start the node. `_close` must follow, even if this fails."""
+        await self._open()
+        self._supervise()
+
+    async def _open(self) -> None:
+        """Start the node's thread and servers, unless they have outlived a failed engine, and then an engine."""
+        if self._loop is None:
+            self._loop, self._thread = loop_in_thread(NODE_THREAD)
+            self._bridge = Bridge(self._loop)
+            self._http_address = await self._serve()
+        application = asyncio.get_running_loop()
+        self._engine = await self._bridge.call(self._create_engine(application, self._http_address))
         self._start = run_on_loop(self._engine.start(), self._loop)
         await asyncio.wrap_future(self._start)
+        self._failure = None
+
+    def _supervise(self) -> None:
+        """Start the task that closes the engine if it fails."""
+
+        async def supervise() -> None:
+            while True:
+                if self._failure is None:
+                    self._failure = await Node.failed(self)
+                await self._close_failed()
+                if not await self._recover():
+                    return
+
+        self._supervisor = asyncio.create_task(supervise(), name="raftoral-supervisor")
+
+    async def _close_failed(self) -> None:
+        """Close a failed engine, which releases its folder and its port. The servers stay up to report the cause."""
+
+        async def stop(engine: Engine) -> None:
+            try:
+                await engine.stop()
+            except Exception as error:
+                log.warning("the failed node could not close cleanly: %s", error)
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()  # Calls in flight would read the closed store.
+
+        async with self._closing:
+            engine, self._engine = self._engine, None
+            if engine is not None:
+                await self._bridge.call(stop(engine))
+
+    async def _recover(self) -> bool:
+        """Try to continue after a failure; return whether a new engine runs. This base class stays failed."""
+        return False
+
+    @property
+    def _cause(self) -> BaseException | None:
+        """The error that keeps this node from serving, or None if it has not failed."""
+        engine = self._engine
+        if engine is not None and engine.failed.done():
+            return engine.failed.result()
+        return self._failure
+
+    def _check_alive(self) -> None:
+        """Raise `NodeStopped` if the node has failed or its loop is blocked, so that its process needs a restart."""
+        if (cause := self._cause) is not None:
+            raise _failure_error(cause)
+        engine = self._engine
+        if engine is not None and (idle_s := time.monotonic() - engine.ticked_at) > BLOCKED_AFTER_S:
+            raise NodeStopped(
+                f"this node's thread has been blocked for {idle_s:.0f} s; restart its process"
+            )
+
+    def _count_refusal(self) -> None:
+        """Count a connection or a wait that an HTTP server of this node has refused."""
+        if (engine := self._engine) is not None:
+            engine.counters.refusals += 1
 
     async def _serve(self) -> str:
         """Start the HTTP server and return the address to advertise. This base class has no server."""
@@ -273,19 +347,27 @@ class Node(Calls):
         if self._process != os.getpid():
             return  # Not started, or started by the parent of this forked process.
         try:
+            await self._stop_supervising()
             if self._engine is not None:
-                await self._call(self._engine.wind_down())
+                await self._bridge.call(self._engine.wind_down())
         finally:
             async with self._closing:
                 await self._close()
-                self._process = None
+                self._process = self._failure = None
+
+    async def _stop_supervising(self) -> None:
+        async with self._closing:  # Never interrupt the closing of an engine.
+            supervisor, self._supervisor = self._supervisor, None
+            if supervisor is not None:
+                supervisor.cancel()
+                await asyncio.gather(supervisor, return_exceptions=True)
 
     async def _close(self) -> None:
         """Stop the servers, the engine and the node's thread, without waiting for activities."""
         await self._stop_serving()
         engine, self._engine = self._engine, None
         if engine is not None:
-            await self._call(engine.stop())
+            await self._bridge.call(engine.stop())
         if self._start is not None:
             # A start in flight needs the node's loop to notice the stop, so keep the loop running until it has.
             ended = asyncio.gather(asyncio.wrap_future(self._start), return_exceptions=True)
@@ -319,7 +401,7 @@ class Node(Calls):
         async def wait(engine: Engine) -> BaseException:
             return await asyncio.shield(engine.failed)
 
-        return await self._with_engine(wait)
+        return self._cause or await self._with_engine(wait)
 
     async def __aenter__(self) -> Self:
         return await self.start()
@@ -369,6 +451,8 @@ class Node(Calls):
                 "this process was forked from the one that started this node; use it here inside "
                 "`async with node` too"
             )
+        if self._failure is not None:
+            raise _failure_error(self._failure)
         if self._engine is None:
             raise NodeStopped("this node is not running; use it inside `async with Node(...)`")
         self._engine.check_open()
@@ -413,7 +497,23 @@ class Node(Calls):
         if self._loop is None:
             work.close()
             raise NodeStopped("this node is not running")
-        return await self._bridge.call(work)
+        try:
+            return await self._bridge.call(work)
+        except (NodeStopped, asyncio.CancelledError):
+            task = asyncio.current_task()
+            if (cause := self._cause) is None or (task is not None and task.cancelling()):
+                raise
+            raise _failure_error(cause, ". This call may or may not take effect") from cause
+
+
+def _failure_error(cause: BaseException, suffix: str = "") -> NodeStopped:
+    """Return the error of a call on a node that ``cause`` has stopped."""
+    if isinstance(cause, NodeRemoved):
+        return NodeRemoved(f"{cause}{suffix}")
+    # Any other exception is a bug, and its text may quote the values of a run.
+    is_known = isinstance(cause, RaftoralError | OSError)
+    text = str(cause) if is_known else f"{type(cause).__name__}; its log has the traceback"
+    return NodeStopped(f"this node has failed: {text}{suffix}")
 
 
 class Local(Calls):
@@ -430,6 +530,8 @@ class Local(Calls):
         self._local = LocalTransport(node._running, node._call, may_refuse=not workers)  # noqa: SLF001
         self.config = node.config
         self.check_certificate = node.check_certificate
+        self._check_alive = node._check_alive  # noqa: SLF001
+        self._count_refusal = node._count_refusal  # noqa: SLF001
         self.schemas = partial(Node.schemas, node)
 
     @property

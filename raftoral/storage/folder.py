@@ -133,6 +133,19 @@ def last_command(path: str) -> str:
     return holder.partition(" ")[2][1:-1]
 
 
+def claimed_at(path: str) -> int:
+    """Return a number that changes with each `Claim` of a folder. This needs no file descriptor."""
+    try:
+        return (Path(path) / "lock").stat().st_mtime_ns
+    except OSError:
+        return 0
+
+
+def has_data(path: str) -> bool:
+    """Return whether a node has stored its data in a folder, and the folder is still there."""
+    return os.path.exists(Path(path) / "synced")  # noqa: PTH110  # `Path.exists` raises on a disk error.
+
+
 class Folder:
     """A data folder and its sync mark, locked by this process until `close`."""
 

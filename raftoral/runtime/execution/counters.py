@@ -56,6 +56,8 @@ class Counters:
     commits: Histogram = field(default_factory=Histogram)
     taken_over: int = 0
     elections: int = 0
+    refusals: int = 0
+    """HTTP connections and waits that were refused. The servers' thread counts them."""
 
     def failed(self, activity: str, error: str) -> None:
         """Count a failed attempt."""

@@ -233,7 +233,10 @@ class Driver:
         cached.core.held = self._evacuation.is_leaving
         cached.core.ends_at_parts = self._evacuation.is_leaving and self._evacuation.has_deadline
         try:
-            return cached.core.ready()
+            if self._watchdog.crashes is None:
+                return cached.core.ready()
+            with self._watchdog.crashes.noting(cached.core.run):
+                return cached.core.ready()
         except StepTooLong:
             limit = self._watchdog.limit_s
             cached.core.stuck = f"the handler of an update computes for more than {limit:g} s"

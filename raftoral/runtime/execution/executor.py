@@ -182,7 +182,7 @@ class Executor:
             refused_elsewhere=self._refused_elsewhere,
         )
         self._replayer = Replayer(
-            port, loader, watchdog, self._missing_definition.add, self._retry_slow
+            node, port, loader, watchdog, self._missing_definition.add, self._retry_slow
         )
         self._decryptor = Decryptor(port, self._replayer, self._on_decrypted)
         self._versions = VersionChanges(node, port, loader, watchdog, self._driver)

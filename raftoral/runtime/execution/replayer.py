@@ -3,7 +3,8 @@
 All three run workflow code, so they happen under the watchdog, and an error affects only the run that raised it.
 
 A run that cannot be replayed gets a reason in its state machine (``cached.core``): ``slow`` if a step exceeded the
-watchdog's time limit and will be retried, or ``stuck`` for any other error.
+watchdog's time limit and will be retried, or if its code ends processes (`replay_crashes`); ``stuck`` for any other
+error.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftoral.errors import NonDeterminismError, RaftoralError, Unavailable
+from raftoral.owner.stalls import CRASH_REASON
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.execution import replay_errors
 from raftoral.runtime.execution.decryption import plain_history, prepare_history
@@ -21,7 +23,7 @@ from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.ids import RunId
+    from raftoral.ids import NodeId, RunId
     from raftoral.machines.runs import Run
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
@@ -37,6 +39,7 @@ class Replayer:
 
     def __init__(
         self,
+        node: NodeId,
         port: Port,
         loader: Loader,
         watchdog: Watchdog,
@@ -44,6 +47,7 @@ class Replayer:
         on_slow: Callable[[CachedRun], None],
     ) -> None:
         """``on_missing_definition`` is called if this node's registry lags, and ``on_slow`` if a step was aborted."""
+        self._node = node
         self._port = port
         self._loader = loader
         self._watchdog = watchdog
@@ -65,6 +69,12 @@ class Replayer:
                 self._on_missing_definition(cached.id)
                 return
             cached.definition, core.missing, begin = loaded
+            if (core.run.fault or self._watchdog.crashes) and (
+                reason := self._crash_reason(core.run)
+            ):
+                # Like a stall, this reason quotes no values, so it is stored for an encrypted run too.
+                core.slow = core.stall = reason
+                return
             vault = cached.vault
             if vault is not None and not prepare_history(self._port.reader, cached, vault):
                 return
@@ -77,6 +87,15 @@ class Replayer:
             core.stuck = replay_errors.report_exception(cached.id, error)
             return
         self.run_guarded(cached, lambda: core.begin(replay, events))
+        if self._watchdog.crashes is not None:
+            self._watchdog.crashes.replayed(cached.id)
+
+    def _crash_reason(self, run: Run) -> str:
+        """Return why replaying a run would probably end this process, or an empty string."""
+        if run.fault.startswith(CRASH_REASON):
+            return run.fault
+        crashes = self._watchdog.crashes
+        return "" if crashes is None else crashes.refusal(run, is_owner=run.owner == self._node)
 
     def _definition(self, run: Run) -> tuple[Definition, str, Begin] | None:
         """Return a run's definition, a description of any code that this node lacks, and its entry point.
@@ -98,8 +117,12 @@ class Replayer:
         """Call ``replay`` under the watchdog. If it fails, mark the run as stuck or slow and close it."""
         core = cached.core
         try:
-            with self._watchdog:
-                replay()
+            if self._watchdog.crashes is None:
+                with self._watchdog:
+                    replay()
+            else:
+                with self._watchdog.crashes.noting(core.run), self._watchdog:
+                    replay()
         except StepTooLong as error:
             core.slow = (
                 f"a step computes for more than {self._watchdog.limit_s:g} s at "

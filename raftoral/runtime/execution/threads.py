@@ -23,6 +23,9 @@ T = TypeVar("T")
 LOOP_THREADS_MAX: Final = 32
 """The size of a loop's default executor, which serves `asyncio.to_thread` and DNS lookups."""
 
+NODE_THREAD: Final = "raftoral-node"
+"""The name of the thread that runs a node's loop."""
+
 
 class DaemonPool(ThreadPoolExecutor):
     """An executor that keeps working while the interpreter exits, and never delays the exit.

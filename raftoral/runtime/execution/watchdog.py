@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+    from raftoral.runtime.execution.replay_crashes import ReplayCrashes
+
 T = TypeVar("T")
 
 CHECKS_PER_LIMIT: Final = 8
@@ -36,6 +38,8 @@ class Watchdog:
 
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
+        self.crashes: ReplayCrashes | None = None
+        """Where to note the run whose code is running. Set only if the node's last process crashed."""
         self._lock = threading.Lock()
         self._checks: int | None = None
         """The number of checks that have seen the current step. None between steps."""
