@@ -158,6 +158,12 @@ class FakeNode(AnyType):
         self._check()
         return [DefinitionView("order", 1, "rwf", "ab" * 32)]
 
+    def _check_alive(self) -> None:
+        """Do nothing: it has no engine that could fail."""
+
+    def _count_refusal(self) -> None:
+        """Do nothing: it has no metrics."""
+
     def __getattr__(self, name: str) -> Any:
         """Return a coroutine function that keeps its call, and answers as `ANSWERS` has it."""
         if name.startswith("_"):
