@@ -112,6 +112,10 @@ NEEDS: Final = {
     "seat": 4,
     "notbegun.cause": 4,
     "event:renew.capacity": 4,
+    "permits.lease": 4,
+    "permits.reports_starts": 4,
+    "permits.started": 4,
+    "idle": 4,
     # These set the format, so they are written only when every node can read it.
     "form.format": OLDEST,
     "form.replicas": OLDEST,

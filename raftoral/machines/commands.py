@@ -595,6 +595,9 @@ class AskPermits(Command):
     of new calls; ``queues``, ``keys``, ``priorities`` and ``since`` have one item for each. ``ended`` lists
     sessions of the node's earlier processes. If ``run_id`` is set, the session belongs to that queued run instead
     of a node. A ``turn`` that is not newer than the session's last one changes nothing.
+
+    ``lease`` is how long the node may use its permits after this turn; 0 means `queues.LEASE_S`. With
+    ``reports_starts``, a rate counts the new calls only once a later turn lists them in ``started``.
     """
 
     tag = "permits"
@@ -609,6 +612,9 @@ class AskPermits(Command):
     since: list[int] = field(default_factory=list)
     ended: list[str] = field(default_factory=list)
     run_id: str = ""
+    lease: int = 0
+    reports_starts: bool = False
+    started: list[int] = field(default_factory=list)
 
 
 @command
@@ -636,6 +642,19 @@ class TendQueues(Command):
 
 
 # ------------------------------------------------------------------ owners
+@command
+class MarkIdle(Command):
+    """Record until when runs need nothing from their owner; see `raftoral.machines.idle_runs`.
+
+    ``lengths`` and ``times`` have one item for each run. A run whose history has another length is skipped.
+    """
+
+    tag = "idle"
+    run_ids: list[str]
+    lengths: list[int]
+    times: list[int]
+
+
 @command
 class Publish(Command):
     """A member announces that it is up and can own runs. ``incarnation`` changes with each process start.
@@ -1048,7 +1067,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     Signal, SetAside, Update, CompleteCallback, BeatCallback, MarkCallback,
     Delivered, Passed, OutboxDone, ChildEnded,
     PutSchedule, PauseSchedule, ResumeSchedule, DropSchedule, Fired, Backfill, ScheduledEnded, NotBegun, RefuseStart,
-    PutQueue, AskPermits, TendQueues, Publish, TakeOver, HandOver, Migrate, OwnSlots,
+    PutQueue, AskPermits, TendQueues, MarkIdle, Publish, TakeOver, HandOver, Migrate, OwnSlots,
     FormCluster, AddNode, MoveNode, RemoveNode, FillGroups, Placed, ForgetNode, DeployVersion, AmendVersion,
     SetReplicas, Promoted, Seat,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, RollBack, AddToken, Revoke, CountRuns,

@@ -101,10 +101,14 @@ class ScheduleChanged:
 
 @dataclass(frozen=True, slots=True)
 class Permitted:
-    """A queue granted a permit to call ``number`` of ``session``, the requests of one node process."""
+    """A queue granted a permit to call ``number`` of ``session``, the requests of one node process.
+
+    With ``awaits_start``, the queue has a rate, and the session must report when the call has started.
+    """
 
     session: str
     number: int
+    awaits_start: bool = False
 
 
 @dataclass(frozen=True, slots=True)

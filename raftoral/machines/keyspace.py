@@ -45,7 +45,7 @@ Keys of a run, under ``r/<id>/``::
 Indexes of runs::
 
     a/                  live
-    o/<node>/           by owner
+    o/<node>/           by owner; the value is `Run.idle_until`, if that is set
     p/                  parked
     e/<due><generation> histories by expiry
     l/<facet><started>  for listing, by filterable property (see `facet`) and start time

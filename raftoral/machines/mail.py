@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.codec import normalize_packed, pack, pack_record, trim_defaults, unpack, unpack_record
 from raftoral.errors import UsageError
-from raftoral.machines import keyspace, runs
+from raftoral.machines import idle_runs, keyspace, runs
 from raftoral.machines.context import Refused, check_sealed, get_run, unpack_canonical
 from raftoral.machines.events import Answered, Signalled, Warned
 from raftoral.replay import history
@@ -209,6 +209,7 @@ def _deliver(
     context.txn.put(count_key, keyspace.u64(number + 1))
     kind.put(context.txn, run.id, mail_id, seen._replace(number=number))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
+    idle_runs.wake(context.txn, run)
     context.events.append(Signalled(run.id, name))
 
 

@@ -5,13 +5,15 @@ It holds the permit while the call runs and then releases it. A queued run also 
 (`raftoral.machines.queued_runs`). Invariants:
 
 - No more permits are held than the limits allow.
+- A rate counts a call when its node reports its start. Until then the call reserves a place in every period, so
+  calls that wait for a thread or a process cannot start all at once.
 - Waiting calls are granted permits by priority, then by age.
 - A permit ends only when its node releases it or the node's *session* ends.
 
 A session groups the requests of one process of a node; each of its messages is a *turn*. The session ends when a
-later process of that node says so, or when the leader has seen no new turn for `LAPSED_S`. By then the node has
-stopped its calls, which it does `LEASE_S` after sending the last turn that got a response. The group's clock can
-jump, so it never ends a session.
+later process of that node says so, or when the leader has seen no new turn for `Session.lapses_after_s`. By then
+the node has stopped its calls, which it does one lease after sending the last turn that got a response. The group's
+clock can jump, so it never ends a session.
 
 A *lane* holds the calls of a queue that share a key; the per-key limit applies to each lane.
 
@@ -23,7 +25,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.codec import pack_record, unpack_record
+from raftoral.codec import pack_record, trim_defaults, unpack_record
 from raftoral.errors import UsageError
 from raftoral.ids import Millis, NodeId, RunId
 from raftoral.machines import keyspace, outbox
@@ -43,10 +45,12 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
 
 LEASE_S: Final = 8.0
-"""How long a node may use its permits after sending a turn that got a response."""
+"""How long a node may use its permits after sending a turn that got a response, unless the turn states more."""
 
 LAPSED_S: Final = 12.0
-"""How long a leader waits for a new turn before it ends a session. The margin over `LEASE_S` lets calls stop."""
+
+LEASE_MARGIN_S: Final = 4.0
+"""How long after the end of a lease a leader ends its session. In that time the calls stop."""
 
 SESSION_LENGTH_MAX: Final = 40
 
@@ -55,8 +59,9 @@ class Queue(NamedTuple):
     """The stored state of a queue.
 
     ``limits`` are the limits in force. They are None until the queue is declared, and nothing is granted until
-    then. ``declared`` are the limits that application code last declared. ``begun`` counts grants, and indexes
-    the ring buffer of their times. ``held`` and ``waiting`` count the calls with and without a permit.
+    then. ``declared`` are the limits that application code last declared. ``begun`` counts starts, and indexes
+    the ring buffer of their times. ``held`` and ``waiting`` count the calls with and without a permit, and
+    ``starting`` those of the former whose start is not reported yet.
     """
 
     name: str
@@ -65,6 +70,7 @@ class Queue(NamedTuple):
     held: int = 0
     waiting: int = 0
     begun: int = 0
+    starting: int = 0
 
 
 class Session(NamedTuple):
@@ -74,14 +80,29 @@ class Session(NamedTuple):
     node: NodeId
     turn: int
     run_id: str = ""
+    lease: int = 0
+    """As in `commands.AskPermits`."""
+
+    @property
+    def lapses_after_s(self) -> float:
+        """How long a leader waits for a new turn before it ends the session."""
+        return max(LEASE_S, self.lease / 1_000) + LEASE_MARGIN_S
 
 
 class _Ticket(NamedTuple):
-    """A call that waits for a permit or holds one. ``order`` is its sort key within its ``lane``."""
+    """A call that waits for a permit or holds one. ``order`` is its sort key within its ``lane``.
+
+    ``awaits_start`` is set if a rate is to count the call when its start is reported, and not with its grant.
+    """
 
     queue: str
     lane: bytes
     order: bytes
+    awaits_start: bool = False
+
+    def encode(self) -> bytes:
+        """Return the stored form."""
+        return pack_record(trim_defaults(self))
 
 
 # ------------------------------------------------------------------ commands
@@ -98,7 +119,7 @@ def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
             if queue.declared == limits:
                 return ["ok", "known"]
             queue = queue._replace(declared=limits)
-        queue = _rebuild_grant_times(context, queue._replace(limits=limits))
+        queue = _rebuild_start_times(context, queue._replace(limits=limits))
         _store(context, queue)
         for lane in [key[-_LANE_BYTES:] for key, _ in context.txn.scan(_prefix(b"l", name))]:
             _update_lane(context, queue, lane, 0)
@@ -112,8 +133,9 @@ def apply_turn(context: CommandContext, command: commands.AskPermits) -> Result:
     """Apply one turn of a session: release some permits and request others.
 
     The result lists the calls that hold a permit: among those requested in this turn, or among all of the
-    session's calls if it requests none. For a first turn, it also lists the node's other sessions. A session that
-    no longer exists gets ``["ok", "ended"]``.
+    session's calls if it requests none. For a first turn, it also lists the node's other sessions. A last list, unless
+    it is empty, has those of the first whose start must be reported. A session that no longer exists gets
+    ``["ok", "ended"]``.
     """
     name = command.session
     if not (name.isascii() and name.isalnum() and len(name) <= SESSION_LENGTH_MAX):
@@ -130,11 +152,13 @@ def apply_turn(context: CommandContext, command: commands.AskPermits) -> Result:
     if existing is None and command.turn != 1:
         return ["ok", "ended"]
     if existing is None or existing.turn < command.turn:
-        record = pack_record([command.node, command.turn, command.run_id])
+        lease = [command.lease] if command.lease else []
+        record = pack_record([command.node, command.turn, command.run_id, *lease])
         context.txn.put(_session_key(name), record)
-        changed = [_remove_call(context, name, number) for number in command.back]
+        changed = [_report_start(context, name, number) for number in command.started]
+        changed += [_remove_call(context, name, number) for number in command.back]
         for number, *entry in zip(command.asks, *columns, strict=True):
-            changed.append(_enqueue(context, name, number, *entry))
+            changed.append(_enqueue(context, name, number, command.reports_starts, *entry))
         for each in command.ended:
             changed += _end_session(context, each)
         _grant(context, changed)
@@ -149,7 +173,12 @@ def apply_turn(context: CommandContext, command: commands.AskPermits) -> Result:
         for each in (sessions(context.txn) if command.turn == 1 and command.node else ())
         if each.node == command.node and each.name != name
     ]
-    return ["ok", held, others]
+    unstarted = (
+        [each for each in held if _awaits_start(context.txn, name, each)]
+        if command.reports_starts
+        else []
+    )
+    return ["ok", held, others, unstarted] if unstarted else ["ok", held, others]
 
 
 def expire_and_grant(context: CommandContext, command: commands.TendQueues) -> Result:
@@ -170,6 +199,7 @@ def _enqueue(
     context: CommandContext,
     session: str,
     number: int,
+    reports_start: bool,
     queue: str,
     key: str,
     priority: int,
@@ -186,13 +216,40 @@ def _enqueue(
         raise UsageError("a priority is a small number, and each call of a session has its own")
     lane = blake2b(key.encode(), digest_size=_LANE_BYTES).digest() if key else _NO_KEY
     order = bytes([priority]) + keyspace.u64(since) + call
-    context.txn.put(_WAITING + call, pack_record(_Ticket(queue, lane, order)))
+    context.txn.put(_WAITING + call, _Ticket(queue, lane, order, reports_start).encode())
     context.txn.put(_prefix(b"w", queue) + lane + order, b"")
     existing = find(context.txn, queue) or Queue(queue)
     existing = existing._replace(waiting=existing.waiting + 1)
     _store(context, existing)
     _update_lane(context, existing, lane, 0)
     return queue
+
+
+def _awaits_start(reader: Reader, session: str, number: int) -> bool:
+    """Return whether a call holds a permit, and its queue's rate has not counted it yet."""
+    held = reader.get(_HELD + _call_key(session, number))
+    return held is not None and _Ticket(*unpack_record(held)).awaits_start
+
+
+def _report_start(context: CommandContext, session: str, number: int) -> str:
+    """Count the start of a call that holds a permit; return its queue's name, or "" if it needs no counting."""
+    key = _HELD + _call_key(session, number)
+    held = context.txn.get(key)
+    if held is None or not (ticket := _Ticket(*unpack_record(held))).awaits_start:
+        return ""
+    queue = find(context.txn, ticket.queue)
+    assert queue is not None, "a call refers to a missing queue"
+    context.txn.put(key, ticket._replace(awaits_start=False).encode())
+    _store(context, _count_start(context, queue._replace(starting=queue.starting - 1)))
+    return queue.name
+
+
+def _count_start(context: CommandContext, queue: Queue) -> Queue:
+    """Record for a queue's rate that a call has started by now; return the updated queue."""
+    if queue.limits is not None and queue.limits.rate < NO_LIMIT:
+        key = _start_time_key(queue, queue.begun % queue.limits.rate)
+        context.txn.put(key, keyspace.u64(context.now))
+    return queue._replace(begun=queue.begun + 1)
 
 
 def _remove_call(context: CommandContext, session: str, number: int) -> str:
@@ -208,6 +265,8 @@ def _remove_call(context: CommandContext, session: str, number: int) -> str:
     if held:
         context.txn.delete(_HELD + call)
         queue = queue._replace(held=queue.held - 1)
+        if ticket.awaits_start:  # It may have started without a report, as when its node died.
+            queue = _count_start(context, queue._replace(starting=queue.starting - 1))
     else:
         context.txn.delete(_WAITING + call)
         context.txn.delete(_prefix(b"w", queue.name) + ticket.lane + ticket.order)
@@ -243,29 +302,33 @@ def _grant(context: CommandContext, names: Iterable[str]) -> None:
             order, lane = head
             limits = queue.limits
             assert limits is not None, "a queue without limits grants nothing"
-            if limits.rate < NO_LIMIT:
-                context.txn.put(_grant_time_key(queue, limits.rate), keyspace.u64(context.now))
-            context.txn.delete(_prefix(b"w", name) + lane + order)
-            queue = queue._replace(
-                held=queue.held + 1, waiting=queue.waiting - 1, begun=queue.begun + 1
-            )
-            _store(context, queue)
-            _update_lane(context, queue, lane, 1)
             # ``order`` is priority (1 byte), time (8) and the call: session name, "/" and number (8).
             call = order[9:]
+            waiting = context.txn.get(_WAITING + call) if limits.rate < NO_LIMIT else None
+            awaits_start = waiting is not None and _Ticket(*unpack_record(waiting)).awaits_start
+            context.txn.delete(_prefix(b"w", name) + lane + order)
+            queue = queue._replace(
+                held=queue.held + 1,
+                waiting=queue.waiting - 1,
+                starting=queue.starting + awaits_start,
+            )
+            if not awaits_start:
+                queue = _count_start(context, queue)
+            _store(context, queue)
+            _update_lane(context, queue, lane, 1)
             context.txn.delete(_WAITING + call)
-            context.txn.put(_HELD + call, pack_record(_Ticket(name, lane, order)))
-            _notify_holder(context, call[:-9].decode(), keyspace.number_of(call[-8:]))
+            context.txn.put(_HELD + call, _Ticket(name, lane, order, awaits_start).encode())
+            _notify_holder(context, call[:-9].decode(), keyspace.number_of(call[-8:]), awaits_start)
 
 
-def _notify_holder(context: CommandContext, name: str, number: int) -> None:
+def _notify_holder(context: CommandContext, name: str, number: int, awaits_start: bool) -> None:
     """Notify the holder of a new permit: a node by an event, or a run through the outbox."""
     holder = session(context.txn, name)
     if holder is not None and holder.run_id:
         resume = Resume(RunId(holder.run_id), request=name)
         outbox.post(context, outbox.Say(holder.run_id, resume.encode()))
     else:
-        context.events.append(Permitted(name, number))
+        context.events.append(Permitted(name, number, awaits_start))
 
 
 def _next_call(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes] | None:
@@ -274,9 +337,13 @@ def _next_call(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes]
     if limits is None or not queue.waiting or queue.held >= limits.concurrency:
         return None
     if limits.rate < NO_LIMIT:
-        # The call that started `rate` calls ago must be at least one period old.
-        granted_at = reader.get(_grant_time_key(queue, limits.rate))
-        if granted_at is not None and keyspace.number_of(granted_at) + limits.per > now:
+        if queue.starting >= limits.rate:
+            return None
+        # The start `rate` calls ago, counting those that are about to start, must be at least one period old.
+        started_at = reader.get(
+            _start_time_key(queue, (queue.begun + queue.starting) % limits.rate)
+        )
+        if started_at is not None and keyspace.number_of(started_at) + limits.per > now:
             return None
     prefix = _prefix(b"r", queue.name)
     for key, lane in reader.scan(prefix):
@@ -309,15 +376,15 @@ def _update_lane(context: CommandContext, queue: Queue, lane: bytes, delta: int)
         context.txn.delete(key)
 
 
-def _rebuild_grant_times(context: CommandContext, queue: Queue) -> Queue:
-    """Rebuild the ring buffer of recent grant times for the queue's new rate; return the updated queue."""
+def _rebuild_start_times(context: CommandContext, queue: Queue) -> Queue:
+    """Rebuild the ring buffer of recent start times for the queue's new rate; return the updated queue."""
     prefix = _prefix(b"b", queue.name)
-    grant_times = sorted(data for _, data in context.txn.scan(prefix))
+    start_times = sorted(data for _, data in context.txn.scan(prefix))
     keyspace.clear(context.txn, prefix)
     rate = 0 if queue.limits is None or queue.limits.rate == NO_LIMIT else queue.limits.rate
-    kept = grant_times[-rate:] if rate else []
-    for number, granted_at in enumerate(kept):
-        context.txn.put(prefix + keyspace.u64(number), granted_at)
+    kept = start_times[-rate:] if rate else []
+    for number, started_at in enumerate(kept):
+        context.txn.put(prefix + keyspace.u64(number), started_at)
     return queue._replace(begun=len(kept))
 
 
@@ -384,7 +451,7 @@ def _prefix(section: bytes, queue: str) -> bytes:
     - ``w``: the waiting calls, by lane (the calls that share a key), then by priority and age.
     - ``l``: for each lane, the number of permits that it holds and its entry in the ready index.
     - ``r``: the ready index, with the first waiting call of each lane that is below its limit.
-    - ``b``: the ring buffer of recent grant times, for the rate limit.
+    - ``b``: the ring buffer of recent start times, for the rate limit.
     - ``g``: the stored results of requests that set the limits.
     """
     return b"q/" + section + b"/" + queue.encode() + b"/"
@@ -394,9 +461,9 @@ def _session_key(name: str) -> bytes:
     return (_RUNS if name.startswith("R") else _SESSIONS) + name.encode()
 
 
-def _grant_time_key(queue: Queue, rate: int) -> bytes:
-    """Return the ring-buffer key for the next grant's time. It holds the time of the grant ``rate`` calls earlier."""
-    return _prefix(b"b", queue.name) + keyspace.u64(queue.begun % rate)
+def _start_time_key(queue: Queue, slot: int) -> bytes:
+    """Return the key of one slot in the ring buffer of start times."""
+    return _prefix(b"b", queue.name) + keyspace.u64(slot)
 
 
 def _call_key(session: str, number: int) -> bytes:
@@ -419,4 +486,4 @@ def _store(context: CommandContext, queue: Queue) -> None:
     if queue.limits is None and not queue.held and not queue.waiting:
         context.txn.delete(key)  # Never declared and now unused: probably a mistyped name.
     else:
-        context.txn.put(key, pack_record(queue[1:]))
+        context.txn.put(key, pack_record(queue[1:] if queue.starting else queue[1:-1]))

@@ -186,6 +186,8 @@ class Run(NamedTuple):
     """Whether it only records that its start was refused; see `raftoral.machines.refused_starts`."""
     capacity: int = 1
     """By how much retries have multiplied the limits of its history."""
+    idle_until: Millis = NEVER
+    """If set, it needs nothing from its owner before this time; see `raftoral.machines.idle_runs`."""
 
     @property
     def live(self) -> bool:
@@ -212,7 +214,9 @@ class Run(NamedTuple):
 _STORED: Final = Run._fields[1:]
 _DEFAULTS: Final = tuple(Run._field_defaults.values())
 _REQUIRED: Final = len(Run._fields) - len(_DEFAULTS)
-_LENGTH, _SIZE, _CHAIN = map(Run._fields.index, ("length", "size", "chain"))
+_LENGTH, _SIZE, _CHAIN, _IDLE_UNTIL = map(
+    Run._fields.index, ("length", "size", "chain", "idle_until")
+)
 _USUAL: Final = _CHAIN + 2
 """The record of most live runs ends at ``chain``, or at the ``request`` after it."""
 _USUAL_REST: Final = _DEFAULTS[_USUAL - _REQUIRED :]
@@ -271,6 +275,8 @@ def put(txn: Transaction, new: Run, old: Run | None) -> None:
         if old.owner != new.owner or old.generation != new.generation:
             audit.record_owner(txn, new, old)
         if old.status == new.status and old.owner == new.owner and old.held == new.held:
+            if old.idle_until != new.idle_until:
+                _index_idle_time(txn, new)
             return
         if old.status != new.status:
             keyspace.add(txn, old.status, -1)
@@ -282,6 +288,15 @@ def put(txn: Transaction, new: Run, old: Run | None) -> None:
         txn.delete(key)
     for key in sorted(after - before):
         txn.put(key, b"")
+    if new.idle_until or (old is not None and old.idle_until):
+        _index_idle_time(txn, new)
+
+
+def _index_idle_time(txn: Transaction, run: Run) -> None:
+    """Copy `Run.idle_until` to the index by owner, so that a starting node need not read the records."""
+    if run.live:
+        value = keyspace.u64(run.idle_until) if run.idle_until else b""
+        txn.put(keyspace.owner_prefix(run.owner) + run.id.encode(), value)
 
 
 def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> Run:
@@ -298,6 +313,7 @@ def append(txn: Transaction, run: Run, events: Sequence[bytes], at: Millis) -> R
         length += 1
     fields: list[Any] = [*run]  # Faster than `_replace`, which looks up all forty names.
     fields[_LENGTH], fields[_SIZE], fields[_CHAIN] = length, size, chain
+    fields[_IDLE_UNTIL] = NEVER
     return tuple.__new__(Run, fields)
 
 
@@ -313,8 +329,10 @@ def _cache(key: bytes, data: bytes, run: Run) -> None:
 
 
 def extend(txn: Transaction, stored: Run, events: Sequence[bytes], at: Millis) -> Run:
-    """A faster `append` plus `put`, for an unmodified run from `find`. It updates no index."""
+    """A faster `append` plus `put`, for an unmodified run from `find`. It adds to no index."""
     run = append(txn, stored, events, at)
+    if stored.idle_until:
+        _index_idle_time(txn, run)
     key, data = keyspace.record_key(run.id), run.encode()
     txn.put(key, data)
     _cache(key, data, run)

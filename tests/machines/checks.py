@@ -23,7 +23,9 @@ def check_queues(state: MemoryKeyValue) -> None:
     ]
     known = {each.name: each for each in queues.queues(state)}
     assert {*counted[0], *counted[1]} <= known.keys()
+    tickets = [queues._Ticket(*unpack_record(data)) for _, data in state.scan(queues._HELD)]
     for name, queue in known.items():
+        assert queue.starting == sum(each.awaits_start for each in tickets if each.queue == name)
         assert [queue.held, queue.waiting] == [each[name] for each in counted]
         assert not queue.waiting or len([*state.scan(b"q/w/" + name.encode())]) == queue.waiting
 
@@ -46,6 +48,8 @@ def check_indexes(state: MemoryKeyValue) -> None:
         for path, data in search.cells(state, run).items():
             assert path in run.search
             expected.add(keyspace.list_key(search.facet(path, data), run.started_at, run.id))
+        indexed = state.get(keyspace.owner_prefix(run.owner) + run.id.encode())
+        assert keyspace.number_of(indexed) == run.idle_until
         statuses[run.status] += 1
         assert len(runs.history(state, run.id)) == run.length
         assert sum(map(len, runs.history(state, run.id))) == run.size
