@@ -117,6 +117,7 @@ async def _handle_operation(operation: type[base.Call], node: Served, request: R
         request.client.host if request.client else "this machine",
         wait_seconds(request),
         is_worker=bool(access.peer_of(request).trusted),
+        may_wait=request.scope.get("state", {}).get(access.MAY_WAIT, lambda _is_shared: True),
     )
     response, exact = (
         await serving.serve(node, operation, incoming),

@@ -2,6 +2,10 @@
 
 Without these limits, idle connections would exhaust the file descriptors that the database needs, and the node
 would stop. The classes here plug into uvicorn as protocols; uvicorn still handles the requests.
+
+A connection that does no work never keeps out one that does. Requests that only wait may use part of the limit, and
+a full server closes an idle connection to accept a new one. Failing that, it has a small *reserve* of connections,
+which serve only probes and the status.
 """
 
 from __future__ import annotations
@@ -9,13 +13,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from raftoral.api.access import PEER, Peer
+from raftoral.api.access import MAY_WAIT, PEER, Peer
+from raftoral.api.failures import rejection_response
 from raftoral.at_fork import close_in_forks
 from raftoral.convert import to_json
 from raftoral.errors import UsageError
@@ -27,10 +33,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from ssl import SSLContext
 
+    from starlette.types import Receive, Scope, Send
+
 
 REQUEST_SECONDS: Final = 20.0
 """The time allowed to receive a complete request, from the start of the connection or the request's first byte."""
 LOG_INTERVAL_SECONDS: Final = 60.0
+IDLE_AFTER_SECONDS: Final = 1.0
+"""How long a connection may lack a request before a full server closes it."""
+RESERVE: Final = 16
+RESERVED_PATHS: Final = ("/livez", "/readyz", "/healthz", "/v1/status", "/metrics")
 
 log = logging.getLogger("raftoral.api")
 
@@ -39,32 +51,89 @@ class ConnectionLimiter:
     """Limits the number of connections to one server, identifies their peers, and logs refusals."""
 
     def __init__(
-        self, limit: int, *, trusts_user: bool, clock: Callable[[], float] = monotonic
+        self,
+        limit: int,
+        *,
+        trusts_user: bool,
+        on_refusal: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = monotonic,
     ) -> None:
         """Allow ``limit`` concurrent connections. With ``trusts_user``, this OS user needs no token on loopback."""
         self._limit = limit
         self._trusts_user = trusts_user
+        self._on_refusal = on_refusal
+        self.reason = (
+            f"this node has reached its limit of {limit} HTTP connections; try again later"
+        )
         self.handshakes: set[asyncio.Task[None]] = set()
+        self._admitted: set[Protocol] = set()
+        self._reserved: set[Protocol] = set()
+        self._waiting: set[Protocol] = set()
+        self._idle_since: dict[Protocol, float] = {}
+        """The admitted connections that have no request, longest idle first."""
         self._clock = clock
         self._refused = 0
         self._next_log_at = clock()
 
-    def rejection(self, count: int) -> bytes | None:
-        """Return a raw 503 response if the connections, including the new one, exceed the limit; else None.
+    def admit(self, connection: Protocol) -> bool:
+        """Count a new connection, in the reserve if necessary. Return False if there is no room at all."""
+        if len(self._admitted) >= self._limit:
+            self._close_idle()
+        if len(self._admitted) < self._limit:
+            self._admitted.add(connection)
+            self.on_idle(connection)
+        elif len(self._reserved) < RESERVE:
+            self._reserved.add(connection)
+        else:
+            self.count_refusal(self.reason)
+            return False
+        return True
 
-        ``count`` is the number of open connections, not counting TLS handshakes in progress.
+    def _close_idle(self) -> None:
+        """Close the connection that has been idle longest, if there is one."""
+        for connection, since in self._idle_since.items():
+            if self._clock() - since < IDLE_AFTER_SECONDS:
+                return
+            if connection.close_if_flushed():
+                self.remove(connection)
+                return
+
+    def is_reserved(self, connection: Protocol) -> bool:
+        """Return whether a connection is in the reserve."""
+        return connection in self._reserved
+
+    def may_wait(self, connection: Protocol, is_shared: bool) -> bool:
+        """Return whether a connection's request may wait, and count it if so.
+
+        Waits may use half of the connections. Those that wait for many runs may use another quarter.
         """
-        if count + len(self.handshakes) <= self._limit:
-            return None
-        reason = (
-            f"this node has reached its limit of {self._limit} HTTP connections; try again later"
-        )
+        if 4 * len(self._waiting) >= (3 if is_shared else 2) * self._limit:
+            self.count_refusal(f"{len(self._waiting)} requests are waiting, which is the limit")
+            return False
+        if connection in self._admitted:
+            self._waiting.add(connection)
+        return True
+
+    def on_request(self, connection: Protocol) -> None:
+        """Record that a connection has a request."""
+        self._idle_since.pop(connection, None)
+
+    def on_idle(self, connection: Protocol) -> None:
+        """Record that a connection has no request any more."""
+        self._waiting.discard(connection)
+        if connection in self._admitted:
+            self._idle_since[connection] = self._clock()
+
+    def remove(self, connection: Protocol) -> None:
+        """Stop counting a connection."""
+        for each in (self._admitted, self._reserved, self._waiting):
+            each.discard(connection)
+        self._idle_since.pop(connection, None)
+
+    def count_refusal(self, reason: str) -> None:
+        """Count and log a refusal for lack of room."""
+        self._on_refusal()
         self.log_refusal(reason)
-        body = to_json({"error": {"code": "unavailable", "message": reason}})
-        return (
-            b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n"
-            b"connection: close\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body)
-        )
 
     def peer(self, transport: asyncio.BaseTransport) -> Peer:
         """Identify the client of a connection."""
@@ -99,17 +168,66 @@ class Protocol(H11Protocol):
         super().__init__(**kwargs)
         self._limiter = limiter
         self._request_timer: asyncio.TimerHandle | None = None
+        self.socket_transport: asyncio.Transport | None = None
+        """The transport below TLS. It is set once the limiter has admitted the connection."""
+
+    def admit(self, transport: asyncio.Transport) -> bool:
+        """Ask the limiter for room, unless that was done before the TLS handshake, and return whether there is any."""
+        if self.socket_transport is None and self._limiter.admit(self):
+            self.socket_transport = transport
+        return self.socket_transport is not None
+
+    def close_if_flushed(self) -> bool:
+        """Close the connection unless it still has a response to send, and return whether it was closed."""
+        assert self.socket_transport is not None, "only admitted connections are closed"
+        if self.socket_transport.get_write_buffer_size():
+            return False
+        self.socket_transport.abort()
+        return True
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Accept the connection, or respond with 503 if the server is full."""
         super().connection_made(transport)
         close_in_forks(transport.get_extra_info("socket").fileno())
-        if (response := self._limiter.rejection(len(self.connections))) is not None:
-            transport.write(response)
+        if not self.admit(transport):
+            body = to_json({"error": {"code": "unavailable", "message": self._limiter.reason}})
+            transport.write(
+                b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/json\r\nretry-after: 1\r\n"
+                b"connection: close\r\ncontent-length: %d\r\n\r\n%b" % (len(body), body)
+            )
             transport.close()  # Close immediately, to release the file descriptor.
             return
-        self.app_state = {PEER: self._limiter.peer(transport)}
+        if self._limiter.is_reserved(self):
+            self.app = partial(self._serve_reserved, self.app)
+        self.app_state = {
+            PEER: self._limiter.peer(transport),
+            MAY_WAIT: partial(self._limiter.may_wait, self),
+        }
         self._update_timer()
+
+    async def _serve_reserved(self, app: Any, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve one request in the reserve: a probe or the status, or else 503."""
+
+        async def send_and_close(message: Any) -> None:
+            if message["type"] == "http.response.start":
+                message = {**message, "headers": [*message["headers"], (b"connection", b"close")]}
+            await send(message)
+
+        if scope["path"] not in RESERVED_PATHS:
+            self._limiter.count_refusal(self._limiter.reason)
+            app = rejection_response(503, "unavailable", self._limiter.reason)
+        await app(scope, receive, send_and_close)
+
+    def handle_events(self) -> None:
+        """Parse the received data, and tell the limiter once a request has started."""
+        super().handle_events()
+        if self.conn.their_state is not h11.IDLE and self.conn.our_state is not h11.DONE:
+            self._limiter.on_request(self)
+
+    def on_response_complete(self) -> None:
+        """Tell the limiter that the connection is idle."""
+        self._limiter.on_idle(self)
+        super().on_response_complete()
 
     def data_received(self, data: bytes) -> None:
         """Process the data and update the request timer."""
@@ -117,16 +235,22 @@ class Protocol(H11Protocol):
         self._update_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the request timer."""
+        """Cancel the request timer, and make room for another connection."""
         super().connection_lost(exc)
+        self._limiter.remove(self)
         self._cancel_timer()
+
+    @property
+    def request_seconds(self) -> float:
+        """The time allowed for a request to arrive. It is short in the reserve, which must stay free for probes."""
+        return IDLE_AFTER_SECONDS if self._limiter.is_reserved(self) else REQUEST_SECONDS
 
     def _update_timer(self) -> None:
         """Keep the request timer running until the whole request, including its body, has arrived."""
         if self.conn.their_state not in (h11.IDLE, h11.SEND_BODY):
             self._cancel_timer()
         elif self._request_timer is None:
-            self._request_timer = self.loop.call_later(REQUEST_SECONDS, self.transport.close)
+            self._request_timer = self.loop.call_later(self.request_seconds, self.transport.close)
 
     def _cancel_timer(self) -> None:
         if self._request_timer is not None:
@@ -168,7 +292,7 @@ class Handshake(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake, or abort the connection if the server is full."""
         plain = cast("asyncio.Transport", transport)
-        if self._limiter.rejection(len(self._http.connections) + 1):
+        if not self._http.admit(plain):
             plain.abort()
             return
         plain.pause_reading()
@@ -188,12 +312,14 @@ class Handshake(asyncio.Protocol):
                 self,
                 self._https.context(),
                 server_side=True,
-                ssl_handshake_timeout=REQUEST_SECONDS,
+                ssl_handshake_timeout=self._http.request_seconds,
             )
         except OSError as error:
             self._limiter.log_refusal(f"TLS handshake failed: {error}")
-            return
-        if secured is not None and not plain.is_closing():
+            secured = None
+        if secured is None or plain.is_closing():
+            self._limiter.remove(self._http)
+        else:
             secured.set_protocol(self._http)
             self._http.connection_made(secured)
             if self._buffered and not secured.is_closing():

@@ -127,7 +127,11 @@ async def serve(
     sock = sock or open_listener(host, port, insecure=insecure)
     app = application(node, host, trust=trust, origins=origins)
     close_in_forks(sock.fileno())
-    limiter = ConnectionLimiter(connections_max(), trusts_user=trust == "user")
+    limiter = ConnectionLimiter(
+        connections_max(),
+        trusts_user=trust == "user",
+        on_refusal=node._count_refusal,  # noqa: SLF001
+    )
     config = uvicorn.Config(
         app,
         http=cast(

@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from raftoral.api import access
 from raftoral.api.streams import WAIT_SECONDS_MAX, Message
-from raftoral.errors import RaftoralError
+from raftoral.errors import RaftoralError, Unavailable
 from raftoral.registry.interceptors import INTERCEPTED, incoming
 from raftoral.runtime.operations import arguments
 from raftoral.runtime.operations.base import Operation, Stream
+from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, WAITS_FULL
+from raftoral.runtime.operations.runs import WaitForAny
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -42,6 +44,8 @@ class Incoming(NamedTuple):
     wait_s: float = WAIT_SECONDS_MAX
     is_worker: bool = False
     """Whether the caller is trusted without a token, and so may claim to have run the interceptors already."""
+    may_wait: Callable[[bool], bool] = lambda _is_shared: True
+    """Returns whether the server has room for this request to wait, given whether it waits for many runs."""
 
 
 async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
@@ -62,22 +66,38 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
         trace = {"traceparent", "tracestate"}.intersection(request.headers)
         incoming.set({name: request.headers[name] for name in sorted(trace)})
         if isinstance(op, Stream):
+            if spec.response is not bytes and not request.may_wait(False):
+                raise _waits_full_error()
             stream, outcome = await _open_stream(node, op, request), "ok"
             return stream
         op = cast("Operation[Any]", op)
+        waits_s = getattr(op, "timeout", 0) or getattr(op, "result_ms", 0) / 1000
+        is_cut_short = waits_s > BRIEF_WAIT_S and not request.may_wait(isinstance(op, WaitForAny))
+        if is_cut_short:
+            op = (
+                op.replace(timeout=BRIEF_WAIT_S)
+                if getattr(op, "timeout", 0)
+                else op.replace(result_ms=0)
+            )
         intercept = not (request.is_worker and INTERCEPTED in request.headers)
         response = await op.respond(partial(node._perform, intercept=intercept))  # noqa: SLF001
         outcome, subject = "ok", op.subject(response)
-        if getattr(op, "timeout", 0) or getattr(op, "result_ms", 0):
+        if is_cut_short and spec.method == "GET" and not op.is_final(response):
+            raise _waits_full_error()
+        if waits_s:
             await request.caller()  # The token may have been revoked during the wait.
         return response if spec.response is str else caller.redacted(response)
     except RaftoralError as error:
         outcome = "ok" if outcome == "ok" else error.code
         raise caller.redacted_error(error) from None
     finally:
-        if spec.method != "GET":
+        if spec.method != "GET" and kind.audited:
             action = f"{spec.method} {request.path}{subject and f' ({subject})'}"
             access.write_audit_record(caller, action, request.source, outcome)
+
+
+def _waits_full_error() -> Unavailable:
+    return Unavailable(f"{WAITS_FULL}; try again in a second").quoting("")
 
 
 def _authorize_fields(op: Call, caller: access.Caller, wait_s: float) -> Call:

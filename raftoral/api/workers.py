@@ -36,8 +36,6 @@ from raftoral.registry.interceptors import INTERCEPTED
 from raftoral.registry.loader import Loader
 from raftoral.registry.schemas import schemas_of
 from raftoral.runtime import node
-from raftoral.runtime.base.backpressure import lanes
-from raftoral.runtime.handlers import lane_of
 from raftoral.runtime.operations import cluster, definitions, runs
 from raftoral.storage.folder import Claim, FolderInUse, claimed_at, has_data, last_command
 from raftoral.storage.rocks import can_open
@@ -63,7 +61,7 @@ LOG_AFTER_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.25
 """How often a process checks whether the node's process is ready or has exited."""
 IN_FLIGHT_MAX: Final = 32
-"""The maximum number of requests of one class (lane) that a worker has in flight. Each uses a connection."""
+"""A worker's `raftoral.client.traffic.IN_FLIGHT_MAX`. It is lower, because several workers share one server."""
 RESPONSE_TIMEOUT_S: Final = 10.0
 RETRY_TIMEOUT_S: Final = 10.0
 """How long a call is retried while no process is the node, or the new node has not reached its peers yet."""
@@ -128,7 +126,7 @@ class Holder:
         self._remote = HttpTransport(
             self._http, {INTERCEPTED: "1"} if registry.interceptors else {}
         )
-        self._lanes = lanes(IN_FLIGHT_MAX)
+        self._http.in_flight_max = IN_FLIGHT_MAX
         self._registry = registry
         self._equivalent: WeakKeyDictionary[Workflow[Any, Any], str] = WeakKeyDictionary()
         """The deployed hash of each local workflow that is known to be equivalent to the deployed code."""
@@ -151,20 +149,6 @@ class Holder:
         return not view.waiting
 
     async def call(self, op: Operation[T]) -> T:
-        """Send an operation and return its result.
-
-        Bursts are queued here, in order. Updates bypass the queue, because they stay in flight until the run
-        responds.
-        """
-        if (lane := lane_of(op)) is None or isinstance(op, runs.Update):
-            return await self._send(op)
-        ticket = await self._lanes[lane].admit()
-        try:
-            return await self._send(op)
-        finally:
-            ticket.release()
-
-    async def _send(self, op: Operation[T]) -> T:
         """Send an operation. As on a node, a start is refused if the local code differs from the deployed code."""
         if not isinstance(op, runs.Start) or (local := op.code or self._local_workflow(op)) is None:
             return await self._remote.call(op)

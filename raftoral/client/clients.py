@@ -5,7 +5,6 @@ The methods are defined in `raftoral.runtime.facade`. This module only sends the
 
 from __future__ import annotations
 
-import math
 import os
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -59,8 +58,7 @@ class _Remote(Calls):
     async def _result(self, op: runs.Start, timeout: float | None) -> Any:
         """Start a run and wait for it in one request. A long run, or a node of release 0.3, needs further requests."""
         started_at, op = time.monotonic(), op.with_ids(self._unique)
-        wait_ms = math.ceil(1000 * min(seconds(timeout), FIRST_WAIT_S))
-        view = await self._transport.response(op.replace(result_ms=wait_ms), wait_ms / 1000)
+        view = await self._transport.start_and_wait(op, min(seconds(timeout), FIRST_WAIT_S))
         # Any other state may come from a stale replica, if the node did not wait.
         if view.status != "completed" or view.reason:
             remaining = None if timeout is None else timeout - (time.monotonic() - started_at)

@@ -8,6 +8,7 @@ because JSON cannot represent money, timestamps or bytes.
 from __future__ import annotations
 
 import json
+import os
 import time
 from base64 import b64decode
 from http import HTTPStatus
@@ -15,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from urllib.parse import urlencode
 
 from raftoral.client.failures import error_of
-from raftoral.client.wire import Request, WireError
+from raftoral.client.traffic import IN_FLIGHT_MAX, TaskSignal, ThreadSignal, Traffic
+from raftoral.client.wire import BlockingWire, Request, WireError
 from raftoral.codec import (
     MEDIA_TYPE,
     TAGS_HEADER,
@@ -34,13 +36,16 @@ from raftoral.errors import (
     Unavailable,
     UsageError,
 )
+from raftoral.runtime.operations.lanes import WAITS_FULL
 
 if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
     from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
     from raftoral.client.wire import Address, Response, Wire
 
 _PAUSE_SECONDS: Final = 0.2
+_REFUSED_STREAM_PAUSE_SECONDS: Final = 1.0
 _STREAM_TIMEOUT_SECONDS: Final = 45.0
 """The read timeout of a stream: three times the interval of a node's keep-alive messages."""
 _HEALTHY_STREAM_SECONDS: Final = 1.0
@@ -76,6 +81,9 @@ class Connection:
         """How many seconds to keep retrying a request while no node is available."""
         self._current = 0
         """The index of the current node. It changes only when that node fails."""
+        self.in_flight_max = IN_FLIGHT_MAX
+        self.sleep = wire.sleep
+        self._traffic: dict[tuple[int, AbstractEventLoop | None], Traffic] = {}
         self._has_responded = False
         """Whether any node has ever responded, which makes it worth waiting for one."""
 
@@ -83,6 +91,21 @@ class Connection:
     def url(self) -> str:
         """The URL of the current node."""
         return self._nodes[self._current].url
+
+    def traffic(self) -> Traffic:
+        """Return the limits for the caller's process and event loop, each of which has its own connections."""
+        loop = None
+        if not isinstance(self._wire, BlockingWire):
+            import asyncio  # Imported late: it is slow to load, and the CLI does not need it.
+
+            loop = asyncio.get_running_loop()
+        if (traffic := self._traffic.get(key := (os.getpid(), loop))) is None:
+            for each in self._traffic.copy():
+                if each[1] is not None and each[1].is_closed():
+                    self._traffic.pop(each, None)
+            traffic = Traffic(self.in_flight_max, ThreadSignal if loop is None else TaskSignal)
+            traffic = self._traffic.setdefault(key, traffic)
+        return traffic
 
     async def close(self) -> None:
         """Close the connections."""
@@ -118,6 +141,8 @@ class Connection:
                 finally:
                     await response.close()
             except Unavailable as error:
+                if str(error).startswith(WAITS_FULL):
+                    raise  # The node is available, and the caller has other ways to wait.
                 await self._fail_over(node, error, retries)
             except InvalidInput as error:
                 if (
@@ -241,7 +266,9 @@ class Connection:
             finally:
                 if response is not None:
                     await response.close()
-            if time.monotonic() - started_at > _HEALTHY_STREAM_SECONDS:
+            if is_refused := str(failure).startswith(WAITS_FULL):
+                await self.sleep(_REFUSED_STREAM_PAUSE_SECONDS)
+            if is_refused or time.monotonic() - started_at > _HEALTHY_STREAM_SECONDS:
                 retries = _Retries(self.patience)
             await self._fail_over(node, failure, retries)
 

@@ -1,4 +1,4 @@
-"""Sends operations to a node over HTTP, using only their declarations. No operation has special handling.
+"""Sends operations to a node over HTTP, using only their declarations. Only waits have special handling.
 
 An *operation* is an object that describes one API call: its route, arguments and response type. If its ``exact``
 attribute is set, the response is requested in the binary format of `raftoral.codec` instead of JSON.
@@ -6,18 +6,25 @@ attribute is set, the response is requested in the binary format of `raftoral.co
 
 from __future__ import annotations
 
+import math
 import time
 from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from urllib.parse import quote
 
+from raftoral.client.traffic import REPEATED
 from raftoral.convert import from_plain
+from raftoral.errors import Unavailable
+from raftoral.runtime.operations import runs
+from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, READ, WAITS_FULL, WORK, lane_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping
 
     from raftoral.client.connection import Connection
     from raftoral.runtime.operations.base import Call, Operation, Stream
+    from raftoral.runtime.views import RunView
 
 R = TypeVar("R")
 
@@ -25,6 +32,8 @@ POLL_SECONDS: Final = 25.0
 """How long one request of a long poll waits."""
 SLOW_SECONDS: Final = 60.0
 """The additional response time for an operation that is declared ``slow``."""
+PAUSE_MAX_SECONDS: Final = 2.0
+"""The longest pause between the requests of a wait that keeps returning early."""
 
 
 class HttpTransport:
@@ -39,13 +48,64 @@ class HttpTransport:
         if (sent := await op.make_idempotent(self.call)) is None:
             return cast("R", None)
         if not (timeout := getattr(op, "timeout", 0)):
-            return op.result_of(await self.response(sent, SLOW_SECONDS * op.slow))
-        deadline = time.monotonic() + timeout
+            return op.result_of(await self._queued(sent, lane_of(op), SLOW_SECONDS * op.slow))
+        deadline, pause, lane = time.monotonic() + timeout, BRIEF_WAIT_S, WORK
         while True:
-            wait = min(max(deadline - time.monotonic(), 0.001), POLL_SECONDS)
-            response = await self.response(sent.replace(timeout=wait), wait)
-            if op.is_final(response) or time.monotonic() >= deadline:
+            started_at = time.monotonic()
+            wait = min(max(deadline - started_at, 0.001), POLL_SECONDS)
+            response = await self._wait_alone(sent.replace(timeout=wait), wait)
+            if response is None and isinstance(sent, runs.Show):
+                response = await self._wait_together(sent, deadline)
+            elif response is None:
+                response = await self._queued(sent.replace(timeout=min(wait, BRIEF_WAIT_S)), lane)
+                lane = REPEATED
+            now = time.monotonic()
+            if op.is_final(response) or now >= deadline:
                 return op.result_of(response)
+            if now - started_at < PAUSE_MAX_SECONDS:
+                await self.http.sleep(min(pause, deadline - now))
+                pause = min(2 * pause, PAUSE_MAX_SECONDS)
+
+    async def start_and_wait(self, op: runs.Start, seconds: float) -> RunView:
+        """Start a run and return its view. If a slot is free, the request waits up to ``seconds`` for its end."""
+        view = await self._wait_alone(op.replace(result_ms=math.ceil(1000 * seconds)), seconds)
+        return cast("RunView", view or await self._queued(op, WORK))
+
+    async def _queued(self, op: Call, lane: str | None, extra_s: float = 0.0) -> Any:
+        """Send one request as soon as its lane has a free slot, and return its response."""
+        slots = self.http.traffic().lanes[lane]
+        await slots.acquire()
+        try:
+            return await self.response(op, extra_s)
+        finally:
+            slots.release()
+
+    async def _wait_alone(self, op: Call, seconds: float) -> Any:
+        """Send a request that waits for ``seconds``. Return None if this client or the node has too many of them."""
+        slots = self.http.traffic().waits
+        if not slots.try_acquire():
+            return None
+        try:
+            return await self.response(op, seconds)
+        except Unavailable as error:
+            if str(error).startswith(WAITS_FULL):
+                return None
+            raise
+        finally:
+            slots.release()
+
+    async def _wait_together(self, op: runs.Show, deadline: float) -> Any:
+        """Wait in a shared request until a run has probably ended, and then return its view."""
+        shared = self.http.traffic().shared[op.or_parked]
+        await shared.wait(op.id, deadline, partial(self._poll_due, or_parked=op.or_parked))
+        return await self._queued(op.replace(timeout=0.001), READ)
+
+    async def _poll_due(self, ids: list[str], seconds: float, *, or_parked: bool) -> list[str]:
+        op, started_at = runs.WaitForAny([], seconds, or_parked).replace(ids=ids), time.monotonic()
+        due: list[str] = op.result_of(await self.response(op, seconds))
+        if not due and (unused := min(seconds, 1.0) - (time.monotonic() - started_at)) > 0:
+            await self.http.sleep(unused)  # A node with too many waits responds early.
+        return due
 
     async def response(self, op: Call, extra_s: float) -> Any:
         """Send one request, with ``extra_s`` added to its timeout, and return its typed response."""

@@ -20,9 +20,10 @@ from raftoral.machines.listing import Filter
 from raftoral.registry.canary import Share
 from raftoral.replay.effects import Queue, as_span
 from raftoral.replay.effects.queues import Limits, Place
-from raftoral.runtime.base.backpressure import CONTROL, READ, WORK, Ticket, current_ticket
+from raftoral.runtime.base.backpressure import Ticket, current_ticket
 from raftoral.runtime.operations import cluster, definitions, runs, schedules
 from raftoral.runtime.operations.arguments import check_argument
+from raftoral.runtime.operations.lanes import lane_of
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.runtime.views import SpecView
 from raftoral.values import millis_of, millis_since_epoch
@@ -39,27 +40,6 @@ R = TypeVar("R")
 
 CATCH_UP: Final = "7d"
 """The default for how late a scheduled run may start."""
-
-
-LANES: Final[dict[type, str]] = {
-    kind: lane
-    for lane, kinds in (
-        (WORK, (runs.Start, runs.Signal, runs.Update, runs.Fork, runs.Retry)),
-        (WORK, (schedules.PutSchedule, schedules.TriggerSchedule)),
-        (CONTROL, (runs.Cancel, runs.Terminate, runs.Pause, runs.Resume, runs.Skip)),
-        (CONTROL, (runs.CompleteCallback, runs.FailCallback, runs.BeatCallback)),
-        (READ, (runs.Show, runs.History, runs.Query)),
-    )
-    for kind in kinds
-}
-"""The admission lane of each operation that applications send in bursts."""
-
-
-def lane_of(op: Operation[Any]) -> str | None:
-    """Return the admission lane of an operation, or None if it bypasses admission, as waiting for a result does."""
-    if isinstance(op, runs.Show) and (op.timeout or op.local):
-        return None
-    return LANES.get(type(op))
 
 
 class Handlers:
@@ -255,6 +235,7 @@ def _build_table(engine: Engine) -> dict[type, Any]:
         runs.Changes.handled_by(lambda op: services.listing.changes(op.where, op.limit)),
         runs.Stops.handled_by(lambda op: services.replays.stops(op.id, op.first, op.last, op.whole)),
         runs.Show.handled_by(partial(_show, engine)),
+        runs.WaitForAny.handled_by(lambda op: services.waited_runs.wait(op.ids, op.timeout, or_parked=op.or_parked)),
         runs.Watch.handled_by(lambda op: services.lookup.watch(op.id)),
         runs.History.handled_by(lambda op: services.histories.history(op.id, local=op.local, generation=op.generation)),
         runs.Follow.handled_by(lambda op: services.histories.follow(op.id, op.generation, op.position)),

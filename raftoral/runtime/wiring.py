@@ -47,6 +47,7 @@ from raftoral.runtime.visibility.counts import Counts
 from raftoral.runtime.visibility.enable_counts import CountEnabler
 from raftoral.runtime.visibility.listing import Listing
 from raftoral.runtime.visibility.lookup import Lookup
+from raftoral.runtime.visibility.waited_runs import WaitedRuns
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -95,6 +96,7 @@ class Services:
         edits = Edits(self.routing, loader, watchdog) if config.dev else None
         self.definitions = DefinitionService(self.routing, edits, _verifier(config.deploy_key))
         self.lookup = Lookup(self.routing, self.subscriptions, executors)
+        self.waited_runs = WaitedRuns(self.routing, executors)
         self.listing = Listing(self.routing, self.lookup, lambda: host.stamp_now(MANAGEMENT))
         self.counts = Counts(self.routing, self.lookup, self.listing, executors)
         self.versions = Versions(

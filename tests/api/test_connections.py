@@ -37,16 +37,20 @@ async def connected(url: str) -> AsyncIterator[tuple[asyncio.StreamReader, async
 def test_connections_beyond_the_limit_are_refused_and_few_are_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each gets 503, one line a minute says so, and those that are there go on."""
+    """Each gets 503, one line a minute says so, and those that are there go on. Probes are still served."""
     monkeypatch.setattr(server, "connections_max", lambda: 3)
+    monkeypatch.setattr(connections, "IDLE_AFTER_SECONDS", 60.0)
+    monkeypatch.setattr(connections, "RESERVE", 1)
 
     async def run() -> None:
         async with AsyncExitStack() as stack:
             url = await stack.enter_async_context(serve(FakeNode(), port=0, trust="user"))
             there = [await stack.enter_async_context(connected(url)) for _ in range(3)]
-            for _ in range(5):
-                async with connected(url) as (reader, _):
-                    assert (await reader.read()).startswith(b"HTTP/1.1 503 ")
+            for path, status in (b"/v1/runs", b"503"), (b"/livez", b"200"), (b"/v1/status", b"200"):
+                async with connected(url) as (reader, writer), connected(url) as (excess, _):
+                    assert (await excess.read()).startswith(b"HTTP/1.1 503 ")
+                    writer.write(GET.replace(b"/v1/status", path))
+                    assert (await reader.read()).startswith(b"HTTP/1.1 " + status)
             for reader, writer in there:
                 writer.write(GET)
                 assert (await reader.read(1_000)).startswith(b"HTTP/1.1 200 ")
@@ -64,12 +68,40 @@ def test_connections_beyond_the_limit_are_refused_and_few_are_logged(
     )
 
 
+def test_a_full_server_closes_an_idle_connection_for_a_new_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It closes the one that has been idle longest, and none that has a request."""
+    monkeypatch.setattr(server, "connections_max", lambda: 3)
+    monkeypatch.setattr(connections, "IDLE_AFTER_SECONDS", 0.0)
+    listing = GET.replace(b"status", b"runs")
+
+    async def run() -> None:
+        async with AsyncExitStack() as stack:
+            url = await stack.enter_async_context(serve(FakeNode(), port=0, trust="user"))
+            busy, oldest, newer = [
+                await stack.enter_async_context(connected(url)) for _ in range(3)
+            ]
+            busy[1].write(POST)
+            for reader, writer in (oldest, newer):
+                writer.write(listing)
+                await reader.readuntil(b"}")
+            async with connected(url) as (reader, writer):
+                writer.write(listing)
+                assert (await reader.read(1_000)).startswith(b"HTTP/1.1 200 ")
+            assert await oldest[0].read() == b""
+            busy[1].write(b'{"name": "echo"}'.ljust(20))
+            assert (await busy[0].read(1_000)).startswith(b"HTTP/1.1 200 ")
+
+    asyncio.run(run())
+
+
 def test_refusals_are_counted_between_two_lines(caplog: pytest.LogCaptureFixture) -> None:
     """A line says how many there were since the last one."""
     times = iter([0.0, 0.0, 1.0, 2.0, 61.0])
     limiter = connections.ConnectionLimiter(0, trusts_user=True, clock=lambda: next(times))
     for _ in range(4):
-        assert limiter.rejection(1) is not None
+        limiter.count_refusal("it is full")
     assert [line.split()[1] for line in caplog.messages] == ["1", "3"]
 
 

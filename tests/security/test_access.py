@@ -386,6 +386,8 @@ def test_connections_that_never_shake_hands_are_bounded(
 ) -> None:
     """They could use up the descriptors that the database needs."""
     monkeypatch.setattr(server, "connections_max", lambda: 1)
+    monkeypatch.setattr("raftoral.api.connections.RESERVE", 0)
+    monkeypatch.setattr("raftoral.api.connections.IDLE_AFTER_SECONDS", 60.0)
     with Secured(tmp_path).node as node:
         address = "127.0.0.1", int(node.node.url.rpartition(":")[2])
         with socket.create_connection(address), socket.create_connection(address, 10) as second:

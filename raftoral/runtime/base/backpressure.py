@@ -15,16 +15,13 @@ from contextvars import ContextVar
 from typing import Final
 
 from raftoral.errors import Unavailable
+from raftoral.runtime.operations.lanes import CONTROL, READ, WORK
 
 ADMITTED_MAX: Final = 256
 """The maximum number of concurrent requests in one lane."""
 
 WAITING_MAX: Final = 10_000
 """A lane rejects requests from the network once this many are waiting."""
-
-WORK: Final = "work"
-CONTROL: Final = "control"
-READ: Final = "read"
 
 current_ticket: Final[ContextVar[Ticket | None]] = ContextVar("current_ticket", default=None)
 """The ticket of the request that the current handler is serving."""
@@ -103,9 +100,9 @@ def _wake(admitted: asyncio.Future[None]) -> None:
         admitted.set_result(None)
 
 
-def lanes(limit: int = ADMITTED_MAX) -> dict[str, Lane]:
+def lanes() -> dict[str, Lane]:
     """Create the lanes of one node. They are separate, so that a burst of starts cannot delay cancels or reads."""
-    return {name: Lane(limit) for name in (WORK, CONTROL, READ)}
+    return {name: Lane() for name in (WORK, CONTROL, READ)}
 
 
 def release_early() -> None:

@@ -134,6 +134,11 @@ def _node_metrics(engine: Observed) -> Iterator[Metric]:
         "Requests waiting for admission.",
         {name: lane.waiting for name, lane in engine.lanes.items()},
     )
+    yield _metric(
+        "http_refusals_total",
+        "HTTP connections and waits that were refused.",
+        engine.counters.refusals,
+    )
     yield _metric("ready", "1 if this node can serve requests.", not engine.waiting)
     yield _metric(
         "peers", "Peers that this node is connected to.", len(engine.transport.connected())

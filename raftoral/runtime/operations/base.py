@@ -158,6 +158,8 @@ class Call:
     """Whether a client requests the response as packed values rather than as JSON."""
     slow: ClassVar[bool] = False
     """Whether the response may take a minute longer than others."""
+    audited: ClassVar[bool] = True
+    """Whether a request other than GET is written to the audit log."""
 
     def __init_subclass__(
         cls, *, route: str = "", scope: str = "", response: Any = None, body: str = ""

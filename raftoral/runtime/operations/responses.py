@@ -90,6 +90,13 @@ class StartedRuns(SimpleNamespace):
 
 
 @_response
+class DueRuns(SimpleNamespace):
+    """The ids of the runs that have probably ended or are parked, or do not exist."""
+
+    runs: Public[list[str]]
+
+
+@_response
 class RetryResult(SimpleNamespace):
     """The new generation of the run, which is now running."""
 

@@ -11,7 +11,7 @@ a node can continue it. A *checkpoint* is a replicated variable of a workflow.
 from base64 import b64decode, b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from hashlib import sha256
-from typing import Annotated, Any, Self, get_args
+from typing import Annotated, Any, Final, Self, get_args
 
 from raftoral.errors import CorruptionError, Forbidden, InvalidInput
 from raftoral.replay.effects.queues import PRIORITY, PRIORITY_LAST, queue_key
@@ -52,6 +52,16 @@ def _check_dimensions(value: Any) -> list[str]:
     words = [value] if isinstance(value, str) else map(arguments.text, value)
     dimension = one_of("status", "workflow", "version", "step")
     return [dimension.check(each) for each in ",".join(words).replace(",", " ").split()]
+
+
+WAITED_RUNS_MAX: Final = 2_500
+
+
+def _check_run_ids(value: object) -> list[str]:
+    ids: list[str] = arguments.list_of(get_args(RunId)[1]).check(value)
+    if len(ids) > WAITED_RUNS_MAX:
+        raise ValueError(f"must have at most {WAITED_RUNS_MAX:,} items")
+    return ids
 
 
 Reason = Annotated[str, Kind(arguments.short(2_000))]
@@ -196,6 +206,20 @@ class Show(Operation[RunView], route="GET /v1/runs/{id}", scope="read"):
 
     def is_final(self, response: RunView) -> bool:
         return response.ended or (self.or_parked and response.blocked)
+
+
+class WaitForAny(
+    Operation[list[str]], route="POST /v1/waits", scope="read", response=responses.DueRuns
+):
+    """Wait up to `wait_ms` until one of many runs may have ended (with `or_parked`, or may be parked).
+
+    The response names the runs to show next. One such request replaces a waiting request for each run.
+    """
+
+    ids: Annotated[list[str], Kind(_check_run_ids, list[str])]
+    timeout: Timeout = 0
+    or_parked: bool = False
+    audited = False  # It is a POST only because the ids do not fit into a URL.
 
 
 class Watch(Stream[RunView], route="GET /v1/runs/{id}/watch", scope="read"):

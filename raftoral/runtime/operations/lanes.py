@@ -1,0 +1,40 @@
+"""The *lanes* of operations: classes with their own limits on concurrent requests, on nodes and in clients."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.runtime.operations import runs, schedules
+
+if TYPE_CHECKING:
+    from raftoral.runtime.operations.base import Operation
+
+WORK: Final = "work"
+CONTROL: Final = "control"
+READ: Final = "read"
+
+BRIEF_WAIT_S: Final = 0.05
+"""A request that waits no longer than this for a run does not count as waiting."""
+
+WAITS_FULL: Final = "too many requests are waiting at this node"
+"""The start of the error for a refused wait. A client recognizes it, and keeps trying."""
+
+LANES: Final[dict[type, str]] = {
+    kind: lane
+    for lane, kinds in (
+        (WORK, (runs.Start, runs.Signal, runs.Update, runs.Fork, runs.Retry)),
+        (WORK, (schedules.PutSchedule, schedules.TriggerSchedule)),
+        (CONTROL, (runs.Cancel, runs.Terminate, runs.Pause, runs.Resume, runs.Skip)),
+        (CONTROL, (runs.CompleteCallback, runs.FailCallback, runs.BeatCallback)),
+        (READ, (runs.Show, runs.History, runs.Query)),
+    )
+    for kind in kinds
+}
+"""The admission lane of each operation that applications send in bursts."""
+
+
+def lane_of(op: Operation[Any]) -> str | None:
+    """Return the admission lane of an operation, or None if it bypasses admission, as waiting for a result does."""
+    if isinstance(op, runs.Show) and (op.timeout or op.local):
+        return None
+    return LANES.get(type(op))

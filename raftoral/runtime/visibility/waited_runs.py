@@ -1,0 +1,77 @@
+"""Watches many runs for one request, so that a client's waits can share a connection.
+
+The result is only a hint, read from the executors' memory without a read barrier. The client confirms it for each run.
+The runs are polled: that costs less than subscribing to thousands of them again for each request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, cast
+
+from raftoral.errors import Unavailable
+from raftoral.ids import GroupId, RunId
+from raftoral.machines import runs
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.execution.executor import Executor
+    from raftoral.values import Value
+
+POLL_S: Final = 0.05
+THOROUGH_POLL_S: Final = 1.0
+"""How often parked runs and the runs of other nodes' groups are checked."""
+DELAY_PER_RUN_S: Final = 0.000_1
+"""The least time that a request takes for each run. It limits the work of a client that keeps asking."""
+
+
+class WaitedRuns:
+    """Serves `raftoral.runtime.operations.runs.WaitForAny` on one node."""
+
+    def __init__(self, routing: Routing, executors: Mapping[GroupId, Executor]) -> None:
+        self._routing = routing
+        self._executors = executors
+        routing.serve("run.due", self._serve_due)
+
+    async def wait(self, ids: Sequence[str], timeout: float, *, or_parked: bool) -> list[str]:
+        """Wait up to ``timeout`` seconds for some of the runs to end, and return their ids."""
+        clock = asyncio.get_running_loop().time
+        deadline, thorough_at = clock() + timeout, 0.0
+        by_group: dict[GroupId, list[str]] = {}
+        for run_id in ids:
+            by_group.setdefault(self._routing.group_of(run_id), []).append(run_id)
+        await asyncio.sleep(min(timeout, len(ids) * DELAY_PER_RUN_S))
+        while True:
+            if clock() >= thorough_at:
+                thorough_at = clock() + THOROUGH_POLL_S
+                found = await asyncio.gather(
+                    *(self._due_anywhere(*each, or_parked=or_parked) for each in by_group.items())
+                )
+            else:
+                here = filter(self._routing.is_here, by_group)
+                found = [self._due(group, by_group[group], or_parked=False) for group in here]
+            if any(found) or clock() >= deadline:
+                return [run_id for each in found for run_id in each]
+            await asyncio.sleep(min(POLL_S, deadline - clock()))
+
+    async def _due_anywhere(self, group: GroupId, ids: list[str], *, or_parked: bool) -> list[str]:
+        if self._routing.is_here(group):
+            return self._due(group, ids, or_parked=or_parked)
+        with suppress(Unavailable):  # A wait outlasts an election or a restart.
+            body: list[Value] = [group, [*ids], or_parked]
+            return cast("list[str]", await self._routing.call_group(group, "run.due", body))
+        return []
+
+    async def _serve_due(self, group: int, ids: list[str], or_parked: bool) -> Value:
+        if not (self._routing.is_here(GroupId(group)) and self._routing.is_current(GroupId(group))):
+            raise Unavailable(f"this node is not up to date with group {group}; try another")
+        return [*self._due(GroupId(group), ids, or_parked=or_parked)]
+
+    def _due(self, group: GroupId, ids: list[str], *, or_parked: bool) -> list[str]:
+        """Return the runs of a local group that are not live or, with ``or_parked``, are parked."""
+        parked = {*runs.parked_ids(self._routing.state(group))} if or_parked else ()
+        is_live = self._executors[group].is_live
+        return [each for each in ids if each in parked or not is_live(RunId(each))]
