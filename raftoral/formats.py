@@ -146,6 +146,7 @@ FEATURES: Final = {
     "rwf:outcome.Failed(name: ..., field)": 3,
     "rwf:query ... = input": 3,
     "rwf:retry ... never": 3,
+    "rwf:signal ... unattended": 4,
     "rwf:xs[a:b]": 3,
 }
 """The first format of each feature that is not a command or event: behaviour, peer messages, `.rwf` syntax."""

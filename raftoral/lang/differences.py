@@ -39,7 +39,7 @@ def differences(old: Unit, new: Unit) -> list[Difference]:
         changes += _compare_names(noun, old_rows, new_rows)
         for name in old_rows.keys() & new_rows.keys():
             changes += _compare_fields(f"{noun} {name}", old_rows[name][1], new_rows[name][1])
-            if old_rows[name][2:] != new_rows[name][2:]:
+            if noun == "update" and old_rows[name][2:] != new_rows[name][2:]:
                 changes.append(
                     Difference(f"{noun} {name} has a different result type", breaks=True)
                 )

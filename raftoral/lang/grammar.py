@@ -40,6 +40,7 @@ DESCRIPTIONS: Final = {
     "PERCENT": "a percentage such as 20%",
     "NEVER": "`never`",
     "WHERE": "`where`",
+    "UNATTENDED": "`unattended`",
     "CMP": "a comparison",
     "$END": "the end of the file",
 }

@@ -54,6 +54,7 @@ class Unit:
 
     - ``activities``: ``[name, parameters, result, raises, idempotent]``
     - ``children``: ``[name, version, parameters, result]``
+    - ``signals``: ``[name, fields]``, followed by ``"unattended"`` if it is declared so
     - ``updates``: ``[name, fields, result]``
     - ``queries``: ``[name, type, checkpoints, expression]``
     - ``functions``: ``[parameters, slots, block]``

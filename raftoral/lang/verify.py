@@ -174,8 +174,9 @@ class _Reader:
         self.fields(unit.inputs)
         self.type(unit.output)
         self.each(self.text, unit.raises)
-        for shapes in (unit.records, unit.errors, unit.signals):
+        for shapes in (unit.records, unit.errors):
             self.each(self.shape, shapes)
+        self.each(self.signal, unit.signals)
         self.each(self.enum, unit.enums)
         self.each(self.activity, unit.activities)
         self.each(self.child, unit.children)
@@ -243,6 +244,14 @@ class _Reader:
                 self.fields(fields)
             case _:
                 raise corruption_error("a record")
+
+    def signal(self, signal: Any) -> None:
+        match signal:
+            case [name, fields, "unattended"]:
+                self.new_forms.add("signal ... unattended")
+                self.shape([name, fields])
+            case _:
+                self.shape(signal)
 
     def activity(self, activity: Any) -> None:
         match activity:

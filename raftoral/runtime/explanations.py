@@ -195,8 +195,9 @@ def _explain_waiting(steps: list[StandingView], now: int, notation: Notation) ->
         end = f"The wait times out in {duration_text(due - now)}."
         waited = duration_text(now - signals[0].since)
         then = f"It has been waiting for {waited}. {end if due else 'There is no time limit.'}"
+        kind = "running" if signals[0].unattended else "waits"
         return Why(
-            "waits", f"It is waiting for the signal {names}{location_suffix(signals[0])}", "", then
+            kind, f"It is waiting for the signal {names}{location_suffix(signals[0])}", "", then
         )
     timer_paths = {each.path for each in limits.values()}
     step = max(
@@ -229,9 +230,13 @@ def main_step(steps: list[StandingView]) -> StandingView:
 
 
 def awaited_signals(steps: list[StandingView]) -> list[StandingView]:
-    """Return the signal steps that a run is waiting for; empty while an activity or a child is in flight."""
+    """Return the signal steps that a run is waiting for, unattended ones last; empty while it is busy.
+
+    A run is busy while an activity or a child is in flight.
+    """
     is_busy = any(each.kind in ("compute", "call") for each in steps)
-    return [] if is_busy else [each for each in steps if each.kind == "signal"]
+    signals = [] if is_busy else [each for each in steps if each.kind == "signal"]
+    return sorted(signals, key=lambda each: each.unattended)
 
 
 def failing_steps(steps: list[StandingView]) -> list[StandingView]:

@@ -499,8 +499,8 @@ class RunCalls(OperationCaller):
     async def attention(self) -> AttentionView:
         """Return the runs that need attention, grouped by cause: failed, parked, paused, or waiting for a signal.
 
-        Errors that a workflow declares under ``raises`` are expected outcomes and are not listed. The result may
-        be slightly stale.
+        Errors that a workflow declares under ``raises`` are expected outcomes and are not listed, and neither are
+        waits for unattended signals. The result may be slightly stale.
         """
         return await self._perform(ops.runs.Attention())
 

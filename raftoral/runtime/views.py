@@ -104,7 +104,7 @@ class StandingView:
     workflow. ``line`` refers to the stored source or the Python file. At ``due`` the wait ends or the next
     ``attempt`` starts; ``of`` is the maximum number of attempts. ``error`` and ``message`` describe the last
     failure. Before its first attempt, a step may wait in a ``queue``. Times are milliseconds since 1970; 0 means
-    none or unknown.
+    none or unknown. The workflow has declared that an ``unattended`` signal needs no person.
     """
 
     path: Public[str]
@@ -118,6 +118,7 @@ class StandingView:
     error: Public[str] = ""
     message: Secret[str] = ""
     queue: Public[str] = ""
+    unattended: Public[bool] = False
 
 
 @dataclass(frozen=True, slots=True)

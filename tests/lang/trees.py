@@ -327,8 +327,8 @@ class Maker:
     def declaration(self) -> Any:
         return self.one(
             [
-                ast.SignalDef(HERE, self.name(), self.some(self.param)),
-                ast.SignalDef(HERE, self.name(), (), self.type()),
+                ast.SignalDef(HERE, self.name(), self.some(self.param), None, bool(self.choose(2))),
+                ast.SignalDef(HERE, self.name(), (), self.type(), bool(self.choose(2))),
                 ast.QueryDef(HERE, self.name(), self.type(), self.expr()),
                 ast.UpdateDef(HERE, self.name(), self.some(self.param), self.maybe(self.type)),
             ]
@@ -704,7 +704,9 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
         f"restart with {_args(n.args)}" + (f" on {n.version.text}" if n.version else "")
     ),
     ast.SignalDef: lambda n: (
-        f"signal {n.name.text}" + (_opt(":", n.record) or f"({_list(n.params)})")
+        f"signal {n.name.text}"
+        + (_opt(":", n.record) or f"({_list(n.params)})")
+        + " unattended" * n.unattended
     ),
     ast.QueryDef: lambda n: f"query {n.name.text} -> {write(n.type)} = {write(n.value)}",
     ast.UpdateDef: lambda n: f"update {n.name.text}({_list(n.params)}){_opt('->', n.result)}",

@@ -215,12 +215,13 @@ class Undo:
 
 @node
 class SignalDef:
-    """``signal name(params)``, or ``signal name: Record``."""
+    """``signal name(params)``, or ``signal name: Record``. Waiting for an ``unattended`` one needs no person."""
 
     span: Span
     name: Ident
     params: tuple[Param, ...]
     record: TypeRef | None = None
+    unattended: bool = False
 
 
 @node

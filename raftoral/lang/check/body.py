@@ -122,6 +122,7 @@ class Body(Expressions):
         # The number of enclosing loops and concurrent branches.
         self.path_depth = 0
         self.awaited: set[str] = set()
+        self.unattended: set[str] = set()
         self.activities: dict[str, Activity] = {}
         self.warned_no_timeout: set[str] = set()
         """The activities that were already reported for having no timeout."""

@@ -88,7 +88,10 @@ class _UnitBuilder:
         ]
         shapes = {n: self.known.errors[n] for n in sorted(errors) if n not in ERRORS}
         error_fields = [[name, self.fields(shape.fields)] for name, shape in shapes.items()]
-        signals = self.mailboxes("signal ")
+        signals = [
+            row + ["unattended"] * (row[0] in workflow.unattended)
+            for row in self.mailboxes("signal ")
+        ]
         for kind in workflow.decoded:
             self.type(kind)
         for key in numbers:

@@ -68,6 +68,8 @@ class Workflow(Body):
     def declare_mailboxes(self, statements: Sequence[ast.Stmt]) -> None:
         """Declare the workflow's signals and updates up front, so that any statement can use them."""
         for statement in statements:
+            if isinstance(statement, ast.SignalDef) and statement.unattended:
+                self.unattended.add(statement.name.text)
             match statement:
                 case ast.SignalDef(_, name, _, ast.TypeRef() as record):
                     self.declare_mailbox("signal", name, ())

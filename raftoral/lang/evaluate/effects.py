@@ -402,8 +402,8 @@ def wait(compiler: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any],
     """Return the closure that waits for a signal, an update or a callback, and its ``accept`` closure."""
     match source:
         case ["signal", name, slot]:
-            kind: Any = Payload(compiler.unit, "signal", name)
-            return lambda frame: ReceiveSignal(name, kind), None if slot is None else store(slot)
+            signal = _signal(compiler, name)
+            return lambda frame: signal(), None if slot is None else store(slot)
         case ["signal", name, slot, condition]:
             return _receive_matching(compiler, name, slot, condition), store(slot)
         case ["update", name, slot, result]:
@@ -414,6 +414,13 @@ def wait(compiler: Compiler, source: Node) -> tuple[Pure, Callable[[Frame, Any],
             )
         case _:
             raise AssertionError(f"decode admits no source {source!r:.40}")
+
+
+def _signal(compiler: Compiler, name: str) -> Callable[[], ReceiveSignal[Any]]:
+    """Return a function that creates the effect that receives a declared signal."""
+    kind: Any = Payload(compiler.unit, "signal", name)
+    unattended = any(row[0] == name and row[2:] for row in compiler.unit.signals)
+    return lambda: ReceiveSignal(name, kind, unattended=unattended)
 
 
 def _accept_callback(
@@ -450,10 +457,10 @@ def receive(
 ) -> tuple[int, Any, Any]:
     """Compile an `await` of a signal with the timeout ``within``. ``block`` is its `else` block, if any."""
     accept = None if slot is None else store(slot)
-    kind: Any = Payload(compiler.unit, "signal", name)
+    signal = _signal(compiler, name)
 
     def step(frame: Frame) -> ReceiveSignal[Any]:
-        return ReceiveSignal(name, kind).timeout(within(frame))
+        return signal().timeout(within(frame))
 
     if block is None:
         return STEP, step, _accept_or_time_out(name, accept)
@@ -471,13 +478,13 @@ def _receive_matching(
 
     With ``immediately``, it only considers signals that are already in the mailbox.
     """
-    kind: Any = Payload(compiler.unit, "signal", name)
+    signal = _signal(compiler, name)
     test = compiler.expr(condition)
 
     def run(frame: Frame, *, immediately: bool = False) -> Generator[Effect[Any], Any, Any]:
         while True:
             scratch = fork_frame(frame)
-            effect: ReceiveSignal[Any] = ReceiveSignal(name, kind)
+            effect = signal()
             scratch[slot] = yield effect.timeout(timedelta(0)) if immediately else effect
             with ErrorBoundary(scratch[0]):
                 if scratch[slot] is None or test(scratch):

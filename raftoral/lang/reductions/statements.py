@@ -203,11 +203,11 @@ class Statements(Expressions):
 
     # declarations in a workflow's body
     def signal_def(self, children: list[Any]) -> ast.SignalDef:
+        whole, name = span(children[0], last(children)), ident(children[1])
+        unattended = children[-1] is not None
         if children[2] == ":":
-            return ast.SignalDef(
-                span(children[0], children[3]), ident(children[1]), (), children[3]
-            )
-        return ast.SignalDef(span(children[0], children[-1]), ident(children[1]), children[3])
+            return ast.SignalDef(whole, name, (), children[3], unattended)
+        return ast.SignalDef(whole, name, children[3], None, unattended)
 
     def query_def(self, children: list[Any]) -> ast.QueryDef:
         return ast.QueryDef(

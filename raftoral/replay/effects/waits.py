@@ -49,16 +49,22 @@ class ReceiveSignal(Effect[T]):
 
     Signals that arrived earlier are buffered and received in order. ``ReceiveSignal("approve", Approval)``
     returns an ``Approval``. With `timeout`, it returns None if no signal arrives in time.
+
+    Pass ``unattended`` if no person has to send the signal, as with a cancellation that may never come. The run is
+    then not listed by `attention` while it waits.
     """
 
-    __slots__ = ("key", "kind", "name", "within")
+    __slots__ = ("key", "kind", "name", "unattended", "within")
 
     @overload
-    def __init__(self: ReceiveSignal[Any], name: str) -> None: ...
+    def __init__(self: ReceiveSignal[Any], name: str, *, unattended: bool = False) -> None: ...
     @overload
-    def __init__(self: ReceiveSignal[R], name: str, kind: type[R]) -> None: ...
-    def __init__(self, name: str, kind: Any = Any) -> None:
+    def __init__(
+        self: ReceiveSignal[R], name: str, kind: type[R], *, unattended: bool = False
+    ) -> None: ...
+    def __init__(self, name: str, kind: Any = Any, *, unattended: bool = False) -> None:
         self.name = check_key(name)
+        self.unattended = bool(unattended)
         self.kind = declared(kind)
         self.within: timedelta | None = None
         self.key: str | None = None
@@ -70,7 +76,7 @@ class ReceiveSignal(Effect[T]):
         """
         copy: ReceiveSignal[T | None] = ReceiveSignal.__new__(ReceiveSignal)
         copy.name, copy.kind, copy.key = self.name, self.kind, self.key
-        copy.within = as_span(limit)
+        copy.within, copy.unattended = as_span(limit), self.unattended
         return copy
 
     def __repr__(self) -> str:

@@ -24,7 +24,8 @@ class PendingStep(NamedTuple):
     """A step that a run has awaited since the event at ``position`` of its history.
 
     ``path`` identifies the step in the run, ``kind`` and ``name`` come from `kind_of`, and ``line`` is its source
-    line. It has no timestamp, so that runs that were evicted from the cache can share one instance.
+    line. ``unattended`` is as in `ReceiveSignal`. It has no timestamp, so that runs that were evicted from the cache
+    can share one instance.
     """
 
     path: str
@@ -32,6 +33,7 @@ class PendingStep(NamedTuple):
     name: str
     line: int
     position: Position
+    unattended: bool
 
 
 def pending_steps_of(replay: Replay | None) -> tuple[PendingStep, ...]:
@@ -39,7 +41,12 @@ def pending_steps_of(replay: Replay | None) -> tuple[PendingStep, ...]:
     if replay is None:
         return ()
     steps = [
-        PendingStep(wait.path, *kind_of(wait), *replay.wait_location(wait.path))
+        PendingStep(
+            wait.path,
+            *kind_of(wait),
+            *replay.wait_location(wait.path),
+            isinstance(wait, w.SignalWait) and wait.effect.unattended,
+        )
         for wait in islice(replay.active_waits(), PENDING_STEPS_MAX)
     ]
     return tuple(sorted(steps, key=lambda each: each.kind == "update"))

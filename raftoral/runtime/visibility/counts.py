@@ -301,7 +301,10 @@ class Counts:
             first = main_step(steps)
             name = first.name if first.kind in ("signal", "update") else last_key(first.path)
             key, since = key._replace(step=f"{first.kind} {name}", line=first.line), first.since
-            if run.status == runs.RUNNING and (failing_steps(steps) or awaited_signals(steps)):
+            needs_attention = failing_steps(steps) or (
+                awaited_signals(steps) and not first.unattended
+            )
+            if run.status == runs.RUNNING and needs_attention:
                 need = "failing" if first.error else "waits"
                 key = key._replace(need=need, name=first.name, error=first.error)
         cached = self._executors[group].cached.get(run_id)

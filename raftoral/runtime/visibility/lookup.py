@@ -387,9 +387,17 @@ class Lookup:
         attempted = (
             {wait.path: wait for wait, _ in executor.attempted_steps(run.id)} if is_busy else {}
         )
-        for path, kind, name, line, position in pending:
+        for path, kind, name, line, position, unattended in pending:
             due = keyspace.number_of(state.get(keyspace.timer_key(run.id, path)))
-            step = StandingView(path, kind, name, line, runs.settled_at(state, run, position), due)
+            step = StandingView(
+                path,
+                kind,
+                name,
+                line,
+                runs.settled_at(state, run, position),
+                due,
+                unattended=unattended,
+            )
             if (wait := attempted.get(path)) is not None:
                 limit = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
                 last = wait.failure or ["", ""]
