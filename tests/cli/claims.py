@@ -1,0 +1,83 @@
+"""A claim in three versions: a saga that holds funds, tells the customer, waits for an approval and pays.
+
+Version 2 fails after the approval. The activity appends to the file `LEDGER`, and `VERSIONS` says how many of the
+Python versions a node has.
+"""
+
+import os
+from pathlib import Path
+
+from raftoral import (
+    Compute,
+    ReceiveSignal,
+    Registry,
+    Saga,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    workflow,
+)
+
+RWF = """
+activity ledger.add(what: string) -> int timeout 30s idempotent
+workflow claim version {version} () -> int {{
+  signal approved()
+  saga {{
+    compute zero = ledger.add("hold") compensate ledger.add("release")
+    compute ledger.add("tell")
+    await approved
+    let fee = {fee}
+    compute ledger.add("pay {{fee}}")
+  }}
+  return {version}
+}}
+"""
+
+
+def rwf(version):
+    """Return the source of a version."""
+    return RWF.format(version=version, fee="1 // zero" if version == 2 else "zero")
+
+
+@activity("ledger.add")
+def add(what: str) -> int:
+    """Record a call with its run and its idempotency key."""
+    attempt = current_attempt()
+    with Path(os.environ["LEDGER"]).open("a") as file:
+        file.write(f"{attempt.run_id}\t{attempt.idempotency_key}\t{what}\n")
+    return 0
+
+
+def steps(*, is_broken):
+    """The saga of each Python version."""
+    zero = yield from Compute("hold", add, "hold").compensate(add, "release")
+    yield from Compute("tell", add, "tell")
+    yield from ReceiveSignal("approved")
+    if is_broken:
+        raise WorkflowFailed("NoFee")
+    yield from Compute("pay", add, f"pay {zero}")
+
+
+@workflow("claim_py", version=1)
+def first():
+    """Work."""
+    yield from Saga(steps(is_broken=False))
+    return 1
+
+
+@workflow("claim_py", version=2)
+def second():
+    """Fail."""
+    yield from Saga(steps(is_broken=True))
+    return 2
+
+
+@workflow("claim_py", version=3)
+def third():
+    """Work again."""
+    yield from Saga(steps(is_broken=False))
+    return 3
+
+
+VERSIONS = [first, second, third]
+registry = Registry(workflows=VERSIONS[: int(os.environ.get("VERSIONS", "1"))], activities=[add])
