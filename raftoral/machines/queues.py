@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 LEASE_S: Final = 8.0
 """How long a node may use its permits after sending a turn that got a response, unless the turn states more."""
 
-LAPSED_S: Final = 12.0
-
 LEASE_MARGIN_S: Final = 4.0
 """How long after the end of a lease a leader ends its session. In that time the calls stop."""
 

@@ -121,7 +121,7 @@ class Services:
             self.routing, self.starts, self.lookup, lambda: host.stamp_now(MANAGEMENT), unique
         )
         self.queues = Queues(self.routing, unique, {each.name for each in loader.queues()})
-        self.permits = Permits(self.routing, unique, wall)
+        self.permits = Permits(self.routing, unique, wall, config.takeover_after.total_seconds())
         self.backups = Backups(self.routing, host, unique)
         self._rollback_detector = RollbackDetector(self.routing, host)
         self.node_reports = NodeReports(self.routing, host, condition)

@@ -318,6 +318,7 @@ class Driver:
             self._on_parts_done,
             None if permit is None else permit.release,
             cached.core.replay.started if cached.core.replay else None,
+            permit.report_start if permit is not None and permit.awaits_start else None,
         )
 
     def _is_up_to_date(self, cached: CachedRun, wait: ComputeWait) -> bool:

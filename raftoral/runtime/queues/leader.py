@@ -55,7 +55,7 @@ class QueueLeader:
         """Process the events that a group has just applied."""
         for event in events:
             if isinstance(event, execution.Permitted):
-                self._permits.on_granted(group, event.session, event.number)
+                self._permits.on_granted(group, event.session, event.number, event.awaits_start)
                 if group in self._led:
                     self._notify(group, event)
             elif isinstance(event, execution.QueuesUsed) and self._led.get(group, 0) is None:
@@ -65,8 +65,12 @@ class QueueLeader:
         """Send a granted permit to the session's node, unless that node applies the group's log itself."""
         session = queues.session(self._routing.state(group), event.session)
         if session is not None and session.node not in self._routing.members(group):
+            # Nodes of earlier releases reject a fourth argument, and have no calls that need it.
+            awaits_start = [True] if event.awaits_start else []
             call = self._routing.call(
-                session.node, "queues.permitted", [group, event.session, event.number]
+                session.node,
+                "queues.permitted",
+                [group, event.session, event.number, *awaits_start],
             )
             task = asyncio.get_running_loop().create_task(_log_failure(call))
             self._notifications.add(task)
@@ -81,12 +85,15 @@ class QueueLeader:
     def _check(self, group: GroupId, last_turns: dict[str, tuple[int, float]]) -> None:
         """Propose `TendQueues` if a lease has lapsed or a permit can be granted. Stop tracking an idle group."""
         state, loop = self._routing.state(group), asyncio.get_running_loop()
-        turns = {each.name: each.turn for each in queues.sessions(state)}
-        silent = []
-        for name, turn in turns.items():
+        turns, silent = {}, []
+        for session in queues.sessions(state):
+            name, turn = session.name, session.turn
+            turns[name] = turn
             if name not in last_turns or last_turns[name][0] != turn:
                 last_turns[name] = turn, loop.time()
-            elif loop.time() - last_turns[name][1] > queues.LAPSED_S:
+            # A session of this very process has not stopped its calls while it is open.
+            is_late = loop.time() - last_turns[name][1] > session.lapses_after_s
+            if is_late and not self._permits.is_open(group, name):
                 silent.append(name)
         for name in last_turns.keys() - turns.keys():
             del last_turns[name]

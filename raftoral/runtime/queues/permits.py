@@ -10,6 +10,7 @@ Invariants:
 
 - A call starts only while the session's lease is valid, and is stopped when the lease expires. A function in a
   thread cannot be stopped, and runs to completion.
+- A lease does not expire on the only voter of the queue's group: no other node can end the session.
 - A permit is released only after the call's code has stopped running.
 """
 
@@ -18,7 +19,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from dataclasses import replace
 from itertools import count, islice
+from math import ceil
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RaftoralError
@@ -44,7 +47,7 @@ RETRY_MAX_S: Final = 1.0
 
 REQUESTS_MAX: Final = 200
 RELEASES_MAX: Final = 10_000
-"""The maximum numbers of requests and releases per turn, since an entry is limited to 512 KiB."""
+"""The maximum numbers of requests and of releases or starts per turn, since an entry is limited to 512 KiB."""
 
 
 FULL_SYNC_TURNS: Final = 16
@@ -59,10 +62,11 @@ class Permit:
     """One call's request to run. Once ``held`` is set, the call may run until the permit is released.
 
     ``number`` identifies it within its session. ``on_change`` receives True when it is granted, and False when it
-    is lost.
+    is lost. With ``awaits_start``, the queue has a rate, and the caller must call `report_start`. ``token`` is
+    free for the caller's use.
     """
 
-    __slots__ = ("_session", "held", "number", "on_change")
+    __slots__ = ("_session", "awaits_start", "held", "number", "on_change", "token")
 
     def __init__(
         self, session: _Session, number: int, on_change: Callable[[Permit, bool], None]
@@ -71,6 +75,14 @@ class Permit:
         self.number = number
         self.on_change = on_change
         self.held = False
+        self.awaits_start = False
+        self.token: Any = None
+
+    def report_start(self) -> None:
+        """Tell the queue that the call's code has started, so that its rate counts it from now. Idempotent."""
+        if self.awaits_start:
+            self.awaits_start = False
+            self._session.report_start(self.number)
 
     def release(self) -> None:
         """Release the permit or withdraw the request, once the call has stopped or will not start. Idempotent."""
@@ -81,9 +93,17 @@ class Permits:
     """The queue sessions of one node. All methods must be called on the node's loop."""
 
     def __init__(
-        self, routing: Routing, unique: Callable[[], str], wall: Callable[[], Millis]
+        self,
+        routing: Routing,
+        unique: Callable[[], str],
+        wall: Callable[[], Millis],
+        takeover_after_s: float,
     ) -> None:
-        """``unique`` returns a new unique string, and ``wall`` returns this machine's wall-clock time."""
+        """``unique`` returns a new unique string, and ``wall`` returns this machine's wall-clock time.
+
+        A pause of ``takeover_after_s``, which this node survives with its runs, must not cost it its permits.
+        """
+        self._lease_s = max(LEASE_S, takeover_after_s + RENEW_S)
         self._routing = routing
         self._wall = wall
         self._process = unique() + "x"
@@ -106,7 +126,13 @@ class Permits:
             self.declare(place.declared)
         if group not in self._sessions:
             self._sessions[group] = _Session(
-                group, self._routing, next(self._names), self._process, self._wall, self._on_end
+                group,
+                self._routing,
+                next(self._names),
+                self._process,
+                self._wall,
+                self._on_end,
+                self._lease_s,
             )
         return self._sessions[group].request(place, since, on_change)
 
@@ -119,14 +145,19 @@ class Permits:
             )
             self._declared[queue] = asyncio.get_running_loop().create_task(proposal)
 
-    def on_granted(self, group: GroupId, session: str, number: int) -> None:
-        """Handle the notification that a session's call was granted its permit."""
-        current = self._sessions.get(group)
-        if current is not None and current.name == session:
-            current.on_granted(number)
+    def is_open(self, group: GroupId, session: str) -> bool:
+        """Return whether a session belongs to this process, which may still be using its permits."""
+        return group in self._sessions and self._sessions[group].name == session
 
-    async def _serve_permitted(self, group: int, session: str, number: int) -> None:
-        self.on_granted(GroupId(group), session, number)
+    def on_granted(self, group: GroupId, session: str, number: int, awaits_start: bool) -> None:
+        """Handle the notification that a session's call was granted its permit."""
+        if self.is_open(group, session):
+            self._sessions[group].on_granted(number, awaits_start)
+
+    async def _serve_permitted(
+        self, group: int, session: str, number: int, awaits_start: bool = False
+    ) -> None:
+        self.on_granted(GroupId(group), session, number, awaits_start)
 
     def _on_end(self, session: _Session) -> None:
         if self._sessions.get(session.group) is session:
@@ -155,7 +186,7 @@ class _Session:
     """This process's requests and permits in the queues of one group.
 
     ``process`` is the prefix of all session names of this process. ``on_end`` is called when the session accepts no
-    more requests.
+    more requests. ``lease_s`` is the lease to ask for, once the cluster's format allows that.
     """
 
     def __init__(
@@ -166,6 +197,7 @@ class _Session:
         process: str,
         wall: Callable[[], Millis],
         on_end: Callable[[_Session], None],
+        lease_s: float,
     ) -> None:
         self.group = group
         self.name = name
@@ -179,6 +211,7 @@ class _Session:
         self._requests: dict[int, tuple[str, str, int, Millis]] = {}
         """The unsent requests by permit number: queue, key, priority and time of the first request."""
         self._releases: list[int] = []
+        self._starts: list[int] = []
         self._to_end: list[str] = []
         """Sessions to end with the next turn, such as those of this node's earlier processes."""
         self._has_work = asyncio.Event()
@@ -187,6 +220,9 @@ class _Session:
         """When the last turn was sent."""
         self._lease_start: tuple[float, float] | None = None
         """When the last committed turn was sent. The lease counts from this time."""
+        self._wanted_lease_s = lease_s
+        self._lease_s = LEASE_S
+        """The lease that the group has committed."""
         self._task = self._loop.create_task(self._run())
 
     # -------------------------------------------------------------- calls
@@ -206,7 +242,13 @@ class _Session:
             self._releases.append(number)
             self._has_work.set()
 
-    def on_granted(self, number: int) -> None:
+    def report_start(self, number: int) -> None:
+        """Report the start of a call with the next turn, unless its release already implies it."""
+        if number in self._permits:
+            self._starts.append(number)
+            self._has_work.set()
+
+    def on_granted(self, number: int, awaits_start: bool) -> None:
         """Allow a call to start, unless the lease has expired."""
         permit = self._permits.get(number)
         if permit is None or permit.held:
@@ -215,7 +257,7 @@ class _Session:
             # The first turn was committed, and its response is in flight.
             self._lease_start = self._sent_at
         if self._lease_is_valid():
-            permit.held = True
+            permit.held, permit.awaits_start = True, awaits_start
             permit.on_change(permit, True)
 
     def end(self) -> asyncio.Task[None]:
@@ -244,6 +286,10 @@ class _Session:
             command = AskPermits(
                 self._routing.node, self.name, turn, releases, [*requests], queues, keys, priorities, since, ended
             )  # fmt: skip
+            if self._routing.supports("permits.lease"):
+                starts, self._starts = self._starts[:RELEASES_MAX], self._starts[RELEASES_MAX:]
+                lease = ceil(self._wanted_lease_s * 1_000)
+                command = replace(command, lease=lease, reports_starts=True, started=starts)
             self._sent_at = self._now()
             _, held, *others = await _propose_until_committed(
                 self._routing, lambda: self.group, command.encode()
@@ -255,14 +301,16 @@ class _Session:
                 self.close()
                 return
             self._lease_start = self._sent_at
+            self._lease_s = self._wanted_lease_s if command.lease else LEASE_S
             if turn == 1:
                 self._to_end = [each for each in others[0] if not each.startswith(self._process)]
+            unstarted = {*others[1]} if len(others) > 1 else ()
             for number in held:
-                self.on_granted(number)
+                self.on_granted(number, number in unstarted)
 
     async def _wait_for_work(self) -> bool:
         """Wait for new work or for the next renewal. Return False if the session is no longer needed."""
-        if not (self._requests or self._releases or self._to_end):
+        if not (self._requests or self._releases or self._starts or self._to_end):
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._sent_at[0] + self._interval_s):
                     await self._has_work.wait()
@@ -275,11 +323,12 @@ class _Session:
         return self._loop.time(), self._wall() / 1_000
 
     def _lease_is_valid(self) -> bool:
-        """Return whether the lease is valid according to both clocks."""
+        """Return whether the lease is valid according to both clocks, or no other node can end it."""
         assert self._lease_start is not None, "there is a lease once the group has taken a turn"
+        times = zip(self._now(), self._lease_start, strict=True)
         return all(
-            now < since + LEASE_S for now, since in zip(self._now(), self._lease_start, strict=True)
-        )
+            now < since + self._lease_s for now, since in times
+        ) or self._routing.is_only_voter(self.group)
 
     def tick(self) -> None:
         """Stop all calls if the lease has expired."""
