@@ -79,5 +79,7 @@ def third():
     return 3
 
 
-VERSIONS = [first, second, third]
-registry = Registry(workflows=VERSIONS[: int(os.environ.get("VERSIONS", "1"))], activities=[add])
+up_to_1, up_to_2, up_to_3 = (
+    Registry(workflows=[first, second, third][:count], activities=[add]) for count in (1, 2, 3)
+)
+registry = globals()[f"up_to_{os.environ.get('VERSIONS', '1')}"]

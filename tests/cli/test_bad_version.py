@@ -43,8 +43,7 @@ def test_failed_runs_of_a_canary_complete_on_the_fix(name, tmp_path, monkeypatch
                 (tmp_path / "claim.rwf").write_text(claims.rwf(version))
                 assert main(["deploy", str(tmp_path / "claim.rwf"), *options]) == 0
             elif version > 1:
-                target = f"{claims.__file__}:{claims.VERSIONS[version - 1].__name__}"
-                assert main(["deploy", target, *options]) == 0
+                assert main(["deploy", f"{claims.__file__}:up_to_{version}", *options]) == 0
                 environment["VERSIONS"] = str(version)
                 for member in cluster.members:
                     member.stop()
