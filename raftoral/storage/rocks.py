@@ -46,7 +46,7 @@ from raftoral.errors import CorruptionError, RaftoralError, StorageFailed, Usage
 from raftoral.storage.base import MigrationNeeded, NodeStore
 from raftoral.storage.folder import MIGRATING, Folder
 from raftoral.storage.records import corruption_error
-from raftoral.storage.wal import Preallocator, truncate_logs
+from raftoral.storage.wal import Preallocator, logs_after_gap, truncate_logs
 from raftoral.system import after_fork
 
 if TYPE_CHECKING:
@@ -289,10 +289,12 @@ def _scan(
 def _open(folder: Folder) -> Rdict:
     """Open the folder's database. Raises `CorruptionError` if it has lost writes that were synced."""
     try:
-        truncate_logs(Path(folder.database))
+        _truncate_logs(folder)
         options = _options(create=folder.synced == 0)
         # Without the column family, rocksdict loads the previous options file, which has no bloom filter.
         database = Rdict(folder.database, options, column_families={"default": options})
+    except RaftoralError:
+        raise
     except Exception as error:
         raise _translate_error(folder.path, error) from error
     last_write = database.latest_sequence_number()
@@ -304,6 +306,14 @@ def _open(folder: Folder) -> Rdict:
             f"{folder.synced} were synced",
         )
     return database
+
+
+def _truncate_logs(folder: Folder) -> None:
+    """Remove what must not be recovered. Raises `CorruptionError` instead if synced writes follow a gap."""
+    resumes_at, dropped = logs_after_gap(Path(folder.database))
+    if dropped and resumes_at <= folder.synced:
+        raise corruption_error(folder.path, f"synced writes before number {resumes_at} are missing")
+    truncate_logs(Path(folder.database), dropped)
 
 
 def _options(*, create: bool) -> Options:

@@ -5,27 +5,32 @@ disk (ext4), a synced write took 237 us to a growing log, 185 us to a preallocat
 also zero-filled, which writes everything twice. So the current log is extended once, to roughly its final size.
 RocksDB tracks the end of the log itself and is unaffected.
 
-Truncation: RocksDB 9.8 (rocksdict 0.3.29) mishandles two kinds of damage.
+Truncation: RocksDB 9.8 (rocksdict 0.3.29) mishandles three kinds of damage.
 
 - It hangs while opening a log in which a record other than the first has a recycled-log type and another log's
   number. One flipped bit turns the usual type into such a type, and so does one torn tail in fifty. We never
   recycle logs, so such a record is always damaged.
 - It treats an all-zero header as unused space and skips to the next block. If a crash preserved a later
   preallocated block but not an earlier one, recovery would continue past the gap.
+- It continues with the next log if one ends early at a record boundary. A power failure causes that if the kernel
+  wrote the newer file first. Sequence numbers reveal the gap.
 
-Each log is truncated before the first such record, which is where point-in-time recovery must stop. Only record
-headers are examined. `Folder`, which records the last synced write, then reveals whether any such write was lost.
+The logs are truncated at the first such place, which is where point-in-time recovery must stop. Checksums are left to
+RocksDB. `Folder`, which records the last synced write, then reveals whether any such write was lost.
 
-Source: RocksDB's wiki, "Write Ahead Log File Format".
+Source: RocksDB's wiki, "Write Ahead Log File Format" and "MANIFEST".
 """
 
 from __future__ import annotations
 
 import os
 from contextlib import suppress
+from itertools import pairwise
+from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
 PREALLOCATED_BYTES: Final = 5 * 1024 * 1024
@@ -36,6 +41,15 @@ CHECK_INTERVAL_BYTES: Final = 64 * 1024
 _BLOCK: Final = 32 * 1024
 _HEADER: Final = 7
 """Checksum (4), length (2, little endian), type (1)."""
+
+_FULL, _FIRST, _LAST = 1, 2, 4
+"""The types of a whole record, and of the first and last fragments of one that spans blocks."""
+
+_BATCH: Final = Struct("<QI")
+"""The start of a write batch: the sequence number of its first write, and the number of writes."""
+
+_LOG_NUMBER_TAG: Final = b"\x02"
+"""Starts each record of the manifest that changes which logs are needed."""
 
 _RECYCLED: Final = frozenset({5, 6, 7, 8, 11})
 """The record types that RocksDB uses only in recycled (reused) log files."""
@@ -72,11 +86,53 @@ def _number(log: Path) -> int:
     return int(log.stem)
 
 
-def truncate_logs(database: Path) -> None:
-    """Truncate each log in the folder ``database`` at the point where recovery must stop."""
+def logs_after_gap(database: Path) -> tuple[int, list[Path]]:
+    """Return the logs that follow a gap in the sequence numbers, and the first number in them; else ``(0, [])``."""
+    logs = sorted(database.glob("*.log"), key=_number)
+    if len(logs) > 1:
+        # A log whose writes are in a table is never synced, and may have been deleted only in part.
+        oldest_needed = _oldest_needed_log(database)
+        logs = [log for log in logs if _number(log) >= oldest_needed]
+    ends: set[int] = set()
+    for index, (older, newer) in enumerate(pairwise(logs), 1):
+        # Any batch may be the last: a torn tail can look like further records.
+        ends = {first + count for first, count in _batches(older)} or ends
+        if (first_batch := next(_batches(newer), None)) and first_batch[0] not in ends:
+            return first_batch[0], logs[index:]
+    return 0, []
+
+
+def _batches(log: Path) -> Iterator[tuple[int, int]]:
+    """Yield the first sequence number and the number of writes of each batch in a log."""
+    for record in _records(log.read_bytes()):
+        if len(record) >= _BATCH.size:
+            yield _BATCH.unpack_from(record)
+
+
+def _oldest_needed_log(database: Path) -> int:
+    """Return the number of the oldest log that recovery reads, according to the manifest."""
+    manifest = database / (database / "CURRENT").read_text("ascii", "replace").strip()
+    edits = _records(manifest.read_bytes())
+    return max(
+        (_varint(edit[1:11]) for edit in edits if edit.startswith(_LOG_NUMBER_TAG)), default=0
+    )
+
+
+def _varint(data: bytes) -> int:
+    """Decode the unsigned LEB128 number at the start of ``data``."""
+    number = 0
+    for index, byte in enumerate(data):
+        number |= (byte & 0x7F) << (7 * index)
+        if byte < 0x80:
+            break
+    return number
+
+
+def truncate_logs(database: Path, dropped: list[Path]) -> None:
+    """Empty the ``dropped`` logs, and truncate the others in the folder ``database`` where recovery must stop."""
     for log in sorted(database.glob("*.log")):
         data = log.read_bytes()
-        end = recoverable_length(data)
+        end = 0 if log in dropped else recoverable_length(data)
         if end < len(data):
             os.truncate(log, end)
 
@@ -86,13 +142,32 @@ def recoverable_length(data: bytes) -> int:
 
     After a corrupt length this misreads payload as headers. That is harmless, because recovery stops before there.
     """
+    return next((offset for offset, kind, _ in _headers(data) if kind is None), len(data))
+
+
+def _records(data: bytes) -> Iterator[bytes]:
+    """Yield the whole records of a log or a manifest, up to its `recoverable_length`."""
+    fragments: list[bytes] = []
+    for offset, kind, end in _headers(data):
+        if kind is None or end > len(data):
+            return
+        if kind in (_FULL, _FIRST):
+            fragments = []
+        fragments.append(data[offset + _HEADER : end])
+        if kind in (_FULL, _LAST):
+            yield b"".join(fragments)
+
+
+def _headers(data: bytes) -> Iterator[tuple[int, int | None, int]]:
+    """Yield the start, type and end of each fragment. The type is None if the header is recycled or all zero."""
     offset = 0
     while offset + _HEADER <= len(data):
         left = _BLOCK - offset % _BLOCK
         if left < _HEADER:
             offset += left  # the rest of the block is too short for a header
             continue
-        if data[offset + 6] in _RECYCLED or not any(data[offset : offset + _HEADER]):
-            return offset
-        offset += _HEADER + int.from_bytes(data[offset + 4 : offset + 6], "little")
-    return len(data)
+        kind = data[offset + 6]
+        is_valid = kind not in _RECYCLED and any(data[offset : offset + _HEADER])
+        end = offset + _HEADER + int.from_bytes(data[offset + 4 : offset + 6], "little")
+        yield offset, kind if is_valid else None, end
+        offset = end
