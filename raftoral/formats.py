@@ -136,6 +136,7 @@ FEATURES: Final = {
     "rules_2": 4,  # `raftoral.replay.rules.CURRENT`.
     "fork_origins": 4,  # The peer method `run.copied`.
     "receipts": 4,  # The peer methods of `raftoral.runtime.control.receipts`.
+    "screening": 4,  # The last argument of the peer methods `run.check` and `run.input`.
     "rwf:after until": 2,
     "rwf:compute ... limit": 2,
     "rwf:on newest": 2,

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import fields
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +31,7 @@ from raftoral.api.streams import stopping, stream_response, wait_seconds
 from raftoral.codec import MEDIA_TYPE, TAGS_HEADER, pack_message, strip_tags
 from raftoral.convert import to_json, to_plain
 from raftoral.errors import NodeStopped, RaftoralError, Unavailable
+from raftoral.registry.screening import INPUT_WARNINGS
 from raftoral.runtime.operations import OPERATIONS, base, responses
 from raftoral.security.tokens import without_tokens
 
@@ -117,6 +119,7 @@ async def _handle_operation(operation: type[base.Call], node: Served, request: R
         request.client.host if request.client else "this machine",
         wait_seconds(request),
         is_worker=bool(access.peer_of(request).trusted),
+        warnings=[],
         may_wait=request.scope.get("state", {}).get(access.MAY_WAIT, lambda _is_shared: True),
     )
     response, exact = (
@@ -133,6 +136,9 @@ async def _handle_operation(operation: type[base.Call], node: Served, request: R
         )
     if isinstance(response, str) and not exact:
         return Response(response, media_type="text/plain; version=0.0.4")
+    if incoming.warnings:
+        response = {each.name: getattr(response, each.name) for each in fields(response)}
+        response[INPUT_WARNINGS] = incoming.warnings
     return _encode_response(request, {"text": response} if isinstance(response, str) else response)
 
 

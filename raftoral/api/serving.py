@@ -13,6 +13,7 @@ from raftoral.api import access
 from raftoral.api.streams import WAIT_SECONDS_MAX, Message
 from raftoral.errors import RaftoralError, Unavailable
 from raftoral.registry.interceptors import INTERCEPTED, incoming
+from raftoral.registry.screening import UNKNOWN_FIELDS, Screening
 from raftoral.runtime.operations import arguments
 from raftoral.runtime.operations.base import Operation, Stream
 from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, WAITS_FULL
@@ -44,6 +45,8 @@ class Incoming(NamedTuple):
     wait_s: float = WAIT_SECONDS_MAX
     is_worker: bool = False
     """Whether the caller is trusted without a token, and so may claim to have run the interceptors already."""
+    warnings: list[str] | None = None
+    """Receives the warnings about the request's values. If it is None, the node logs them."""
     may_wait: Callable[[bool], bool] = lambda _is_shared: True
     """Returns whether the server has room for this request to wait, given whether it waits for many runs."""
 
@@ -63,6 +66,12 @@ async def serve(node: Served, kind: type[Call], request: Incoming) -> Any:
             # Authenticate again: an attacker could hold a request open and send the body after the token is revoked.
             await request.caller()
         op = _authorize_fields(kind.from_request(fields), caller, request.wait_s)
+        screening = Screening(
+            rejects_unknown=request.headers.get(UNKNOWN_FIELDS) == "reject",
+            checks_objects=bool(caller.person),
+            warnings=request.warnings,
+        )
+        op = op.replace(screening=screening)
         trace = {"traceparent", "tracestate"}.intersection(request.headers)
         incoming.set({name: request.headers[name] for name in sorted(trace)})
         if isinstance(op, Stream):

@@ -141,14 +141,22 @@ def client(url: str) -> Client:
     """Return a client for the node at ``url``. Use it as a context manager."""
     from raftoral.client.clients import Client
     from raftoral.errors import UsageError
+    from raftoral.registry.screening import UNKNOWN_FIELDS
 
     from . import logs
 
     logs.set_up("warning")
     try:
-        return Client(url)
+        http = Client(url)
     except UsageError as error:
         refuse(str(error))
+    if all(
+        stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)
+    ):
+        http.node.headers[UNKNOWN_FIELDS] = (
+            "reject"  # A person can correct it; a script must keep working.
+        )
+    return http
 
 
 def failover_client(url: str) -> Client:

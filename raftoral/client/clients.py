@@ -50,10 +50,12 @@ class _Remote(Calls):
 
     def __init__(self, http: Connection) -> None:
         self.http = http
+        self.headers: dict[str, str] = {}
+        """Further headers for every request."""
 
     @property
     def _transport(self) -> HttpTransport:
-        return HttpTransport(self.http)
+        return HttpTransport(self.http, self.headers)
 
     async def _result(self, op: runs.Start, timeout: float | None) -> Any:
         """Start a run and wait for it in one request. A long run, or a node of release 0.3, needs further requests."""

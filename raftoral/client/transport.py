@@ -16,6 +16,7 @@ from urllib.parse import quote
 from raftoral.client.traffic import REPEATED
 from raftoral.convert import from_plain
 from raftoral.errors import Unavailable
+from raftoral.registry.screening import INPUT_WARNINGS, log_once
 from raftoral.runtime.operations import runs
 from raftoral.runtime.operations.lanes import BRIEF_WAIT_S, READ, WAITS_FULL, WORK, lane_of
 
@@ -110,6 +111,8 @@ class HttpTransport:
     async def response(self, op: Call, extra_s: float) -> Any:
         """Send one request, with ``extra_s`` added to its timeout, and return its typed response."""
         body = await self.body_of(op, extra_s)
+        for warning in body.get(INPUT_WARNINGS, ()):
+            log_once(warning)
         return body["text"] if op.spec.response is str else from_plain(body, op.spec.response)
 
     async def body_of(self, op: Call, extra_s: float = 0.0) -> dict[str, Any]:

@@ -459,7 +459,7 @@ def _decide_signal(wait: SignalWait, state: RunState) -> Decision:
     mail = state.signal(wait.effect.name)
     if mail is not None:
         try:
-            wait.rules.values.read_unchecked(mail[1], wait.effect.kind)
+            wait.rules.values.read_message(mail[1], wait.effect.kind)
         except UsageError as error:
             return SetAside(mail[0], str(error))
         return Settle(SignalReceived(wait.path, *mail), takes=True)
@@ -502,7 +502,7 @@ def _run_handler(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
     handler: Callable[[Any], Any] | None = wait.effect.handler
     values = wait.rules.values
     try:
-        argument = values.read_unchecked(value, wait.effect.kind)
+        argument = values.read_message(value, wait.effect.kind)
         response = None if handler is None else values.encode(Context().run(handler, argument))
     except (Exception, SystemExit) as error:
         return False, failure_of(error)

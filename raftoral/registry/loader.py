@@ -13,7 +13,13 @@ from raftoral.errors import InvalidInput, QueryFailed, UnknownDefinition, Unknow
 from raftoral.lang import compile as language
 from raftoral.registry import calls
 from raftoral.registry.definition import Definition, Interface, describe_changes, python_definition
-from raftoral.registry.python import caller_input, check_started, python_input, start_python
+from raftoral.registry.python import (
+    caller_input,
+    check_started,
+    python_input,
+    screen_input,
+    start_python,
+)
 from raftoral.registry.schemas import Schemas, schemas_of
 from raftoral.replay.failures import failure_of
 from raftoral.replay.rules import CURRENT, Rules
@@ -22,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftoral.registry.app import Registry
+    from raftoral.registry.screening import Screening
     from raftoral.replay.effects import Compute, Workflow
     from raftoral.replay.effects.queues import Place, Queue
     from raftoral.replay.history import RunStarted
@@ -146,7 +153,13 @@ class Loader:
         return value
 
     def checked_mail(
-        self, definition: Definition, noun: str, name: str, payload: object, rules: Rules = CURRENT
+        self,
+        definition: Definition,
+        noun: str,
+        name: str,
+        payload: object,
+        rules: Rules = CURRENT,
+        screening: Screening | None = None,
     ) -> Value:
         """Validate the payload of a signal, update or callback (``noun``), and return its stored form under ``rules``.
 
@@ -162,7 +175,7 @@ class Loader:
             )
         workflow = self._python_workflow(definition)
         mailboxes = self._registry.mailboxes[workflow.name, workflow.version]
-        return mailboxes.validate(noun, name, payload, rules.values)
+        return mailboxes.validate(noun, name, payload, rules.values, screening)
 
     def evaluate_query(
         self, definition: Definition, query: str, cells: Mapping[str, Value], rules: Rules = CURRENT
@@ -198,6 +211,7 @@ class Loader:
         rules: Rules = CURRENT,
         *,
         for_caller: bool = False,
+        screening: Screening | None = None,
     ) -> Value:
         """Validate a run's input and return its stored form, a map from parameter name to value.
 
@@ -209,7 +223,10 @@ class Loader:
             return language.decode_input(definition.ir, PLAIN_VALUES.encode(given))
         workflow = self.local_workflow(definition.name, definition.version)
         if workflow is not None:
-            return (caller_input if for_caller else python_input)(workflow, given, rules)
+            stored = (caller_input if for_caller else python_input)(workflow, given, rules)
+            if screening is not None:
+                screen_input(workflow, given, stored, rules, screening)
+            return stored
         return rules.values.mark_unchecked(
             rules.values.encode_input(_by_parameter(definition, given))
         )

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from raftoral.convert import Values
     from raftoral.lint.mail import Mail
     from raftoral.lint.modules import Function
+    from raftoral.registry.screening import Screening
     from raftoral.replay.effects import Workflow
     from raftoral.values import Value
 
@@ -45,7 +46,14 @@ class Mailboxes:
         self._lint_result = lint_result
         self._accepted: dict[str, AcceptedMessages] = {}
 
-    def validate(self, noun: str, name: str, payload: object, values: Values) -> Value:
+    def validate(
+        self,
+        noun: str,
+        name: str,
+        payload: object,
+        values: Values,
+        screening: Screening | None = None,
+    ) -> Value:
         """Validate the payload of a signal, update or callback (``noun``), and return its stored form.
 
         Raises `InvalidInput` with the expected type. If the type is unknown here, the run checks it later.
@@ -63,13 +71,16 @@ class Mailboxes:
         if not expected or _UNKNOWN in expected:
             return values.encode(payload, f"{noun} {name}")
         try:
-            return values.encode_payload(payload, expected, f"{noun} {name}")
+            stored = values.encode_payload(payload, expected, f"{noun} {name}")
         except InvalidInput as error:
             accepted = " or ".join(describe_type(kind) for kind in expected)
             message = clarify_error(str(error), {f"{noun} {name}": expected})
             raise InvalidInput(
                 f"{message}; workflow {self._workflow.name} takes {accepted}"
             ) from None
+        if screening is not None:
+            screening.screen(payload, stored, expected, f"{noun} {name}", values)
+        return stored
 
     def accepted(self, noun: str) -> AcceptedMessages:
         """Return the names of the signals or updates (``noun``), with their types."""

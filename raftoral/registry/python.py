@@ -11,7 +11,7 @@ from pathlib import Path
 from traceback import extract_tb
 from typing import TYPE_CHECKING, Any
 
-from raftoral.convert.hints import has_fields, parts_of
+from raftoral.convert.hints import WITH_METADATA, has_fields, parts_of
 from raftoral.convert.messages import clarify_error
 from raftoral.errors import Cancelled, InvalidInput, UsageError, WorkflowFailed
 from raftoral.registry.guard import guard_function
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Generator, Mapping, Sequence
     from inspect import BoundArguments
 
+    from raftoral.registry.screening import Screening
     from raftoral.replay.effects import Effect, Workflow
     from raftoral.replay.history import RunStarted
     from raftoral.values import Value
@@ -103,14 +104,7 @@ def start_python(workflow: Workflow[Any, Any], started: RunStarted) -> PythonBod
 def python_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CURRENT) -> Value:
     """Validate a run's input against the workflow's declared types, and return its stored form."""
     kinds = rules.hints.of(workflow.function)
-    if outer_tag(given)[:1] == RECORD:
-        # If the workflow's only parameter is a record, pass the object; otherwise spread its fields.
-        first, *others = [*workflow.signature.parameters] or [""]
-        is_sole_argument = not others and any(
-            map(has_fields, parts_of(kinds.get(first, Any), lambda _: {}))
-        )
-        given = [given] if is_sole_argument else rules.values.fields(given)
-    bound = _bind(workflow, given)
+    bound = _bind_input(workflow, given, rules)
     passed = {*bound.arguments}  # No library validates defaults.
     bound.apply_defaults()
     values, function = rules.values, workflow.function
@@ -140,10 +134,32 @@ def caller_input(workflow: Workflow[Any, Any], given: object, rules: Rules = CUR
         raise InvalidInput(message) from None
 
 
+def screen_input(
+    workflow: Workflow[Any, Any], given: object, stored: Any, rules: Rules, screening: Screening
+) -> None:
+    """Apply a caller's `Screening` to an input that `caller_input` has turned into ``stored``."""
+    kinds = WITH_METADATA.of(workflow.function)
+    for name, value in _bind_input(workflow, given, rules).arguments.items():
+        screening.screen(value, stored[name], [kinds.get(name, Any)], f"input.{name}", rules.values)
+
+
 def check_started(workflow: Workflow[Any, Any], started: RunStarted) -> None:
     """Raise `InvalidInput` unless a workflow accepts the stored input of a run."""
     _bind(workflow, started.input)
     python_arguments(workflow, started.input, rules_of(started.rules))
+
+
+def _bind_input(workflow: Workflow[Any, Any], given: object, rules: Rules) -> BoundArguments:
+    """Like `_bind`, for an input that may also be one object."""
+    kinds = rules.hints.of(workflow.function)
+    if outer_tag(given)[:1] == RECORD:
+        # If the workflow's only parameter is a record, pass the object; otherwise spread its fields.
+        first, *others = [*workflow.signature.parameters] or [""]
+        is_sole_argument = not others and any(
+            map(has_fields, parts_of(kinds.get(first, Any), lambda _: {}))
+        )
+        given = [given] if is_sole_argument else rules.values.fields(given)
+    return _bind(workflow, given)
 
 
 def _bind(workflow: Workflow[Any, Any], given: object) -> BoundArguments:

@@ -134,6 +134,7 @@ async def _start(engine: Engine, op: runs.Start) -> str:
             request=op.request,
             code=op.code or op.code_hash or None,
             place=op.queue and Place(op.queue, op.key, op.priority),
+            screening=op.screening,
         )
 
     if op.queue and op.queue_limits:
@@ -184,7 +185,7 @@ def _put_schedule(engine: Engine, op: schedules.PutSchedule) -> Awaitable[Schedu
         end_at=_millis(op.end) or 0,
         catch_up_ms=max(1, millis_of(as_span(CATCH_UP if op.catch_up is None else op.catch_up))),
     )
-    return engine.services.schedules.put(op.id, spec)
+    return engine.services.schedules.put(op.id, spec, op.screening)
 
 
 async def _backfill(engine: Engine, op: schedules.BackfillSchedule) -> list[str]:
@@ -240,10 +241,12 @@ def _build_table(engine: Engine) -> dict[type, Any]:
         runs.History.handled_by(lambda op: services.histories.history(op.id, local=op.local, generation=op.generation)),
         runs.Follow.handled_by(lambda op: services.histories.follow(op.id, op.generation, op.position)),
         runs.Query.handled_by(lambda op: services.queries.query(op.run_id, op.query, consistent=op.consistent)),
-        runs.Signal.handled_by(lambda op: services.requests.signal(op.run_id, op.signal, op.payload, op.id, op.by)),
+        runs.Signal.handled_by(
+            lambda op: services.requests.signal(op.run_id, op.signal, op.payload, op.id, op.by, op.screening)
+        ),
         runs.Update.handled_by(
             lambda op: services.requests.update(
-                op.run_id, op.update, op.payload, op.id, _timeout_or_none(op.timeout), op.by
+                op.run_id, op.update, op.payload, op.id, _timeout_or_none(op.timeout), op.by, op.screening
             )
         ),
         runs.Cancel.handled_by(lambda op: services.requests.cancel(op.id, op.reason, op.request, op.by)),
@@ -256,7 +259,9 @@ def _build_table(engine: Engine) -> dict[type, Any]:
             op.id, op.generation, op.new_keys, op.by, version=op.version, other_undo=op.other_undo, dry_run=op.dry_run
         )),
         runs.Fork.handled_by(lambda op: services.forks.fork(op.id, op.position, op.new_id or "", op.version)),
-        runs.CompleteCallback.handled_by(lambda op: services.requests.complete_callback(op.token, op.value)),
+        runs.CompleteCallback.handled_by(
+            lambda op: services.requests.complete_callback(op.token, op.value, op.screening)
+        ),
         runs.FailCallback.handled_by(
             lambda op: services.requests.fail_callback(op.token, WorkflowFailed(op.name, op.message, op.details))
         ),

@@ -207,7 +207,7 @@ def ways(way: str, n: int) -> Flow[int]:
     return (yield from ReceiveSignal("n", Positive))
 
 
-@pytest.mark.parametrize("way", ["result", "child"])
+@pytest.mark.parametrize("way", ["result", "child", "signal"])
 def test_a_limit_holds_on_every_way_into_a_run(way):
     """The valid number passes, and the invalid one does not."""
 

@@ -10,7 +10,8 @@ function toast(text) {
 
 // Returns the response body as text. Throws an Error with the server's message if the request fails.
 async function call(url, body) {
-  const response = await fetch(url, body && { method: "POST", headers: { "content-type": "application/json" }, body })
+  const headers = { "content-type": "application/json", "raftoral-unknown-fields": "reject" };
+  const response = await fetch(url, body && { method: "POST", headers, body })
     .catch(() => { throw new Error("The node is not responding. It is safe to try again."); });
   if (response.ok) return response.text();
   throw new Error((await response.json().catch(() => null))?.error?.message ?? `The request failed with status ${response.status}.`);

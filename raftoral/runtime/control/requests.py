@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -45,6 +46,7 @@ from raftoral.machines.commands import (
     Update,
 )
 from raftoral.machines.context import Refused
+from raftoral.registry.screening import Screening
 from raftoral.replay.describe import last_key
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.history import sealed_in
@@ -114,6 +116,7 @@ class Requests:
         request: str | None = None,
         code: Workflow[Any, Any] | str | None = None,
         place: Place | None = None,
+        screening: Screening | None = None,
     ) -> RunId:
         """Start a run and return its id. If the id is already in use, apply ``policy``.
 
@@ -135,7 +138,14 @@ class Requests:
 
         async def begin(version: int | None, rules: Rules | None = None) -> None:
             command = await self._starts.command(
-                checked_id, name, version, given, policy=policy, request=request, rules=rules
+                checked_id,
+                name,
+                version,
+                given,
+                policy=policy,
+                request=request,
+                rules=rules,
+                screening=screening,
             )
             if place is not None:
                 queue, key, priority, _ = place
@@ -287,7 +297,13 @@ class Requests:
 
     # -------------------------------------------------------------- signals and updates
     async def signal(
-        self, run_id: str, name: str, payload: object, signal_id: str | None, by: str = ""
+        self,
+        run_id: str,
+        name: str,
+        payload: object,
+        signal_id: str | None,
+        by: str = "",
+        screening: Screening | None = None,
     ) -> None:
         """Add a signal to a run's mailbox. Signals with the same ``signal_id`` are deduplicated.
 
@@ -297,7 +313,7 @@ class Requests:
         checked_id = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(checked_id))
         message_id = signal_id or self._unique()
-        data = await self._validate_payload(checked_id, "signal", name, payload)
+        data = await self._validate_payload(checked_id, "signal", name, payload, screening)
         ordered = self._routing.supports("signal.ordered")
         result = await self._propose(
             checked_id, Signal(checked_id, name, message_id, data, ordered=ordered), by
@@ -338,6 +354,7 @@ class Requests:
         update_id: str | None,
         timeout: float | None,
         by: str = "",
+        screening: Screening | None = None,
     ) -> Value:
         """Add an update to a run's mailbox and wait for the response. Updates with the same id are deduplicated.
 
@@ -348,7 +365,7 @@ class Requests:
         checked_id = runs.check_known_id(run_id)
         self._routing.check_room(self._routing.group_of(checked_id))
         message_id = update_id or self._unique()
-        data = await self._validate_payload(checked_id, "update", name, payload)
+        data = await self._validate_payload(checked_id, "update", name, payload, screening)
         command = Update(checked_id, name, message_id, data)
         if self._routing.supports("update.sent"):
             encrypted = self._routing.encryption.is_on and sealed_in(unpack(data)) is not None
@@ -376,7 +393,7 @@ class Requests:
         )
 
     async def _validate_payload(
-        self, run_id: RunId, kind: str, name: str, payload: object
+        self, run_id: RunId, kind: str, name: str, payload: object, screening: Screening | None
     ) -> bytes:
         """Validate and pack the payload of a signal, update or callback. Raises `InvalidInput` if it is invalid.
 
@@ -386,31 +403,44 @@ class Requests:
         group = self._routing.group_of(run_id)
         plain = self._starts.to_portable(payload)
         try:
-            checked = await self._routing.call_with_code(
-                group,
-                lambda: self._check(group, run_id, kind, name, plain),
+            checked = await self._starts.call_validator(
+                run_id,
+                partial(self._check, group, run_id, kind, name, plain),
                 "run.check",
                 [run_id, kind, name, plain],
+                screening,
             )
         except UnknownDefinition:
             checked = plain
         return await self._seal_if_encrypted(run_id, pack_value(checked))
 
     async def _check(
-        self, group: GroupId, run_id: RunId, kind: str, name: str, payload: Value
+        self,
+        group: GroupId,
+        run_id: RunId,
+        kind: str,
+        name: str,
+        payload: Value,
+        options: Any = None,
     ) -> Value:
         """Validate a payload against the definition of a run in a local group, and return its stored form."""
         run = await self._lookup.find(group, run_id)
         definition = await self._starts.definitions.of_run(run)
         rules = self._lookup.rules_of(group, run)
-        return self._starts.loader.checked_mail(definition, kind, name, payload, rules)
+        screening = Screening.for_peer(options)
+        checked = self._starts.loader.checked_mail(
+            definition, kind, name, payload, rules, screening
+        )
+        return checked if screening is None else [checked, screening.warnings]  # type: ignore[list-item]
 
-    async def _serve_check(self, run_id: str, kind: str, name: str, payload: Value) -> Value:
+    async def _serve_check(
+        self, run_id: str, kind: str, name: str, payload: Value, options: Any = None
+    ) -> Value:
         checked_id = runs.check_known_id(run_id)
         group = self._routing.group_of(checked_id)
         if not self._routing.is_here(group):
             raise Unavailable(f"group {group} is not on this node")
-        return await self._check(group, checked_id, kind, name, payload)
+        return await self._check(group, checked_id, kind, name, payload, options)
 
     async def _update_outcome(
         self, group: GroupId, run_id: RunId, update_id: str
@@ -440,13 +470,15 @@ class Requests:
         return None if outcome is None else to_row(outcome, cluster_format)
 
     # -------------------------------------------------------------- callbacks
-    async def complete_callback(self, token: str, value: object) -> None:
+    async def complete_callback(
+        self, token: str, value: object, screening: Screening | None = None
+    ) -> None:
         """Complete a callback with a result. Raises `InvalidInput` if it does not match the declared type."""
         run_id, data = _run_of(token), None
         if self._starts.rules() is not EARLIER:
             try:
                 key = last_key(token_of(token).path)
-                data = await self._validate_payload(run_id, "callback", key, value)
+                data = await self._validate_payload(run_id, "callback", key, value, screening)
             except InvalidInput:
                 # Verify the token before the error reveals the type.
                 await self.beat_callback(token)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from raftoral.codec import TAGS_REJECTED_TEXT, pack
@@ -21,10 +22,13 @@ from raftoral.machines import management
 from raftoral.machines.commands import JOIN, REJECT, RESUME, RESUME_ANEW, StartRun
 from raftoral.registry import catalog
 from raftoral.registry.definition import python_definition
+from raftoral.registry.screening import Screening
 from raftoral.replay.rules import EARLIER, Rules, for_new_runs
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
     from raftoral.replay.effects import Workflow
@@ -54,6 +58,7 @@ class Starts:
         parent: bytes = b"",
         request: str = "",
         rules: Rules | None = None,
+        screening: Screening | None = None,
     ) -> StartRun:
         """Return the command that starts a run. If ``version`` is None, use the version for new runs.
 
@@ -61,14 +66,14 @@ class Starts:
 
         ``given`` is the input, and ``policy`` decides what happens if ``run_id`` is in use. ``parent`` is the
         packed reference to a child's parent, ``request`` is the id that deduplicates the start, and ``rules``
-        overrides the rules for new runs.
+        overrides the rules for new runs. ``screening`` has the checks for a caller's input.
         """
         definition = await self.definitions.find(name, version, run_id)
         if policy in (RESUME, RESUME_ANEW):  # The child already exists, and may predate an upgrade.
             rules = await self.rules_for(run_id)
         rules = rules or self.rules()
         checked = await self._validate_input(
-            run_id, definition, given, rules, for_caller=not parent
+            run_id, definition, given, rules, screening, for_caller=not parent
         )
         return StartRun(
             run_id,
@@ -93,6 +98,7 @@ class Starts:
         definition: Definition,
         given: object,
         rules: Rules,
+        screening: Screening | None,
         *,
         for_caller: bool,
     ) -> Value:
@@ -101,7 +107,9 @@ class Starts:
         ``for_caller`` is true if the input comes from a user rather than from a parent run.
         """
         name, version = definition.name, definition.version
-        checked = self.loader.checked_input(definition, given, rules, for_caller=for_caller)
+        checked = self.loader.checked_input(
+            definition, given, rules, for_caller=for_caller, screening=screening
+        )
         if (
             definition.kind == "rwf"
             or rules is EARLIER
@@ -109,21 +117,46 @@ class Starts:
         ):
             return checked
         try:
-            return await self.routing.call_with_code(
-                self.routing.group_of(run_id),
-                lambda: self.check_here(name, version, checked),
+            return await self.call_validator(
+                run_id,
+                partial(self.check_here, name, version, checked),
                 "run.input",
                 [name, version, checked],
+                screening,
             )
         except (UnknownDefinition, Unavailable):
             return checked  # Runs may start while the application is down. Its code validates the input later.
 
-    async def check_here(self, name: str, version: int, given: Value) -> Value:
+    async def call_validator(
+        self,
+        run_id: RunId,
+        here: Callable[..., Awaitable[Value]],
+        method: str,
+        body: list[Value],
+        screening: Screening | None,
+    ) -> Value:
+        """Validate a value on a member that has the code, as `Routing.call_with_code`, and return its stored form.
+
+        With the options of a ``screening`` as its last argument, a validator responds with its warnings too.
+        """
+        group = self.routing.group_of(run_id)
+        if screening is None or not self.routing.supports("screening"):
+            return await self.routing.call_with_code(group, here, method, body)
+        options = screening.options
+        response: Any = await self.routing.call_with_code(
+            group, partial(here, options), method, [*body, options]
+        )
+        screening.warn(response[1])
+        return cast("Value", response[0])
+
+    async def check_here(self, name: str, version: int, given: Value, options: Any = None) -> Value:
         """Validate an input and return its stored form, on behalf of a node that lacks the workflow's code."""
         definition = await self.definitions.find(name, version)
         if missing := self.loader.missing(definition):
             raise UnknownDefinition(missing)
-        return self.loader.checked_input(definition, given)
+        screening = Screening.for_peer(options)
+        checked = self.loader.checked_input(definition, given, screening=screening)
+        return checked if screening is None else [checked, screening.warnings]  # type: ignore[list-item]
 
     def to_portable(self, value: object) -> Value:
         """Convert a caller's value to a form that all nodes can read."""

@@ -30,6 +30,7 @@ from typing import (
 )
 
 from raftoral.errors import InvalidInput
+from raftoral.registry.screening import Screening
 from raftoral.runtime.operations import arguments, responses
 from raftoral.runtime.operations.arguments import Kind, Wire, check_argument
 
@@ -158,6 +159,8 @@ class Call:
     """Whether a client requests the response as packed values rather than as JSON."""
     slow: ClassVar[bool] = False
     """Whether the response may take a minute longer than others."""
+    screening = Screening()
+    """The checks of the caller's values. This is no field: a server sets it, with `replace`."""
     audited: ClassVar[bool] = True
     """Whether a request other than GET is written to the audit log."""
 

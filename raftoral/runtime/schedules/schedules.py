@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
     from raftoral.ids import GroupId, NodeId
     from raftoral.machines.command_codec import Command
+    from raftoral.registry.screening import Screening
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.visibility.lookup import Lookup
@@ -185,14 +186,16 @@ class Schedules:
         return [to_map(self._view(each), self._cluster_format()) for each in listed]
 
     # -------------------------------------------------------------- changing
-    async def put(self, schedule: str, spec: SpecView) -> ScheduleView:
+    async def put(
+        self, schedule: str, spec: SpecView, screening: Screening | None = None
+    ) -> ScheduleView:
         """Create or replace a schedule, and return its new state.
 
         The workflow must be deployed, and the input must be valid for its current definition.
         """
         runs.check_run_id(schedule)
         self._routing.check_room(self._routing.group_of(schedule))
-        stored = await self._validated_spec(spec)
+        stored = await self._validated_spec(spec, screening)
         for _ in range(ATTEMPTS_MAX):
             existing = await self._find(schedule)
             revision = Index(0) if existing is None else Index(existing.revision)
@@ -253,7 +256,7 @@ class Schedules:
         except UnknownSchedule:
             return None
 
-    async def _validated_spec(self, spec: SpecView) -> Spec:
+    async def _validated_spec(self, spec: SpecView, screening: Screening | None) -> Spec:
         """Validate a spec against the currently deployed workflow, and return its stored form."""
         encryption = self._routing.encryption
         if encryption.is_on:
@@ -267,7 +270,7 @@ class Schedules:
                 "the input of a schedule must map parameters to values, or list them"
             )
         self._starts.loader.checked_input(
-            definition, arguments, self._starts.rules(), for_caller=True
+            definition, arguments, self._starts.rules(), for_caller=True, screening=screening
         )
         Calendar(spec.when, spec.zone)
         data = pack_value(arguments)
@@ -298,7 +301,7 @@ class Schedules:
     async def resume(self, schedule: str, request: str | None = None) -> None:
         """Resume a paused schedule from the current time. Takes effect only once per ``request`` id."""
         view = await self.show(schedule)
-        next_at = self._next_time(await self._validated_spec(view.spec))
+        next_at = self._next_time(await self._validated_spec(view.spec, None))
         compared = self._routing.supports("resumeschedule.compared")
         await self._propose(
             schedule,

@@ -1,0 +1,260 @@
+"""Checks of a caller's value that go beyond its conversion, and that no replay depends on.
+
+`unknown_fields` finds keys of raw data that the conversion would drop. `check_objects` checks the constraints of
+objects that a client has made, since its classes may be looser than the application's.
+"""
+
+from __future__ import annotations
+
+import dis
+import typing
+from collections.abc import Mapping
+from difflib import get_close_matches
+from itertools import pairwise
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from raftoral.convert.annotations import signature_of
+from raftoral.convert.classes import cached
+from raftoral.convert.constraints import (
+    UNIONS,
+    check_constraints,
+    field_types,
+    is_validator,
+    metadata_of,
+)
+from raftoral.convert.hints import hints_of
+from raftoral.convert.layouts import is_default, is_root, layout_of
+from raftoral.convert.places import ValueMismatch
+from raftoral.convert.raw import types_at, unwrap_alias
+from raftoral.convert.validators import (
+    at_place,
+    has_bare_validators,
+    is_typed_dict,
+    map_items,
+    rewrites_raw_data,
+)
+from raftoral.errors import InvalidInput
+from raftoral.tagged import BUILTIN, outer_tag
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+_ATTRS_CONSTRAINTS: Final = (
+    "_NumberValidator", "_MinLengthValidator", "_MaxLengthValidator", "_MatchesReValidator", "_InValidator",
+)  # fmt: skip
+_ASSIGNING_NAMES: Final = frozenset({"setattr", "__setattr__", "__dict__", "vars", "model_copy"})
+
+
+# ------------------------------------------------------------------ unknown fields
+def unknown_fields(value: Any, kinds: Sequence[Any], at: str) -> Iterator[str]:
+    """Describe each key in raw data that none of the declared classes has. ``kinds`` are the candidate types.
+
+    The paths omit indexes and the keys of maps, which may be secret and would make each item a new message.
+    """
+    is_map = isinstance(value, dict)
+    if not (is_map or type(value) is tuple or isinstance(value, list)):
+        return
+    if outer_tag(value)[:1] not in ("", BUILTIN):
+        return  # An object.
+    kinds = types_at([kind for kind in kinds if not _is_preprocessed(kind)] or [Any], ())
+    if any(kind is Any or kind is object for kind in kinds):
+        return
+    classes = [typing.get_origin(kind) or kind for kind in kinds]
+    if any(_is_record(each) and not is_root(each) and rewrites_raw_data(each) for each in classes):
+        return
+    records = [each for each in classes if _is_record(each) and not is_root(each)]
+    is_closed = is_map and bool(records) and not any(map(_takes_any_key, classes))
+    for key, item in value.items() if is_map else enumerate(value):
+        known = [each for each in records if key in _keys_of(each)]
+        if is_closed and not known:
+            close = get_close_matches(str(key), [*_keys_of(records[0])], 1)
+            names = " or ".join(f"`{each.__name__}`" for each in records)
+            yield f"{at}: {names} has no field {str(key)!r:.60}" + "".join(
+                f"; did you mean {each}?" for each in close
+            )
+        elif isinstance(item, (dict, list, tuple)):
+            place = f"{at}.{key}" if known else f"{at}[]"
+            parts = [field_types(each).get(str(key)) for each in known]
+            if not any(_is_preprocessed(each) for each in parts) and not any(
+                key in _preprocessed_fields(each) for each in known
+            ):
+                yield from unknown_fields(item, types_at(kinds, [key]), place)
+
+
+def _is_record(kind: Any) -> bool:
+    return is_typed_dict(kind) or layout_of(kind) is not None
+
+
+def _is_preprocessed(kind: Any) -> bool:
+    """Return whether a validator gets the raw data of this type, and so may use any key."""
+    return kind is not None and has_bare_validators(kind)
+
+
+def _preprocessed_fields(kind: Any) -> set[str]:
+    """Return the fields of a class whose raw data goes to a validator or converter."""
+    names = {each.name for each in getattr(kind, "__attrs_attrs__", ()) if each.converter}
+    for each in _field_validators(kind):
+        if each.info.mode != "after":
+            names.update(_keys_of(kind) if "*" in each.info.fields else each.info.fields)
+    return names
+
+
+def _takes_any_key(kind: Any) -> bool:
+    """Return whether a class is a map, or says itself what happens to extra fields."""
+    if not _is_record(kind):
+        return isinstance(kind, type) and issubclass(kind, Mapping)
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    return is_root(kind) or config.get("extra") in ("allow", "ignore")
+
+
+@cached
+def _keys_of(kind: Any) -> dict[str, None]:
+    """Return the keys that raw data for a class may have, including those that its own dump has."""
+    if (layout := layout_of(kind)) is None:
+        return dict.fromkeys(hints_of(kind))
+    keys = [key for field in layout.fields for key in (field.key, *field.aliases)]
+    for name, info in getattr(kind, "model_computed_fields", {}).items():
+        keys += filter(None, [name, info.alias])
+    return dict.fromkeys([*keys, *layout.constants])
+
+
+# ------------------------------------------------------------------ constraints of objects
+def check_objects(value: Any, kind: Any, at: str) -> None:
+    """Raise `InvalidInput` if a field of an object in ``value`` violates a constraint of its class.
+
+    Validators do not run. A field that one may have converted is skipped: its constraints describe the input.
+    """
+    try:
+        _check(value, kind)
+    except ValueMismatch as mismatch:
+        raise InvalidInput(mismatch.text(at)) from None
+
+
+def _check(value: Any, kind: Any) -> Any:
+    outer = typing.get_origin(kind) or kind
+    if outer is Annotated:
+        metadata = metadata_of(kind)
+        if any(map(_may_convert, metadata)):
+            return _check(value, type(value))
+        check_constraints(value, metadata)
+        return _check(value, kind.__origin__)
+    if outer in UNIONS:
+        return _check_union(value, typing.get_args(kind))
+    if (underlying := unwrap_alias(kind)) is not kind:
+        return _check(value, underlying)
+    if (layout := layout_of(type(value))) is not None:
+        kinds = field_types(kind if outer is type(value) else type(value))
+        for field in layout.fields:
+            item, name = getattr(value, field.attribute, field.default), field.attribute
+            if not is_default(item, field.default):  # No library validates defaults.
+                is_converted = name in _converted_fields(type(value))
+                at_place(f".{name}", _check, item, type(item) if is_converted else kinds[name])
+        _check_attrs(value)
+    elif is_typed_dict(outer) and isinstance(value, dict):
+        for key, item in value.items():
+            at_place(f".{key}", _check, item, field_types(kind).get(key, Any))
+    elif typing.get_args(kind):
+        map_items(value, kind, _check)
+    elif isinstance(value, (dict, list, tuple, set, frozenset)):
+        map_items(value, dict[Any, Any] if isinstance(value, dict) else list[Any], _check)
+    return value
+
+
+def _check_union(value: Any, members: Sequence[Any]) -> Any:
+    """Check a value against the members of its class. One of them must accept it."""
+    error = None
+    for member in members:
+        classes = [typing.get_origin(each) or each for each in types_at([member], ())]
+        if any(
+            isinstance(value, dict) if is_typed_dict(each) else each in type(value).__mro__
+            for each in classes
+        ) or any(getattr(each, "__module__", "") == "collections.abc" for each in classes):
+            try:
+                return _check(value, member)
+            except ValueMismatch as mismatch:
+                error = error or mismatch
+    if error is not None:
+        raise error
+    return _check(value, type(value))
+
+
+def _check_attrs(value: Any) -> None:
+    """Run the validators of attrs itself that are constraints, such as ``gt`` and ``max_len``."""
+    for field in getattr(type(value), "__attrs_attrs__", ()):
+        item, pending = getattr(value, field.name, None), [field.validator]
+        if item is None or _assigns(getattr(value, "__attrs_post_init__", None), field.name):
+            continue
+        for validator in pending:
+            pending += getattr(validator, "_validators", ())
+            if type(validator).__name__ == "_OptionalValidator":
+                pending.append(validator.validator)
+            elif type(validator).__name__ in _ATTRS_CONSTRAINTS:
+                try:
+                    validator(value, field, item)
+                except (ValueError, TypeError) as error:
+                    raise ValueMismatch(str(error.args[0]), f".{field.name}") from None
+
+
+def _may_convert(item: Any) -> bool:
+    """Return whether an item of metadata may change a value after its constraints were checked."""
+    if not is_validator(item) or type(item).__name__ in ("BeforeValidator", "Discriminator", "Tag"):
+        return False
+    return type(item).__name__ != "AfterValidator" or not _returns_argument(item.func)
+
+
+def _field_validators(kind: Any) -> list[Any]:
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    if decorators is None:
+        return []
+    return [*decorators.field_validators.values(), *decorators.validators.values()]
+
+
+@cached
+def _converted_fields(kind: Any) -> set[str]:
+    """Return the attributes of a class that its code may change after their constraints were checked."""
+    names, converted = [*field_types(kind)], set[str]()
+    for each in _field_validators(kind):
+        mode = each.info.mode
+        if mode != "before" and not (mode == "after" and _returns_argument(each.func)):
+            converted.update(names if "*" in each.info.fields else each.info.fields)
+    hooks = [
+        getattr(kind, name, None)
+        for name in ("__post_init__", "__attrs_post_init__", "model_post_init")
+    ]
+    if hasattr(kind, "model_validate"):
+        hooks.append(kind.__init__ if kind.__pydantic_custom_init__ else None)
+    if (decorators := getattr(kind, "__pydantic_decorators__", None)) is not None:
+        hooks += [each.func for each in decorators.model_validators.values()]
+        if decorators.root_validators:
+            converted.update(names)
+    return converted | {name for name in names if any(_assigns(hook, name) for hook in hooks)}
+
+
+def _assigns(function: Any, attribute: str) -> bool:
+    """Return whether a method may set an attribute of that name."""
+    code = getattr(getattr(function, "__wrapped__", function), "__code__", None)
+    return code is not None and (
+        not _ASSIGNING_NAMES.isdisjoint(code.co_names)
+        or any(
+            each.opname == "STORE_ATTR" and each.argval == attribute
+            for each in dis.get_instructions(code)
+        )
+    )
+
+
+def _returns_argument(function: Any) -> bool:
+    """Return whether a function only ever returns its first argument, as a validator that only checks does."""
+    if (code := getattr(function, "__code__", None)) is None:
+        return False
+    name = next(iter(signature_of(function).parameters), "")
+    for previous, each in pairwise(dis.get_instructions(code)):
+        # Since Python 3.13 one instruction may name two variables.
+        operands = each.argval if isinstance(each.argval, tuple) else (each.argval,)
+        if each.opname.startswith("STORE_") and name in operands:
+            return False
+        loads_it = previous.opname.startswith("LOAD_FAST") and previous.argval == name
+        if each.opname.startswith("RETURN_") and (
+            each.opname != "RETURN_VALUE" or each.is_jump_target or not loads_it
+        ):
+            return False
+    return True

@@ -1,0 +1,83 @@
+"""The options and warnings of the checks that a caller's input or message gets (`raftoral.convert.screening`)."""
+
+from __future__ import annotations
+
+import logging
+import typing
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import InvalidInput
+from raftoral.tagged import Tagged
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from raftoral.convert import Values
+    from raftoral.values import Value
+
+log = logging.getLogger("raftoral.inputs")
+
+UNKNOWN_FIELDS: Final = "raftoral-unknown-fields"
+"""The request header that, with the value ``reject``, makes an unknown field an error instead of a warning."""
+
+INPUT_WARNINGS: Final = "input_warnings"
+"""The key that is added to an HTTP response if there are warnings."""
+
+WARNINGS_MAX: Final = 10
+
+
+@dataclass(slots=True)
+class Screening:
+    """How one caller's values are checked.
+
+    ``rejects_unknown`` is for a person, who can correct a misspelt field. Programs that send extra fields keep
+    working. ``checks_objects`` is for a caller with a token or certificate. ``warnings`` collects what to tell a
+    remote caller; if it is None, the caller is in this process and they are logged.
+    """
+
+    rejects_unknown: bool = False
+    checks_objects: bool = False
+    warnings: list[str] | None = None
+
+    def screen(
+        self, given: object, stored: Value, kinds: Sequence[Any], at: str, values: Values
+    ) -> None:
+        """Check the value ``given``, which was accepted as one of ``kinds`` and has the stored form ``stored``."""
+        if not isinstance(given, (dict, list, tuple, Tagged)):
+            return
+        from raftoral.convert import holds_objects, screening  # Lazy: clients do not need it.
+
+        unknown = [*islice(screening.unknown_fields(given, kinds, at), WARNINGS_MAX)]
+        if unknown and self.rejects_unknown:
+            raise InvalidInput(unknown[0])
+        self.warn(f"an unknown field is ignored in {each}" for each in unknown)
+        if self.checks_objects and values.is_exact and holds_objects(given):
+            kind = typing.Union[tuple(kinds)]  # type: ignore[valid-type]  # noqa: UP007
+            screening.check_objects(values.read(stored, kind, at), kind, at)
+
+    def warn(self, messages: Iterable[str]) -> None:
+        """Pass warnings on to the caller."""
+        for message in messages:
+            if self.warnings is None:
+                log_once(message)
+            elif message not in self.warnings and len(self.warnings) < WARNINGS_MAX:
+                self.warnings.append(message)
+
+    @property
+    def options(self) -> list[Value]:
+        """The options, as they are sent to a peer that has the workflow's code."""
+        return [self.rejects_unknown, self.checks_objects]
+
+    @classmethod
+    def for_peer(cls, options: Sequence[bool] | None) -> Screening | None:
+        """Return the screening that a peer has requested with `options`, if any."""
+        return None if options is None else cls(options[0], options[1], [])
+
+
+@lru_cache(maxsize=1024)
+def log_once(message: str) -> None:
+    """Log a warning about a caller's value, unless it was logged recently."""
+    log.warning("%s", message)

@@ -1,0 +1,215 @@
+"""Unknown fields are named, and the objects of a caller with a token meet the limits of their classes."""
+
+import asyncio
+import logging
+import sys
+from dataclasses import dataclass, field, make_dataclass
+from typing import Annotated, Any, NotRequired, TypedDict
+
+import attrs
+import httpx
+import msgspec
+import pydantic
+import pytest
+
+from raftoral import AsyncClient, Flow, InvalidInput, Node, ReceiveSignal, Registry, workflow
+from raftoral.api.server import serve
+from raftoral.cli.options import client
+from raftoral.convert.screening import check_objects, unknown_fields
+from raftoral.registry.screening import UNKNOWN_FIELDS, log_once
+
+
+@dataclass
+class Plan:
+    """A field with a default, which a typo would leave in place."""
+
+    seats: int = 1
+    notes: dict[str, Any] = field(default_factory=dict)
+
+
+class Account(pydantic.BaseModel):
+    """Aliases and computed fields are known keys."""
+
+    plans: list[Plan] = pydantic.Field([], alias="allPlans")
+
+    @pydantic.computed_field
+    def total(self) -> int:
+        """Return a value that appears in dumps."""
+        return len(self.plans)
+
+
+class Ignoring(pydantic.BaseModel, extra="ignore"):
+    """Says itself that extra fields are fine."""
+
+
+class Renaming(pydantic.BaseModel):
+    """Reads keys that are not its fields."""
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def _rename(cls, data):
+        return data
+
+
+class Options(TypedDict):
+    """An optional key."""
+
+    seats: NotRequired[int]
+
+
+@pytest.mark.parametrize(
+    ("kind", "raw", "found"),
+    [
+        (Plan, {"seat": 5}, ["x: `Plan` has no field 'seat'; did you mean seats?"]),
+        (Options | None, {"z": 5}, ["x: `Options` has no field 'z'"]),
+        (dict[str, Plan], {"secret": {"z": 5}}, ["x[]: `Plan` has no field 'z'"]),
+        (Account, {"allPlans": [{"z": 5}], "total": 1}, ["x.allPlans[]: `Plan` has no field 'z'"]),
+        (pydantic.RootModel[list[Plan]], [{"z": 5}], ["x[]: `Plan` has no field 'z'"]),
+        (Plan, {"notes": {"any": {"thing": 1}}}, []),
+        (Plan | Account, {"plans": []}, []),
+        (Plan | dict[str, int], {"z": 5}, []),
+        (Ignoring, {"z": 5}, []),
+        (Renaming, {"z": 5}, []),
+        (Any, {"z": 5}, []),
+    ],
+)
+def test_unknown_fields_are_found_at_any_depth(kind, raw, found):
+    """A class that allows or reads other keys has none."""
+    assert [*unknown_fields(raw, [kind], "x")] == found
+
+
+class Refund(pydantic.BaseModel):
+    """Limits with and without validators."""
+
+    cents: int = pydantic.Field(1, gt=0, le=100)
+    checked: int = pydantic.Field(1, gt=0)
+    scaled: int = pydantic.Field(1, le=100)
+    assigned: int = pydantic.Field(1, le=100)
+    parts: list[pydantic.PositiveInt] | None = None
+    unchecked_default: int = pydantic.Field(0, gt=0)
+
+    @pydantic.field_validator("checked")
+    @classmethod
+    def _is_odd(cls, number):
+        if number % 2 == 0:
+            raise ValueError("even")
+        return number
+
+    @pydantic.field_validator("scaled")
+    @classmethod
+    def _scale(cls, number):
+        return number * 100
+
+    @pydantic.model_validator(mode="after")
+    def _assign(self):
+        self.assigned *= 100
+        return self
+
+
+class Batch(msgspec.Struct):
+    """The limits of msgspec, around other objects."""
+
+    size: Annotated[int, msgspec.Meta(gt=0)] = 1
+    items: dict[str, Refund | Plan] = {}
+
+
+@attrs.define
+class Count:
+    """A limit of attrs, which a test can break after construction."""
+
+    n: int = attrs.field(validator=[attrs.validators.gt(0)], on_setattr=attrs.setters.NO_OP)
+
+
+def count(n):
+    """Return a `Count` without validating it."""
+    made = Count(1)
+    made.n = n
+    return made
+
+
+@pytest.mark.parametrize(
+    ("value", "place"),
+    [
+        (Refund.model_construct(cents=-5), "x.cents"),
+        (Refund.model_construct(checked=-5), "x.checked"),
+        (Refund.model_construct(parts=[1, 0]), "x.parts[1]"),
+        (Batch(0), "x.size"),
+        (Batch(1, {"a": Refund.model_construct(cents=101)}), "x.items.a.cents"),
+        (count(0), "x.n"),
+    ],
+)
+def test_an_object_beyond_a_limit_is_rejected(value, place):
+    """A validator that only checks does not hide the limit."""
+    with pytest.raises(InvalidInput) as refused:
+        check_objects(value, type(value) | None, "x")
+    assert str(refused.value).startswith(f"{place}: ")
+
+
+def test_what_a_validator_has_converted_is_not_checked():
+    """The limit describes the validator's input."""
+    refund = Refund(scaled=50, assigned=50)
+    assert (refund.scaled, refund.assigned) == (5000, 5000)
+    check_objects(Batch(1, {"a": refund}), Batch, "x")
+
+
+@workflow("bill", version=1)
+def bill(plan: Plan, refund: Refund | None = None) -> Flow[int]:
+    """Take both kinds of value as input, and as messages."""
+    yield from ReceiveSignal("change", Plan)
+    yield from ReceiveSignal("refund", Refund)
+    return plan.seats
+
+
+def test_callers_of_a_node(caplog):
+    """A program is warned, a person is stopped, and a token does not get past a limit."""
+    loose = make_dataclass("Refund", ["cents"])
+
+    async def main():
+        async with (
+            Node(Registry(workflows=[bill]), listen="127.0.0.1:0", groups=1) as node,
+            serve(node, port=0) as url,
+        ):
+            token = await node.create_token("all")
+            async with AsyncClient(url, token=token) as remote, httpx.AsyncClient() as http:
+                await node.start(bill, {"local": 5}, id="r")
+                await remote.start("bill", {"seat": 5})
+                await remote.signal("r", "change", {"mailed": 5})
+                sent = await http.post(
+                    f"{url}/v1/runs",
+                    json={"name": "bill", "input": {"plan": {"z": 5}}},
+                    headers={"authorization": f"Bearer {token}"},
+                )
+                assert sent.json()["input_warnings"] == [
+                    "an unknown field is ignored in input.plan: `Plan` has no field 'z'"
+                ]
+                with pytest.raises(InvalidInput, match=r"input\.refund\.cents: Expected"):
+                    await remote.start("bill", Plan(), loose(-5))
+                with pytest.raises(InvalidInput, match=r"signal refund\.cents: Expected"):
+                    await remote.signal("r", "refund", loose(-5))
+                with pytest.raises(InvalidInput, match=r"input\.refund\.cents: Expected"):
+                    await remote.put_schedule("s", "bill", [Plan(), loose(-5)], when="@daily")
+                remote.headers[UNKNOWN_FIELDS] = "reject"
+                with pytest.raises(InvalidInput, match="did you mean seats"):
+                    await remote.start("bill", {"seat": 5})
+                with pytest.raises(InvalidInput, match="did you mean seats"):
+                    await remote.signal("r", "change", {"seat": 5})
+                await remote.signal("r", "refund", Refund(scaled=50))
+                assert (await node.wait("r", 20)).result == 1
+                assert len(await node.list()) == 3
+
+    log_once.cache_clear()
+    with caplog.at_level(logging.WARNING, "raftoral.inputs"):
+        asyncio.run(main())
+    logged = [each.message for each in caplog.records if each.name == "raftoral.inputs"]
+    assert [each.split("'")[1] for each in logged] == ["local", "seat", "mailed"]
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_only_a_command_at_a_terminal_rejects_unknown_fields(is_terminal, monkeypatch):
+    """A script that captures the output keeps working, also if a person has started it."""
+    monkeypatch.setattr("raftoral.cli.logs.set_up", lambda _level: None)
+    for name in ("stdin", "stdout", "stderr"):
+        answer = is_terminal or name != "stdout"
+        monkeypatch.setattr(getattr(sys, name), "isatty", lambda answer=answer: answer)
+    with client("http://127.0.0.1:1") as http:
+        assert (UNKNOWN_FIELDS in http.node.headers) == is_terminal
