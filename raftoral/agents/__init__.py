@@ -16,7 +16,7 @@ try:
     from pydantic_ai.capabilities import AbstractCapability
     from pydantic_ai.exceptions import ModelAPIError, UnexpectedModelBehavior
 
-    from raftoral.agents.responses import CompactingModel, Request, StoringModel
+    from raftoral.agents.responses import CompactingModel, Request, StoringModel, has_hook
     from raftoral.agents.tool_results import Call
 except ImportError as missing:
     raise ImportError(
@@ -93,7 +93,7 @@ class Durable(AbstractCapability[Any]):
         """Serve a response that needs no model, and make a compaction of the history durable."""
         if self._request is not None:
             self._request.skip_if_final()
-            if any(map(_can_compact, ctx.capabilities.values())):
+            if has_hook(ctx, "compact_history"):
                 request_context.model = CompactingModel(request_context.model, self._request)
         return request_context
 
@@ -109,10 +109,6 @@ class Durable(AbstractCapability[Any]):
             return await handler(args)
         request = f"request-{ctx.run_step}" if self._request is None else self._request.name
         return await Call(self._turn, request, ctx, call).run(lambda: handler(args))
-
-
-def _can_compact(capability: AbstractCapability[Any]) -> bool:
-    return type(capability).compact_history is not AbstractCapability.compact_history
 
 
 def _pass_on_retry_delay(error: Any) -> None:

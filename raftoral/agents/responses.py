@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
+from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.exceptions import ModelAPIError, ModelRetry, SkipModelRequest, UsageLimitExceeded
 from pydantic_ai.messages import ModelResponse
 from pydantic_ai.models import CompletedStreamedResponse
@@ -68,7 +69,8 @@ class Request:
         """The errors of the model since its last response."""
         self._is_stored = False
         """Whether the last call of the model has a stored response."""
-        self._is_segmented = False
+        self._stores_final = turn.has_old_readers and has_hook(ctx, "after_model_request")
+        """Whether to store only the step's final response. Release 0.4 would serve any other without its hooks."""
         self._skip: SkipModelRequest | None = None
         turn.note_request(self.name, ctx.run_step, self._fingerprint)
         self._next = self._peek(self.name)
@@ -140,8 +142,8 @@ class Request:
 
     async def record(self, response: ModelResponse) -> None:
         """Store a response that the model has just sent, if it is whole."""
-        self._is_segmented |= response.state == "suspended"
-        if response.state == "complete" and not self._is_segmented:
+        self._stores_final |= response.state == "suspended"
+        if response.state == "complete" and not self._stores_final:
             await self._save(_dump(response), self._errors, {})
 
     async def compact(self, call: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
@@ -255,6 +257,12 @@ class CompactingModel(WrapperModel):
         return await self._request.compact(
             lambda: self.wrapped.compact_messages(request_context, instructions=instructions)
         )
+
+
+def has_hook(ctx: RunContext[Any], hook: str) -> bool:
+    """Return whether a capability of the run implements ``hook``."""
+    default = getattr(AbstractCapability, hook)
+    return any(getattr(type(each), hook) is not default for each in ctx.capabilities.values())
 
 
 def _dump(response: ModelResponse) -> str:

@@ -2,12 +2,11 @@
 
 Pydantic AI copies the context for toolsets and hooks, and each copy keeps its class and fields. So the class of the
 call's own context is swapped for a subclass that reports to a `Recording`. A recorded *action* is the list
-``[method, capability, arguments]``, where ``capability`` is the id of the one whose hook acted, or None for the tool.
+``[method, capability, arguments]``, where ``capability`` identifies the one whose hook acted, or is None.
 """
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -79,11 +78,12 @@ class _RecordingContext(RunContext[Any]):
         else:
             self._recording.actions.append([method, self._id_of(self._capability), stored])
 
-    def _id_of(self, capability: Any) -> str | None:
+    def _id_of(self, capability: Any) -> str | int | None:
+        """Return a capability's id, or else its position, since a generated id differs between attempts."""
         if capability is None or isinstance(capability, str):
             return capability
-        found = (key for key, each in self.capabilities.items() if each is capability)
-        return next(found, capability.id)
+        positions = (n for n, each in enumerate(self.capabilities.values()) if each is capability)
+        return capability.id or next(positions, None)
 
     def cancel(self) -> None:
         self._note("cancel", dict)
@@ -173,7 +173,7 @@ async def repeat(ctx: RunContext[Any], recording: Recording) -> None:
     """Repeat the actions of a stored call. Sets ``rejection``, and ``obstacle`` if one of them is now impossible."""
     messages = iter(recording.messages)
     for method, owner, arguments in recording.actions:
-        actor = ctx if owner is None else replace(ctx, _capability=ctx.capabilities.get(owner))
+        actor = ctx if owner is None else replace(ctx, _capability=_capability(ctx, owner))
         match method:
             case "enqueue":
                 _enqueue(ctx, recording.turn, next(messages), **arguments)
@@ -185,7 +185,7 @@ async def repeat(ctx: RunContext[Any], recording: Recording) -> None:
                 except ToolRetryError as rejection:
                     recording.rejection = rejection
             case "request_compaction":
-                scope = ctx.capabilities.get(arguments["capability"])
+                scope = _capability(ctx, arguments["capability"])
                 actor.request_compaction(**arguments | {"capability": scope})
             case "dequeue" | "set_enqueue_priority":
                 if not getattr(actor, method)(**arguments):
@@ -202,8 +202,12 @@ async def repeat(ctx: RunContext[Any], recording: Recording) -> None:
             PendingMessage([]).enqueue_id,
             (ctx.tool_call_id, ctx.run_step),
         )
-    if recording.has_cancelled():
-        await asyncio.sleep(0)  # The run ends before the next tool starts.
+
+
+def _capability(ctx: RunContext[Any], key: str | int | None) -> Any:
+    """Return the capability with this id or position, or None."""
+    by_key: dict[Any, Any] = {**ctx.capabilities, **dict(enumerate(ctx.capabilities.values()))}
+    return by_key.get(key)
 
 
 def _enqueue(

@@ -70,6 +70,8 @@ class Call:
             if (stored := self._turn.peek(part)) is not None:
                 await self._turn.use(part)
                 return await self._replay(ToolPart.decode(stored))
+        if self._turn.is_cancelled:
+            raise asyncio.CancelledError  # The cancellation takes a few iterations of the loop to arrive.
         self._turn.check_new_call(self._request, self._ctx.run_step)
         with self._turn.producing(self._part):
             return await self._execute(handler)
@@ -105,6 +107,7 @@ class Call:
             actions=recording.actions,
             obstacle=recording.obstacle,
         )
+        self._turn.is_cancelled |= recording.has_cancelled()
         await self._turn.save(
             self._deferral if outcome.kind in _DEFERRALS else self._part, stored.encode()
         )
@@ -141,6 +144,7 @@ class Call:
         if not recording.obstacle:
             metering.restore(self._ctx.usage, stored.usage)
             await steering.repeat(self._ctx, recording)
+            self._turn.is_cancelled |= recording.has_cancelled()
         if stored.kind == "OutputRejected" and recording.rejection is None:
             recording.obstacle = "submitted an output that was rejected, and is now accepted"
         if recording.obstacle:

@@ -22,6 +22,7 @@ from raftoral.agents.digests import digest
 from raftoral.errors import UsageError
 from raftoral.replay.agent_parts import RETRY, fingerprint_of
 from raftoral.replay.context import attempt_context
+from raftoral.replay.rules import RELEASE_0_4
 from raftoral.runtime.remembering import remember
 
 if TYPE_CHECKING:
@@ -35,10 +36,8 @@ _PART: Final = re.compile(
     r"(?P<digest>[\w-]{22})(?P<number>#\d+)?/(?P<request>request-(?P<step>\d+)(?:-[\w-]{22})?)"
     r"(?:/(?P<call>(?P<tool>.+?)-[\w-]{22})(?:/.+)?|/.+)?"
 )
-_NO_EFFECT: Final = re.compile(
-    r".*/(request-\d+-[\w-]{22}|response-\d+|compaction-\d+|deferred(-again)?)", re.DOTALL
-)
-"""Matches the parts that stand for no work of a tool."""
+_RESPONSE: Final = re.compile(r".*/(request-\d+-[\w-]{22}|response-\d+|compaction-\d+)")
+"""Matches the responses inside a tool or a hook, which are no work of a tool."""
 
 
 class _Part(NamedTuple):
@@ -69,6 +68,10 @@ class Turn:
         """The tool calls of this attempt, and whether each may have had an effect."""
         self.enqueued: set[str] = set()
         """The ids of the messages that tools have enqueued."""
+        self.is_cancelled = False
+        """Whether a stored tool call has cancelled the agent run."""
+        self.has_old_readers = outer.rules.number <= RELEASE_0_4.number
+        """Whether a node of release 0.4 may make the next attempt."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -214,17 +217,18 @@ class Turn:
         )
 
     def _finished_tools(self, parts: Iterable[_Part]) -> list[str]:
-        """Return the names of the tools that have stored work among ``parts``. Asking for a retry is no work."""
-        return sorted({each.tool for each in parts if each.tool and not self._is_retry(each)})
+        """Return the names of the tools that have stored work among ``parts``. A refusal is no work."""
+        return sorted({each.tool for each in parts if each.tool and not self._is_refusal(each)})
 
-    def _is_retry(self, part: _Part) -> bool:
+    def _is_refusal(self, part: _Part) -> bool:
+        """Return whether a part says that its tool asked for a retry or for approval."""
         call = f"{part.request}/{part.call}"
-        if part.name != f"{part.prefix}/{call}":
+        if part.name.removesuffix("/deferred") != f"{part.prefix}/{call}":
             return False
         stored = self._memory.peek(part.name)
         if stored is None:
             return self._calls.get(call) is False
-        return isinstance(stored, list) and stored[:1] == [RETRY]
+        return isinstance(stored, list) and stored[:1] in ([RETRY], ["ApprovalRequired"])
 
     @cached_property
     def _stored(self) -> list[_Part]:
@@ -237,7 +241,7 @@ class Turn:
         for name in names:
             if name.startswith(start) and (found := _PART.fullmatch(name, len(start))):
                 prefix = name[: found.start("request") - 1]
-                is_work = found["call"] and not _NO_EFFECT.fullmatch(name)
+                is_work = found["call"] and not _RESPONSE.fullmatch(name)
                 call, tool = (found["call"], found["tool"]) if is_work else ("", "")
                 step = int(found["step"])
                 parts.append(

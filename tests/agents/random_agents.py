@@ -1,0 +1,360 @@
+"""Random agents, and a ledger of what their models, tools and listeners saw.
+
+A model's response depends on all that it reads, and its ids on how often it has responded to that. So any change to a
+request, and any repetition, spreads to the later requests and to the idempotency keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass, replace
+from decimal import Decimal
+from hashlib import sha256
+from random import Random
+
+from pydantic import BaseModel, Field, TypeAdapter
+from pydantic_ai import Agent, BinaryContent, ModelRetry, RunContext, Tool, ToolReturn
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    Capability,
+    CompactionResult,
+    HandleDeferredToolCalls,
+    ModelFallback,
+    ProcessHistory,
+)
+from pydantic_ai.exceptions import ApprovalRequired, ModelHTTPError, RunCancelled, ToolFailed
+from pydantic_ai.messages import (
+    BaseToolReturnPart,
+    CompactionPart,
+    CustomEvent,
+    ModelRequest,
+    ModelResponse,
+    TextPart,
+    ToolCallPart,
+    UserPromptPart,
+)
+from pydantic_ai.models import ModelRequestParameters
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.usage import RunUsage
+
+from raftoral.agents import Durable
+from raftoral.replay.context import attempt_context
+from tests.agents.playing import chunks_of
+
+HOOKS = ("trim", "redact", "inject", "reject", "rewrite", "fallback", "compact", "listen")
+TOOLS = (
+    *("value", "value", "retry", "failed", "invalid", "enqueue", "idle", "dequeue", "delegate"),
+    *("emit", "load", "compact", "approve", "submit", "cancel"),
+)
+EARLIER = [
+    message
+    for n in range(3)
+    for message in (ModelRequest([UserPromptPart(f"q{n}")]), ModelResponse([TextPart(f"a{n}")]))
+]
+
+
+class Order(BaseModel):
+    """A result that is serialized by alias."""
+
+    order_id: int = Field(alias="orderId")
+
+
+@dataclass(kw_only=True)
+class Progress(CustomEvent, name="random_agents_progress"):
+    """An event of a tool."""
+
+    text: str
+
+
+IMAGE = BinaryContent(b"\xff\x00", media_type="image/png")
+VALUES = (
+    *(
+        "text",
+        None,
+        {"z": 1.0, "a": [Decimal("1.10")]},
+        Order(orderId=1),
+        b"\xff\x00",
+        (1, "a"),
+        (),
+    ),
+    *(["see", IMAGE], {"kind": "image-url", "url": "https://a.test/", "media_type": "image/png"}),
+    ToolReturn((Order(orderId=2), b"\xfe"), content=["more", IMAGE], metadata={"n": 1}),
+)
+
+
+class Ledger:
+    """What happened in all attempts. The point with the number ``fails_at`` raises, once."""
+
+    def __init__(self, fails_at=None):
+        self.fails_at, self.points = fails_at, 0
+        self.requests = Counter()
+        self.started = Counter()
+        self.finished = Counter()
+        self.keys = {}
+
+    def point(self):
+        """Count a place where the attempt can fail."""
+        self.points += 1
+        if self.points == self.fails_at:
+            raise OSError("injected")
+
+
+def transcript(messages):
+    """Return the messages as a model reads them."""
+
+    def read(part):
+        if isinstance(part, BaseToolReturnPart):
+            items = [getattr(each, "data", each) for each in part.content_items(mode="str")]
+            return part.tool_call_id, part.outcome, part.model_response_str(), items
+        if isinstance(part, ToolCallPart):
+            return part.tool_call_id, part.tool_name, part.args_as_dict()
+        content = getattr(part, "content", None)
+        items = content if isinstance(content, list) else [content]
+        return part.part_kind, [getattr(each, "data", each) for each in items]
+
+    return repr(
+        [(getattr(each, "instructions", ""), [*map(read, each.parts)]) for each in messages]
+    )
+
+
+class Hooks(AbstractCapability):
+    """The hooks of a random agent around its requests."""
+
+    def __init__(self, names, ledger):
+        self.names, self.ledger = names, ledger
+
+    async def before_model_request(self, ctx, request_context):
+        """Add a message to this request only."""
+        self.ledger.point()
+        if "inject" in self.names:
+            last = request_context.messages[-1]
+            extended = replace(last, parts=[*last.parts, UserPromptPart(f"step {ctx.run_step}")])
+            request_context.messages = [*request_context.messages[:-1], extended]
+        return request_context
+
+    async def after_model_request(self, ctx, *, request_context, response):
+        """Reject the second response, or change each text."""
+        self.ledger.point()
+        if "reject" in self.names and ctx.run_step == 2 and response.tool_calls:
+            raise ModelRetry("think again")
+        if "rewrite" in self.names:
+            return replace(response, parts=[*response.parts, TextPart("!")])
+        return response
+
+
+class Summarize(AbstractCapability):
+    """Compacts the history with a request to the conversation's model."""
+
+    async def compact_history(self, ctx, request):
+        """Replace all before the last exchange by a summary."""
+        prompt = ModelRequest.user_text_prompt(f"summarize {transcript(request.messages)}")
+        summary = await request.conversation_request.model.request(
+            [prompt], None, ModelRequestParameters()
+        )
+        part = CompactionPart(summary.text)
+        messages = [ModelRequest([part]), *request.messages[-2:]]
+        return CompactionResult(messages=messages, part=part, handler="test", usage=summary.usage)
+
+
+def _last_exchanges(messages):
+    return messages if len(messages) <= 3 else [messages[0], *messages[-2:]]
+
+
+def _redacted(messages):
+    def redact(part):
+        is_text = isinstance(part, UserPromptPart) and isinstance(part.content, str)
+        return replace(part, content=part.content.replace("4111", "****")) if is_text else part
+
+    return [replace(each, parts=[*map(redact, each.parts)]) for each in messages]
+
+
+class RandomAgent:
+    """The agent of one seed. ``mode`` says how it is run."""
+
+    def __init__(self, seed, ledger, *, durable, depth=0):
+        self.seed, self.ledger, self.durable, self.depth = seed, ledger, durable, depth
+        random = Random(seed)
+        self.steps = random.randint(1, 2) if depth else random.randint(2, 3)
+        self.mode = random.choice(["run", "run", "events", "stream"])
+        self.hooks = {name for name in HOOKS if random.random() < 0.35}
+        self.events, self.step = [], 0
+
+    async def run(self):
+        """Run the agent, and return all that its caller can see."""
+        agent, usage = self._agent(), RunUsage()
+        options = {"message_history": EARLIER, "usage": usage}
+        try:
+            if self.mode == "stream":
+                async with agent.run_stream("pay with 4111", **options) as result:
+                    output = await result.get_output()
+                    self.ledger.point()
+            else:
+                handler = self._consume if self.mode == "events" else None
+                result = await agent.run("pay with 4111", event_stream_handler=handler, **options)
+                output = result.output
+            seen = f"{output} {transcript(result.all_messages())}"
+        except RunCancelled:
+            seen = "cancelled"
+        self.ledger.point()
+        counts = usage.requests, usage.input_tokens, usage.output_tokens, usage.tool_calls
+        return seen if seen == "cancelled" else f"{seen} {counts} {sorted(self.events)}"
+
+    async def _consume(self, _ctx, events):
+        async for _ in events:
+            pass
+
+    def _agent(self):
+        def approve(_ctx, requests):
+            return requests.build_results(approve_all=True)
+
+        optional = {
+            "trim": ProcessHistory(_last_exchanges),
+            "redact": ProcessHistory(_redacted),
+            "fallback": ModelFallback(self._model("spare")),
+            "compact": Summarize(),
+        }
+        capabilities = [
+            Hooks(
+                self.hooks - ({"reject", "rewrite"} if self.mode == "stream" else set()),
+                self.ledger,
+            ),
+            Capability(
+                id="extra", description="More.", instructions="Be brief.", defer_loading=True
+            ),
+            HandleDeferredToolCalls(approve),
+            *(each for name, each in optional.items() if name in self.hooks),
+        ]
+        if self.durable:
+            capabilities.insert(self.seed % len(capabilities), Durable())
+        tools = [Tool(self._tool, name="parallel"), Tool(self._tool, name="alone", sequential=True)]
+        agent = Agent(
+            self._model("main"), name="random", tools=tools, capabilities=capabilities, retries=9
+        )
+
+        @agent.instructions
+        def instruct(ctx: RunContext) -> str:
+            self.step = ctx.run_step
+            return "Be kind."
+
+        @agent.output_validator
+        def validate(ctx: RunContext, output: str) -> str:
+            if not ctx.partial_output and ctx.tool_call_id is None:
+                self.ledger.point()
+            return output
+
+        if "listen" in self.hooks:
+
+            @agent.on_event(Progress)
+            async def listen(_ctx, event):
+                self.events.append(event.text)
+
+        return agent
+
+    def _request(self, model, messages, info):
+        text = f"{self.seed} {model} {info.instructions} {transcript(messages)}"
+        return sha256(text.encode()).hexdigest()[:8]
+
+    def _model(self, name):
+        def plan(messages, info):
+            self.ledger.point()
+            request = self._request(name, messages, info)
+            random, own_id = Random(request), f"{request}.{self.ledger.requests[request]}"
+            if not info.function_tools:
+                return request, [TextPart(f"summary {own_id}")]
+            step = self.step
+            # The outage lasts until the spare model has responded.
+            is_down = (
+                "fallback" in self.hooks
+                and step == 2
+                and not self.ledger.requests[self._request("spare", messages, info)]
+            )
+            if name == "main" and is_down:
+                raise ModelHTTPError(503, name)
+            if step > self.steps:
+                return request, [TextPart(f"answer {own_id}")]
+            kinds = random.choices(
+                TOOLS[: None if step == self.steps else -2], k=random.randint(1, 3)
+            )
+            if "cancel" in kinds:  # It interrupts calls that run in parallel, at no defined point.
+                return request, [
+                    ToolCallPart("alone", {"kind": kind, "n": n}, f"{own_id}.{n}")
+                    for n, kind in enumerate(kinds)
+                ]
+            return request, [
+                ToolCallPart(
+                    random.choice(["parallel", "parallel", "alone"]),
+                    {"kind": kind, "n": random.randrange(1000)},
+                    f"{own_id}.{n}",
+                )
+                for n, kind in enumerate(kinds)
+            ]
+
+        async def respond(messages, info):
+            request, parts = plan(messages, info)
+            self.ledger.requests[request] += 1
+            return ModelResponse(parts)
+
+        async def stream(messages, info):
+            request, parts = plan(messages, info)
+            for chunk in chunks_of(parts):
+                yield chunk
+            self.ledger.point()
+            self.ledger.requests[request] += 1
+
+        return FunctionModel(respond, stream_function=stream, model_name=name)
+
+    async def _tool(self, ctx: RunContext, kind: str, n: int) -> object:
+        """Behave as ``kind`` says."""
+        call = ctx.tool_call_id, kind, ctx.tool_call_approved
+        self.ledger.started[call] += 1
+        if context := attempt_context.get(None):
+            assert (
+                self.ledger.keys.setdefault(call, context.idempotency_key)
+                == context.idempotency_key
+            )
+        self.ledger.point()
+        for _ in range(n % 3):
+            await asyncio.sleep(0)
+        try:
+            result = await self._act(ctx, kind, n)
+        except (ModelRetry, ToolFailed, ValueError, ApprovalRequired):
+            self.ledger.finished[call] += 1
+            raise
+        self.ledger.finished[call] += 1
+        return result
+
+    async def _act(self, ctx, kind, n):
+        match kind:
+            case "retry":
+                raise ModelRetry("again")
+            case "failed":
+                raise ToolFailed("no")
+            case "invalid":
+                TypeAdapter(Order).validate_python({"orderId": "x"})
+            case "approve" if not ctx.tool_call_approved:
+                raise ApprovalRequired({"n": n})
+            case "enqueue":
+                ctx.enqueue(f"note {n}")
+            case "idle" if self.mode != "stream" and ctx.tool_name == "alone":
+                ctx.enqueue(f"later {n}", priority="when_idle")
+            case "dequeue":
+                ctx.dequeue(ctx.enqueue("never"))
+            case "delegate" if not self.depth:
+                return await RandomAgent(
+                    Random(ctx.tool_call_id).getrandbits(32),
+                    self.ledger,
+                    durable=self.durable,
+                    depth=1,
+                ).run()
+            case "emit":
+                await ctx.emit(Progress(text=str(n)))
+            case "load" if ctx.tool_name == "alone":
+                ctx.load_capability("extra")
+            case "compact" if "compact" in self.hooks:
+                ctx.request_compaction()
+            case "submit":
+                await ctx.submit_output(*ctx.output_tools, {"response": f"submitted {n}"})
+            case "cancel":
+                ctx.cancel()
+        return VALUES[n % len(VALUES)]

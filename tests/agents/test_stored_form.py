@@ -1,0 +1,112 @@
+"""What an agent stores: the parts of release 0.4.0 are found, results keep their meaning, and people can read them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+
+import pydantic_ai
+import pytest
+from pydantic_ai import Agent, ModelRetry
+
+from raftoral import UsageError
+from raftoral.agents import Durable
+from raftoral.replay.describe import describe
+from raftoral.replay.history import Remembered
+from raftoral.replay.notation import PYTHON
+from raftoral.replay.rules import RELEASE_0_4
+from tests.agents import old_agent
+from tests.agents.playing import Scripted, attempt_with, fail_first, play
+from tests.agents.random_agents import IMAGE, VALUES, transcript
+
+OLD = json.loads(
+    Path(__file__).with_name("parts_of_0_4.json").read_text(),
+    object_hook=lambda each: each["bytes"].encode() if "bytes" in each else each,
+)
+same_digests = pytest.mark.skipif(
+    pydantic_ai.__version__ != OLD["pydantic_ai"], reason="digests cover Pydantic AI's own fields"
+)
+
+
+@same_digests
+def test_a_turn_of_release_0_4_continues_with_its_keys():
+    """Its responses have passed the hooks already, and are not signed twice."""
+    done = []
+    with attempt_with(dict(OLD["parts"])):
+        output = asyncio.run(old_agent.build(done).run("Refund.")).output
+    assert (done, output) == ([OLD["key"], "request"], OLD["output"])
+
+
+@same_digests
+def test_a_turn_of_release_0_4_parks_after_a_change():
+    """It stored no fingerprints, so the difference is not known."""
+    done = []
+    with (
+        attempt_with(dict(OLD["parts"])),
+        pytest.raises(UsageError, match=r"\(look\).*instructions, model"),
+    ):
+        asyncio.run(old_agent.build(done, instructions="Be kind!").run("Refund."))
+    assert done == ["request"]
+
+
+@same_digests
+def test_a_run_of_release_0_4_gets_parts_that_its_nodes_can_read():
+    """They have its names and its layout, and responses have passed the hooks, which it does not run again."""
+    with attempt_with(parts := {}, RELEASE_0_4), pytest.raises(OSError, match="down"):
+        asyncio.run(old_agent.build([], is_down=True).run("Refund."))
+    assert {name: [type(value[-1]), len(value)] for name, value in parts.items()} == {
+        name: [type(value[-1]), len(value)] for name, value in OLD["parts"].items()
+    }
+    assert all("signed" in value[0] for value in parts.values() if len(value) == 2)
+
+
+@pytest.mark.parametrize(
+    "value", [*VALUES, set(), {1: float("inf")}, 2**70], ids=lambda each: f"{each!r:.20}"
+)
+def test_the_model_reads_a_stored_result_as_the_tool_returned_it(value):
+    """In the first attempt, and in the next."""
+
+    async def ask():
+        model = Scripted(["fetch"], "done")
+        agent = Agent(model, name="desk", capabilities=[Durable()])
+        agent.tool_plain(name="fetch")(lambda: value)
+        seen.append(transcript((await agent.run("go")).all_messages()))
+
+    async def work():
+        await ask()
+        fail_first()
+
+    seen = []
+    asyncio.run(ask())
+    play(work)
+    assert seen == [seen[0]] * 3
+
+
+def test_parts_read_as_a_transcript():
+    """Those of release 0.4.0 too. Files are not spelled out, and other parts are shown as values."""
+    agent = Agent(Scripted(["draw", "busy"], "größer\x1b"), name="desk", capabilities=[Durable()])
+
+    @agent.tool_plain(sequential=True)
+    async def draw() -> object:
+        return {"lamp": IMAGE}
+
+    @agent.tool_plain
+    async def busy() -> str:
+        raise ModelRetry("later")
+
+    def lines(parts):
+        events = (Remembered("ask", name, 0, value) for name, value in parts.items())
+        return [describe(each, PYTHON).removeprefix("Remembered ask ") for each in events]
+
+    with attempt_with(parts := {}):
+        asyncio.run(agent.run("go"))
+    assert lines(parts) == [
+        "desk/request-1 = draw(); busy()",
+        'desk/request-1/draw = {"lamp": "<image/png, 2 bytes>"}',
+        "desk/request-1/busy = ModelRetry: later",
+        'desk/request-2 = "größer\\u001b"',
+    ]
+    assert 'desk/request-1/look = {"order": 1}' in lines(OLD["parts"])
+    own = {f"{next(iter(parts))}/mine": ["no JSON", {}], "page": "x" * 200}
+    assert lines(own) == ["desk/request-1/mine = ['no JSON', {}]", f"page = '{'x' * 200}'"]
