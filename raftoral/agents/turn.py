@@ -221,7 +221,7 @@ class Turn:
         return sorted({each.tool for each in parts if each.tool and not self._is_refusal(each)})
 
     def _is_refusal(self, part: _Part) -> bool:
-        """Return whether a part says that its tool asked for a retry or for approval."""
+        """Return whether a part says that its tool requested a retry or approval."""
         call = f"{part.request}/{part.call}"
         if part.name.removesuffix("/deferred") != f"{part.prefix}/{call}":
             return False

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 NOTES: Final = "raftoral"
 RETRY: Final = "ModelRetry"
-"""The kind of outcome with which a tool asks the model to call it again."""
+"""The kind of outcome with which a tool requests that the model calls it again."""
 
 _REQUEST: Final = re.compile(r"-[\w-]{22}(#\d+)?/request-\d+")
 

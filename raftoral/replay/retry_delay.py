@@ -16,7 +16,7 @@ DELAY_MAX_S: Final = 86_400
 
 
 def requested_delay(error: BaseException) -> int:
-    """Return the milliseconds that an exception asks to wait, at most a day; 0 if it states no duration.
+    """Return the milliseconds that an exception requests as delay, at most a day; 0 if it states no duration.
 
     ``retry_after`` is a number of seconds, also as text, or a `timedelta`, or a span such as ``"5m"``. Libraries use
     the name for other things too, so any other value is no request. Never raises.

@@ -1,4 +1,4 @@
-"""When a later attempt asks the model again, when it parks, and how long it waits."""
+"""When a later attempt calls the model again, when it parks, and how long it waits."""
 
 from __future__ import annotations
 
@@ -323,7 +323,7 @@ def test_a_stream_that_its_reader_left_is_not_taken_for_a_whole_response(shop):
 # ------------------------------------------------------------------ tools that steer the run
 @pytest.mark.parametrize("kind", ["async", "waits", "thread", "hook"])
 def test_a_cancellation_by_a_tool_holds_in_the_next_attempt(shop, kind):
-    """The check is not asked again, and the tool after it never starts."""
+    """The check does not run again, and the tool after it never starts."""
     checks = []
 
     def thread(ctx: RunContext) -> str:

@@ -67,18 +67,18 @@ def test_a_run_of_release_0_4_gets_parts_that_its_nodes_can_read():
 def test_the_model_reads_a_stored_result_as_the_tool_returned_it(value):
     """In the first attempt, and in the next."""
 
-    async def ask():
+    async def fetch_once():
         model = Scripted(["fetch"], "done")
         agent = Agent(model, name="desk", capabilities=[Durable()])
         agent.tool_plain(name="fetch")(lambda: value)
         seen.append(transcript((await agent.run("go")).all_messages()))
 
     async def work():
-        await ask()
+        await fetch_once()
         fail_first()
 
     seen = []
-    asyncio.run(ask())
+    asyncio.run(fetch_once())
     play(work)
     assert seen == [seen[0]] * 3
 
