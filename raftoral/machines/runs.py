@@ -486,10 +486,15 @@ def live_ids(reader: Reader) -> Iterator[RunId]:
         yield RunId(key[2:].decode())
 
 
-def live_owners(reader: Reader) -> Iterator[tuple[RunId, NodeId]]:
-    """Yield the ids of the runs that have not ended, each with its owner."""
-    for key, _ in reader.scan(keyspace.OWNERS):
-        yield RunId(key[7:].decode()), NodeId(int.from_bytes(key[2:6], "big"))
+def live_owners(reader: Reader) -> Iterator[tuple[RunId, NodeId, Millis]]:
+    """Yield the ids of the runs that have not ended, each with its owner and its `Run.idle_until`."""
+    number: Any = (
+        int.from_bytes
+    )  # A starting node reads them all, so avoid the calls of the id types.
+    entry: Any
+    for key, value in reader.scan(keyspace.OWNERS):
+        entry = key[7:].decode(), number(key[2:6]), number(value)
+        yield entry
 
 
 def owned_ids(reader: Reader, node: NodeId) -> Iterator[RunId]:

@@ -34,7 +34,7 @@ from raftoral.ids import Millis, NodeId, Position
 from raftoral.machines import callbacks, queued_runs, restored_runs, runs
 from raftoral.machines.commands import MarkCallback, SetAside, Settle
 from raftoral.machines.retry import reuse
-from raftoral.owner import capacity, decisions, mailboxes, stalls
+from raftoral.owner import capacity, decisions, idleness, interruptions, mailboxes, stalls
 from raftoral.owner.in_flight import InFlight
 from raftoral.owner.losses import OwnerLosses
 from raftoral.owner.protocol import (
@@ -53,6 +53,7 @@ from raftoral.owner.protocol import (
     Parked,
     PartDone,
     PermitChanged,
+    PermitRestored,
     Ready,
     SettlementRefused,
     StepRefused,
@@ -76,10 +77,8 @@ from raftoral.replay.packing import is_same_call
 from raftoral.replay.remembered import Memory
 from raftoral.replay.waits import (
     CallbackWait,
-    ChildWait,
     ComputeWait,
     SignalWait,
-    TimerWait,
     UpdateWait,
     describe_waiting,
 )
@@ -281,19 +280,10 @@ class RunOwner:
                         self._claimed[path] = None
             case StepRefused():
                 self._on_step_refused(item)
-            case AttemptInterrupted(path):
-                self._permits.pop(path, None)
-                wait = self._attempts.pop(path)
-                if wait.cancelling or wait.effect.options.once:
-                    self._marked[path] = None  # It ends without a result.
-                else:
-                    event = capacity.omit_if_full(
-                        self.replay,
-                        self._answers.values(),
-                        wait,
-                        decisions.interrupted_event(wait, self.now()),
-                    )
-                    self._add_answer(path, encode(event))
+            case AttemptInterrupted(path, cause):
+                self._on_interrupted(path, cause)
+            case PermitRestored(path, held):
+                self._permits[path], self._marked[path] = held, None
             case PermitChanged(path, held):
                 if path in self._permits:
                     self._marked[path] = None
@@ -320,6 +310,21 @@ class RunOwner:
                 self._reset()
             case _:
                 assert_never(item)
+
+    def _on_interrupted(self, path: str, cause: str) -> None:
+        """Record an attempt that was stopped without an outcome."""
+        self._permits.pop(path, None)
+        wait = self._attempts.pop(path)
+        is_once = wait.effect.options.once
+        if wait.cancelling or (is_once and not wait.rules.names_interruptions):
+            self._marked[path] = None  # It ends without a result.
+        elif is_once:
+            ended = AttemptEnded(path, interruptions.final_failure(cause))
+            self._add_answer(path, self._attempt_event(wait, ended))
+        else:
+            failed = interruptions.event(self._env.reader, self.run, wait, cause, self.now())
+            event = capacity.omit_if_full(self.replay, self._answers.values(), wait, failed)
+            self._add_answer(path, encode(event, floats=True))
 
     def _on_step_refused(self, refusal: StepRefused) -> None:
         """Record that this process cannot run a step, so that the run is handed over once it is idle."""
@@ -525,7 +530,7 @@ class RunOwner:
             return self._hand_over(self.stuck or self.missing)
         is_healthy = (
             replay is not None
-            and not (replay.bugs or self.slow or self.stall)
+            and not (replay.bugs or replay.interrupted or self.slow or self.stall)
             and self._losses.times == ()
         )
         bug = "" if is_healthy else self.bug()
@@ -631,7 +636,7 @@ class RunOwner:
         if self.replay is None:
             return ""
         message = next(iter(self.replay.bugs.values()))[0] if self.replay.bugs else ""
-        message = message or self.stall
+        message = message or self.stall or interruptions.park_reason(self.run, self.replay)
         if message or self._losses.times == ():
             return message
         return self._losses.crash_loop_reason(self.run, self.replay)
@@ -1053,8 +1058,10 @@ class RunOwner:
         return not (self.leaving or busy)
 
     def is_evictable(self) -> bool:
-        """Return whether the run can be evicted, because it only waits for timers or external events."""
+        """Return whether the run can be evicted, because it only waits for times, permits or external events."""
         if self.leaving or self._attempts or self._answers or self._in_flight or self._takers:
+            return False
+        if self._unrunnable or any(self._permits.values()):
             return False
         if self.stall or (self._refusals and self._marked):
             return False  # A new replay would forget that the run makes no progress.
@@ -1064,7 +1071,8 @@ class RunOwner:
             return bool(self.stuck or self.missing)
         if self.replay.yielded or self.replay.ended or self._claimed:
             return False
-        return all(map(_is_passive, self.replay.waits.values()))
+        now, waits = self.now(), self.replay.waits.values()
+        return all(idleness.is_passive(wait, self.run, self._permits, now) for wait in waits)
 
     def waiting_for(self) -> str:
         """Describe what the run is waiting for. Return an empty string if it is not waiting."""
@@ -1089,14 +1097,3 @@ class _Actions(NamedTuple):
 def _is_unawaited(replay: Replay | None, wait: Wait) -> bool:
     """Return whether a wait is a callback that no branch is blocked on."""
     return isinstance(wait, CallbackWait) and replay is not None and not replay.is_awaited(wait)
-
-
-def _is_passive(wait: Wait) -> bool:
-    """Return whether a wait needs nothing from the owner until a timer fires or an external event arrives."""
-    match wait:
-        case TimerWait(due=due):
-            return due is not None
-        case SignalWait(effect=effect, due=due):
-            return due is not None or effect.within is None
-        case _:
-            return isinstance(wait, CallbackWait | ChildWait)

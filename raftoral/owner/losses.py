@@ -22,6 +22,7 @@ from raftoral.replay.waits import (
 
 if TYPE_CHECKING:
     from raftoral.ids import Millis, Position
+    from raftoral.kv import Reader
     from raftoral.machines.runs import Run
     from raftoral.owner.protocol import OwnerEnvironment
     from raftoral.replay.interpreter import Replay
@@ -90,16 +91,10 @@ class OwnerLosses:
         return runs.settled_at(self._env.reader, run, wait.since)
 
     def _counted_from(self, run: Run, wait: ComputeWait) -> Millis:
-        """Return the time from which lost owners count against a step: its last progress or the run's last resume."""
-        reader = self._env.reader
+        """Return the time from which lost owners count against a step."""
         if len(wait.owners_lost) < decisions.OWNERS_MAX:
             return run.resumed_at  # Too few to park the run, so save reading its parts.
-        for position in sorted(wait.parts.values(), reverse=True):
-            at = runs.settled_at(reader, run, position)
-            event = decode(runs.event(reader, run, position))
-            if at < wait.owners_lost[0] or not (isinstance(event, Remembered) and event.stray):
-                return max(run.resumed_at, at)
-        return run.resumed_at
+        return last_progress(self._env.reader, run, wait, wait.owners_lost[0])
 
     def _pause_intervals(
         self, run: Run, replay: Replay, since: Position
@@ -122,3 +117,16 @@ class OwnerLosses:
             self.times = owners.owner_loss_times(self._env.reader, run)
             self._loaded_at = run.length
         return self.times
+
+
+def last_progress(reader: Reader, run: Run, wait: ComputeWait, not_before: Millis) -> Millis:
+    """Return the time of a step's last progress, or of the run's last resume if that is later.
+
+    Any time before ``not_before`` may be returned for an earlier one.
+    """
+    for position in sorted(wait.parts.values(), reverse=True):
+        at = runs.settled_at(reader, run, position)
+        event = decode(runs.event(reader, run, position))
+        if at < not_before or not (isinstance(event, Remembered) and event.stray):
+            return max(run.resumed_at, at)
+    return run.resumed_at

@@ -138,9 +138,18 @@ class StepRefused:
 
 @dataclass(frozen=True, slots=True)
 class AttemptInterrupted:
-    """This node had to stop the running attempt at ``path``, because its permit may have expired."""
+    """The running attempt at ``path`` was stopped without an outcome. ``cause`` is a key of `interruptions.ADVICE`."""
 
     path: str
+    cause: str
+
+
+@dataclass(frozen=True, slots=True)
+class PermitRestored:
+    """The step at ``path`` had requested a permit before the run was evicted. It is ``held`` if it was granted."""
+
+    path: str
+    held: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,6 +213,7 @@ Input: TypeAlias = (
     | StepRefused
     | AttemptInterrupted
     | PermitChanged
+    | PermitRestored
     | TimeReached
     | MailArrived
     | SettlementRefused

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.convert import signature_of
 
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
     from raftoral.registry.app import Registry
     from raftoral.replay.effects import Invocation
 
+_NOT_REGISTERED: Final = "is not registered. Add it to the node's Registry"
+
 
 def why_not_callable(registry: Registry, call: Invocation) -> str:
     """Return why an activity cannot be called here, or "" if it can. The phrase follows the activity's name."""
@@ -21,7 +24,7 @@ def why_not_callable(registry: Registry, call: Invocation) -> str:
     if function is None:
         if call.unbound or call.activity in registry.activities:
             return "needs an object. Register its bound method: Registry(activities=[shop.price])"
-        return "is not registered. Add it to the node's Registry"
+        return _NOT_REGISTERED
     if type(function) is FunctionType and not call.kwargs:
         return _cached_binding_error(function, len(call.args), ())
     return why_arguments_mismatch(function, len(call.args), dict(call.kwargs))
@@ -71,3 +74,9 @@ def _without_signature(function: Callable[..., Any]) -> Callable[..., Any]:
 def refusal(activity: str, path: str, reason: str) -> str:
     """Return the reason to report for a run that cannot continue until a fix is deployed."""
     return f"activity {activity} (step `{path}`) {reason}; the run resumes when a node restarts with the fix"
+
+
+def unregistered_activity(reason: str) -> str:
+    """Return the name of the activity if ``reason`` is the `refusal` of one that is not registered, else ""."""
+    found = re.match(rf"activity (.+?) \(step `.*`\) {re.escape(_NOT_REGISTERED)}", reason)
+    return found[1] if found else ""

@@ -37,6 +37,12 @@ PARTS_USED: Final = "raftoral.used"
 PART_REFUSED: Final = "raftoral.refused"
 """Temporary keys in a failure's details, for the owner: how many parts were used, and whether one was refused."""
 
+INTERRUPTIONS: Final = "raftoral.interruptions"
+"""The key in an interrupted attempt's failure that holds how many attempts in a row have had no outcome."""
+
+INTERRUPTIONS_MAX: Final = 5
+"""The number of such attempts at which a run is parked."""
+
 PROGRESS: Final = "raftoral.progress"
 """The key in the details of an `AttemptFailed` that holds the step's ``[reached, forgiven]``; see `ComputeWait`."""
 
@@ -206,6 +212,12 @@ def progress_of(failure: list[Value]) -> tuple[int, int] | None:
             return reached, forgiven
         case _:
             return None
+
+
+def interruptions_of(failure: list[Value]) -> int:
+    """Return the `INTERRUPTIONS` that a failed attempt recorded; 0 if it had an outcome."""
+    count = failure[2].get(INTERRUPTIONS) if isinstance(failure[2], dict) else None
+    return count if isinstance(count, int) else 0
 
 
 def heartbeat_of(failure: list[Value]) -> Value:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import unpack
 from raftoral.errors import CorruptionError
 from raftoral.replay.agent_parts import agent_part_text, without_digests
-from raftoral.replay.context import LAST_HEARTBEAT, PROGRESS
+from raftoral.replay.context import INTERRUPTIONS, LAST_HEARTBEAT, PROGRESS
 from raftoral.replay.failures import as_error
 from raftoral.replay.history import (
     PARTS_TO_REDO,
@@ -219,7 +219,7 @@ def fields_text(details: Mapping[str, Value], notation: Notation = STORED, error
     own = {
         key: each
         for key, each in details.items()
-        if key not in (LAST_HEARTBEAT, PARTS_TO_REDO, PROGRESS, RETRY_AFTER)
+        if key not in (INTERRUPTIONS, LAST_HEARTBEAT, PARTS_TO_REDO, PROGRESS, RETRY_AFTER)
     }
     if own.get("outcome") == "unknown":
         del own["outcome"]

@@ -35,7 +35,7 @@ from raftoral.codec import normalize_packed
 from raftoral.convert import Unreadable
 from raftoral.errors import Cancelled, NonDeterminismError
 from raftoral.ids import Position
-from raftoral.replay.context import heartbeat_of, progress_of
+from raftoral.replay.context import INTERRUPTIONS_MAX, heartbeat_of, interruptions_of, progress_of
 from raftoral.replay.describe import describe
 from raftoral.replay.effects import Compute, Pending, Sleep, compensation_for
 from raftoral.replay.effects.branches import RACE
@@ -149,6 +149,8 @@ class Replay(Scheduler):
         self._begin_body = begin
         self.pauses: list[Position] = []
         """The positions at which the run was paused and resumed, alternating."""
+        self.interrupted: tuple[str, ...] = ()
+        """The paths of the steps whose attempts have ever been interrupted too often in a row."""
         self.failures = self.failure_bytes = 0
         """The number and the size of the failed attempts in the history."""
         for data in filter(is_child, known):
@@ -477,6 +479,11 @@ class Replay(Scheduler):
                 wait.lost, wait.owners_lost, wait.failure = event.lost, (), event.error
                 wait.last_heartbeat = heartbeat_of(event.error)
                 wait.unsure = outcome_unknown(event.error)
+                if (
+                    interruptions_of(event.error) == INTERRUPTIONS_MAX
+                    and wait.path not in self.interrupted
+                ):
+                    self.interrupted += (wait.path,)
                 if progress := progress_of(event.error):
                     wait.reached, wait.forgiven = progress
                 if redo := parts_to_redo(event.error):

@@ -60,6 +60,8 @@ class Rules:
     """Whether a part records that its attempt did not continue from the step's newest part."""
     extends_full_history: bool = True
     """Whether a retry can continue a run that hit the history limit, and doubles that limit."""
+    names_interruptions: bool = True
+    """Whether an ``at_most_once`` step that its own node interrupts fails with the cause, and not as a lost owner."""
 
 
 CURRENT: Final = Rules(number=2)
@@ -67,6 +69,7 @@ CURRENT: Final = Rules(number=2)
 RELEASE_0_4: Final = replace(
     CURRENT,
     number=1,
+    names_interruptions=False,
     values=RELEASE_0_4_VALUES,
     extends_full_history=False,
     omits_failures=False,

@@ -95,7 +95,7 @@ class Services:
         self.subscriptions = Subscriptions(self.routing)
         edits = Edits(self.routing, loader, watchdog) if config.dev else None
         self.definitions = DefinitionService(self.routing, edits, _verifier(config.deploy_key))
-        self.lookup = Lookup(self.routing, self.subscriptions, executors)
+        self.lookup = Lookup(self.routing, self.subscriptions, executors, loader)
         self.waited_runs = WaitedRuns(self.routing, executors)
         self.listing = Listing(self.routing, self.lookup, lambda: host.stamp_now(MANAGEMENT))
         self.counts = Counts(self.routing, self.lookup, self.listing, executors)

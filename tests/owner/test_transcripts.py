@@ -20,7 +20,7 @@ from raftoral.errors import WorkflowFailed
 from raftoral.ids import NodeId, RunId
 from raftoral.machines import commands, runs
 from raftoral.machines.events import OwnerChanged, Settled, Signalled
-from raftoral.owner import protocol
+from raftoral.owner import interruptions, protocol
 from raftoral.owner.core import RunOwner
 from raftoral.registry.python import start_python
 from raftoral.replay.describe import describe
@@ -113,7 +113,7 @@ class Story:
 
     def do_cut(self, path: str) -> None:
         """Have the node stop an attempt whose permit is not sure any more."""
-        self.owner.step(protocol.AttemptInterrupted(path))
+        self.owner.step(protocol.AttemptInterrupted(path, interruptions.PERMIT_LOST))
 
     def do_part(self, path: str, name: str, value: str) -> None:
         """Have an attempt come to the end of a part."""

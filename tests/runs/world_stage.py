@@ -14,7 +14,7 @@ from raftoral import RunConflict, RunEnded, UnknownRun, UpdateRefused, UsageErro
 from raftoral.machines import mail, runs
 from raftoral.replay.context import current
 from raftoral.replay.history import RunStarted
-from raftoral.runtime.execution.step_counts import pending_steps_of
+from raftoral.runtime.execution.step_counts import attempt_states, pending_steps_of
 from raftoral.runtime.remembering import remember
 from raftoral.runtime.visibility.lookup import Lookup
 from raftoral.testing import Takes, World
@@ -43,8 +43,8 @@ class _Owner:
     def pending_steps(self, run, **_options):
         return pending_steps_of(self._live[run].core.replay)
 
-    def attempted_steps(self, run):
-        return self._live[run].core.attempted()
+    def attempt_states(self, run, steps):
+        return attempt_states(steps, self._live[run].core.attempted, self.queue_of)
 
 
 class _Calls:
@@ -59,7 +59,7 @@ class _Calls:
         world = World(registry, mocks={**mocks, "service.publish": self._publish}, start=EPOCH_MS)
         world.settled = self._settled
         routing = SimpleNamespace(serve=lambda *_: None, state=lambda _: world.reader)
-        self._lookup = Lookup(routing, None, {1: _Owner(world)})
+        self._lookup = Lookup(routing, None, {1: _Owner(world)}, None)
         self._world, self._services, self._now = world, services, now
         self._in_flight = []
         self.histories = defaultdict(list)

@@ -110,8 +110,8 @@ class Routing:
 
     def is_only_voter(self, group: GroupId) -> bool:
         """Return whether a group can commit nothing without this node, and needs no other node to do so."""
-        here = self._host.groups.get(group)
-        return here is not None and here.raw.conf.voters | here.raw.conf.outgoing == {self.node}
+        conf = self._host.groups[group].raw.conf if group in self._host.groups else None
+        return conf is not None and {*conf.voters, *conf.voters_outgoing} == {self.node}
 
     def is_current(self, group: GroupId) -> bool:
         """Return whether this node has a replica of the group and is in contact with its leader."""

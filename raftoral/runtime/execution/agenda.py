@@ -3,49 +3,115 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
-    from raftoral.ids import RunId
+    from raftoral.ids import Millis, RunId
+
+PROBES_MAX: Final = 100
+"""How many runs of the backlog are probed at a time. A probe is some twenty times as cheap as a replay."""
 
 
 class Agenda:
-    """Two FIFO queues of runs that need processing, each without duplicates.
+    """The runs that need processing: a FIFO queue of those with new events, and a backlog.
 
     The backlog holds runs that arrive in bulk, when the node starts or takes over from a lost owner. Alternating
-    between the queues means that a start or a signal does not wait for the backlog, and that load cannot starve
-    it.
+    between the two means that a start or a signal does not wait for the backlog, and that load cannot starve it.
+
+    The order of the backlog is: idle runs whose time has come, runs with work, runs that only seem idle, and last
+    the idle runs by their times.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self, now: Callable[[], Millis], probe: Callable[[RunId], tuple[int, bool]]
+    ) -> None:
+        """``probe`` returns until when a run seems idle, or 0 if it has work, and whether that is certain."""
+        self.is_open = False
+        """Whether the backlog is processed. Before its node may act, that would only delay the node's start."""
+        self._now = now
+        self._probe = probe
         self._events: OrderedDict[RunId, None] = OrderedDict()
-        self._backlog: OrderedDict[RunId, None] = OrderedDict()
+        self._unprobed: OrderedDict[RunId, None] = OrderedDict()
+        self._busy: OrderedDict[RunId, None] = OrderedDict()
+        self._idle: dict[RunId, int] = {}
+        self._by_time: list[tuple[int, RunId]] = []
+        """A heap of the items of ``_idle``. It may also have runs that have left."""
+        self._uncertain: OrderedDict[RunId, None] = OrderedDict()
         self._backlog_is_next = False
 
     def __bool__(self) -> bool:
-        return bool(self._events or self._backlog)
+        return bool(self._events or (self.is_open and (self._unprobed or self._busy or self._idle)))
+
+    def has_only_idle_runs(self) -> bool:
+        """Return whether nothing is waiting that may have work."""
+        is_due = self._by_time and self._by_time[0][0] <= self._now()
+        return not (self._events or self._unprobed or self._busy or self._uncertain or is_due)
 
     def add(self, run_id: RunId) -> None:
         """Queue a run that has a new event. If it is already in that queue, it keeps its position."""
         self._events[run_id] = None
+        if run_id in self._idle:
+            self._remove_idle(run_id)
 
     def add_backlog(self, run_ids: Iterable[RunId]) -> None:
         """Queue runs that arrived in bulk."""
-        self._backlog.update(dict.fromkeys(run_ids))
+        idle = self._idle
+        self._unprobed.update({run_id: None for run_id in run_ids if run_id not in idle})
+
+    def add_idle(self, run_id: RunId, until: int) -> None:
+        """Queue a run that has no work before the time ``until``."""
+        self._idle[run_id] = until
+        heappush(self._by_time, (until, run_id))
 
     def next(self) -> RunId | None:
-        """Remove and return the next run to process, or None if both queues are empty."""
-        first, second = self._events, self._backlog
-        if not (first or second):
-            return None
-        if self._backlog_is_next:
-            first, second = second, first
-        self._backlog_is_next = not self._backlog_is_next
-        return (first or second).popitem(last=False)[0]
+        """Remove and return the next run to process, or None if there is none."""
+        has_backlog = self.is_open and (self._unprobed or self._busy or self._idle)
+        if has_backlog and (self._backlog_is_next or not self._events):
+            self._backlog_is_next = False
+            return self._next_of_backlog()
+        self._backlog_is_next = True
+        return self._events.popitem(last=False)[0] if self._events else None
+
+    def _next_of_backlog(self) -> RunId:
+        for _ in range(min(len(self._unprobed), PROBES_MAX)):
+            self._classify(self._unprobed.popitem(last=False)[0])
+        by_time, idle = self._by_time, self._idle
+        while by_time and idle.get(by_time[0][1]) != by_time[0][0]:
+            heappop(by_time)
+        if not by_time or by_time[0][0] > self._now():
+            if self._busy:
+                return self._busy.popitem(last=False)[0]
+            if self._uncertain:
+                return self._remove_idle(next(iter(self._uncertain)))
+        return self._remove_idle(heappop(by_time)[1])
+
+    def _classify(self, run_id: RunId) -> None:
+        until, is_certain = self._probe(run_id)
+        if not until:
+            self._busy[run_id] = None
+            return
+        self.add_idle(run_id, until)
+        if not is_certain:
+            self._uncertain[run_id] = None
+
+    def _remove_idle(self, run_id: RunId) -> RunId:
+        del self._idle[run_id]
+        self._uncertain.pop(run_id, None)
+        if not self._idle:
+            self._clear_idle()  # A dict does not shrink by itself.
+        return run_id
+
+    def _clear_idle(self) -> None:
+        self._idle.clear()
+        self._by_time.clear()
 
     def clear(self) -> None:
-        """Empty both queues."""
+        """Remove all runs."""
         self._events.clear()
-        self._backlog.clear()
+        self._unprobed.clear()
+        self._busy.clear()
+        self._uncertain.clear()
+        self._clear_idle()

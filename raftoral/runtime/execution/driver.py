@@ -25,6 +25,7 @@ from raftoral.ids import NO_NODE, Index, Millis, NodeId, RunId, Version
 from raftoral.machines import runs
 from raftoral.machines.commands import HandOver, Many, Migrate, Park, SetAside, Settle
 from raftoral.machines.lifecycle import REASON_LENGTH_MAX
+from raftoral.owner import interruptions
 from raftoral.owner.core import EVENT_FRAME_BYTES, RETRY_MS, SETTLE_BYTES_MAX
 from raftoral.owner.losses import TAKEOVER_LAG_MS
 from raftoral.owner.protocol import (
@@ -37,6 +38,7 @@ from raftoral.owner.protocol import (
     Parked,
     PartDone,
     PermitChanged,
+    PermitRestored,
     Ready,
     SettlementRefused,
 )
@@ -87,6 +89,8 @@ class CachedRun:
     permits: dict[str, Permit] = field(default_factory=dict)
     lost_attempt: bool = False
     """Whether an attempt ended without an outcome, so that the next attempt needs a new number."""
+    cancelled_once: tuple[str, ...] = ()
+    """The steps of which the application has cancelled an attempt."""
     incompatible_hash: str = ""
     """The code hash of a revision of the workflow that could not take this run over, so it is not tried again."""
     retries: int = 0
@@ -268,6 +272,12 @@ class Driver:
             cached.core.step(PermitChanged(path, held=False))
             self._retry_soon(cached, path)
 
+    def restore_permit(self, cached: CachedRun, path: str, permit: Permit) -> None:
+        """Return to a run that was just loaded a permit that it requested before its eviction."""
+        cached.permits[path] = permit
+        permit.on_change = partial(self._on_permit, cached, path)
+        cached.core.step(PermitRestored(path, permit.held))
+
     def _on_permit(self, cached: CachedRun, path: str, permit: Permit, held: bool) -> None:
         """Continue a step whose permit was granted or lost."""
         if cached.permits.get(path) is not permit:
@@ -275,11 +285,12 @@ class Driver:
         if not held:
             if path in cached.attempts:
                 log.warning(
-                    "run %s, step %s was stopped and will be retried: this node could not renew its permit",
+                    "run %s, step %s was stopped: this node could not renew its permit. %s",
                     cached.id,
                     path,
+                    interruptions.ADVICE[interruptions.PERMIT_LOST],
                 )
-                cached.core.step(AttemptInterrupted(path))
+                cached.core.step(AttemptInterrupted(path, interruptions.PERMIT_LOST))
             cached.abandon(path)
         cached.core.step(PermitChanged(path, held))
         self._on_progress([cached.id])
@@ -400,8 +411,12 @@ class Driver:
         ):
             cached.lost_attempt |= attempt.refusal.ran
             cached.core.step(attempt.refusal)
+        elif path in cached.cancelled_once and attempt.begun_at and not self._evacuation.is_leaving:
+            cached.core.step(AttemptInterrupted(path, interruptions.TASK_CANCELLED))
+            self._retry_soon(cached, path)
         else:
-            # The application cancelled it, as happens at shutdown. That is not a failure of the activity.
+            # The application cancelled it, as happens once at shutdown. That is not a failure of the activity.
+            cached.cancelled_once = (*{*cached.cancelled_once, path},)
             cached.lost_attempt = True
             cached.core.step(AttemptHeld(path, begun=True))
             self._retry_soon(cached, path)

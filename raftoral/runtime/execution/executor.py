@@ -8,6 +8,7 @@ and loads them again from their histories. It delegates to other modules of this
 - `decryption` prepares encrypted runs.
 - `version_changes` moves runs to other code.
 - `stall_check` finds runs that make no progress.
+- `eviction` removes waiting runs from the cache.
 - `evacuation` hands the runs over when this node leaves or stops.
 
 This node acts on runs only once it is *published*: the group has applied the entry that marks it as up after startup.
@@ -28,9 +29,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, OrderedDict
-from functools import lru_cache, partial
+from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
+from typing import TYPE_CHECKING, Final, assert_never
 
 from raftoral.errors import (
     Unavailable,
@@ -53,10 +54,17 @@ from raftoral.runtime.execution.alarms import Alarms
 from raftoral.runtime.execution.decryption import Decryptor, wait_until_replayed
 from raftoral.runtime.execution.driver import CachedRun, Driver, PendingSettlement
 from raftoral.runtime.execution.evacuation import Evacuation
+from raftoral.runtime.execution.eviction import EvictedRun, Eviction, evicted_run, probe
 from raftoral.runtime.execution.replayer import Replayer
 from raftoral.runtime.execution.run_logs import log_fields, write_log
 from raftoral.runtime.execution.stall_check import StallCheck
-from raftoral.runtime.execution.step_counts import PendingStep, StepCounts, pending_steps_of
+from raftoral.runtime.execution.step_counts import (
+    AttemptState,
+    PendingStep,
+    StepCounts,
+    attempt_states,
+    pending_steps_of,
+)
 from raftoral.runtime.execution.vault import ENCRYPTED_EVENTS_MAX
 from raftoral.runtime.execution.version_changes import VersionChanges
 
@@ -80,6 +88,9 @@ log.addFilter(escape_record)
 SLICE_S: Final = 0.005
 """The time budget for processing runs in one loop iteration. The last run may exceed it."""
 
+IDLE_SLICE_S: Final = 0.001
+"""The budget while only idle runs are left to load. Each group of the node uses it in every iteration."""
+
 YOUNG_S: Final = 5.0
 """The age at which this node starts replaying a run that another node owns.
 
@@ -90,31 +101,12 @@ take longer under full load, where a value of one second makes every node replay
 CACHED_RUNS_MAX: Final = 2_000
 """The maximum number of cached runs on a node, across all groups. The others are loaded on demand."""
 
-EVICTION_CHECKS_MAX: Final = 64
-"""The maximum number of runs that are checked for eviction in one loop iteration."""
-
 SLOW_RETRY_MS: Final = 10_000
 SLOW_RETRY_MS_MAX: Final = 600_000
 """The initial and maximum delay before retrying a step that computed for too long."""
 
 HEARTBEATS_EVERY_S: Final = 2.0
 """The interval at which the heartbeats of running attempts are proposed to the group."""
-
-
-class EvictedRun(NamedTuple):
-    """The summary that is kept for a live run that is not in the cache."""
-
-    owner: NodeId
-    waiting_for: str
-    pending_steps: tuple[PendingStep, ...]
-
-
-@lru_cache(4096)
-def _evicted_run(
-    owner: NodeId, waiting_for: str = "", pending_steps: tuple[PendingStep, ...] = ()
-) -> EvictedRun:
-    """Return an `EvictedRun`, shared between all runs with the same summary."""
-    return EvictedRun(owner, waiting_for, pending_steps)
 
 
 def _may_unblock(event: bytes) -> bool:
@@ -150,7 +142,6 @@ class Executor:
         self._loop = asyncio.get_running_loop()
         self._alarms = Alarms(self._loop, port.now, self._fire_alarms, self.is_live)
         self._env = _NodeEnvironment(port, loader, watchdog, random_below)
-        self._agenda = Agenda()
         self._scheduled = False
         self._heartbeats_at = 0.0
         self._missing_definition: set[RunId] = set()
@@ -184,6 +175,10 @@ class Executor:
         self._replayer = Replayer(
             node, port, loader, watchdog, self._missing_definition.add, self._retry_slow
         )
+        self._agenda = Agenda(port.now, partial(probe, port, self.evicted))
+        self._eviction = Eviction(
+            node, port, self.cached, self.evicted, self._agenda, self._work_soon, self._replayer.close, self.queue_of
+        )  # fmt: skip
         self._decryptor = Decryptor(port, self._replayer, self._on_decrypted)
         self._versions = VersionChanges(node, port, loader, watchdog, self._driver)
         self.stall_check = StallCheck(self.cached, self.evicted)
@@ -192,7 +187,7 @@ class Executor:
     def load(self) -> None:
         """Discard the cache and load every live run from the applied state.
 
-        Replays are built in time slices, starting with the runs that this node owns.
+        Replays are built in time slices once this node is published, starting with the runs that have work.
         """
         self._close_all()
         self._load_all()
@@ -202,9 +197,11 @@ class Executor:
         self._is_up = False
         self._replayer.clear_definitions()
         self._versions.clear_revisions()
-        for run_id, owner in runs.live_owners(self._port.reader):
+        for run_id, owner, idle_until in runs.live_owners(self._port.reader):
             if run_id not in self.cached:
-                self.evicted[run_id] = _evicted_run(owner)
+                self.evicted[run_id] = evicted_run(owner)
+                if idle_until:
+                    self._agenda.add_idle(run_id, idle_until)
         self._check_published()
         self._schedule_own()
         self._agenda.add_backlog(self.evicted)
@@ -253,6 +250,7 @@ class Executor:
         self.cached.clear()
         self.evicted.clear()
         self._agenda.clear()
+        self._eviction.clear()
         if not keep_alarms:
             self._alarms.clear()
         self._missing_definition.clear()
@@ -289,6 +287,12 @@ class Executor:
         evicted = self.evicted.get(run_id)
         return () if evicted is None else evicted.pending_steps
 
+    def attempt_states(self, run_id: RunId, steps: Sequence[PendingStep]) -> Sequence[AttemptState]:
+        """Return the states of the activities among a run's `pending_steps`, without loading it."""
+        if (cached := self.cached.get(run_id)) is not None:
+            return attempt_states(steps, cached.core.attempted, self.queue_of)
+        return self.evicted[run_id].attempts if steps else ()
+
     def _owner_of(self, run_id: RunId) -> NodeId:
         """Return the owner of a run, or `NO_NODE` if the run is not live."""
         if (cached := self.cached.get(run_id)) is not None:
@@ -304,10 +308,9 @@ class Executor:
         return "" if evicted is None else evicted.waiting_for
 
     def attempted_steps(self, run_id: RunId) -> list[tuple[ComputeWait, Millis]]:
-        """Return the steps of a run that are being attempted. Loads the run, unless it was evicted while waiting."""
+        """Return the steps of a run that are being attempted. Loads the run, unless it is known to have none."""
         evicted = self.evicted.get(run_id)
-        if evicted is not None and not evicted.waiting_for:
-            # It was not waiting when it was evicted, or it was never loaded.
+        if evicted is not None and (evicted.attempts or not evicted.waiting_for):
             self._load_run(run_id)
             if len(self.cached) > self.cached_runs_max:
                 self._work_soon()
@@ -344,6 +347,7 @@ class Executor:
         events_max = ENCRYPTED_EVENTS_MAX if run.encrypted else EVENTS_MAX
         core = RunOwner(self._node, run, self._env, events_max=events_max, refusal=self._refusal)
         cached = self.cached[run_id] = CachedRun(run_id, core)
+        self._eviction.restore_permits(cached, self._driver)
         if run.encrypted:
             self._decryptor.load(cached)
         else:
@@ -360,22 +364,6 @@ class Executor:
         delay = min(SLOW_RETRY_MS * 2 ** (self._slow_counts[cached.id] - 1), SLOW_RETRY_MS_MAX)
         self._alarms.add(cached.id, "", Millis(self._port.now() + delay))
 
-    def _evict(self) -> None:
-        """Evict waiting runs, least recently used first, while the cache is over its limit."""
-        surplus = len(self.cached) - self.cached_runs_max
-        for _ in range(min(2 * surplus, EVICTION_CHECKS_MAX)):
-            run_id, cached = next(iter(self.cached.items()))
-            core, vault = cached.core, cached.vault
-            if core.is_evictable() and surplus > 0 and not (vault and vault.busy):
-                self.evicted[run_id] = _evicted_run(
-                    core.run.owner, core.waiting_for(), pending_steps_of(core.replay)
-                )
-                del self.cached[run_id]
-                self._replayer.close(cached)
-                surplus -= 1
-            else:
-                self.cached.move_to_end(run_id)
-
     # -------------------------------------------------------------- committed events
     def applied(self, events: Sequence[execution.Event]) -> None:
         """Process the events that the group's state machine has just applied, in order and without gaps."""
@@ -386,7 +374,7 @@ class Executor:
                     self._on_settled(event.run, event.base, event.events)
                 case execution.RunCreated(run):
                     if run.id not in self.cached:
-                        self.evicted[run.id] = _evicted_run(run.owner)
+                        self.evicted[run.id] = evicted_run(run.owner)
                         self._agenda.add(run.id)
                         if run.owner != self._node:
                             self._young[run.id] = self._loop.time()
@@ -433,7 +421,7 @@ class Executor:
         owns. The state that it stored before stopping may be outdated.
         """
         if not self._is_published and self._port.published():
-            self._is_published = True
+            self._is_published = self._agenda.is_open = True
             self._evacuation.on_published()
             self._schedule_own()
 
@@ -474,6 +462,7 @@ class Executor:
             self.evicted.pop(run.id, None)
             if cached is not None:
                 self._replayer.close(cached)
+            self._eviction.release_permits(run.id)
             return
         is_followed = cached is not None or is_own or run.id not in self._young
         if is_followed or self._step_counts is not None:
@@ -481,7 +470,7 @@ class Executor:
         if cached is not None:
             self._feed(cached, Committed(run, base, events))
         elif run.id in self.evicted:
-            self.evicted[run.id] = _evicted_run(run.owner)  # Its summary is outdated.
+            self.evicted[run.id] = evicted_run(run.owner)  # Its summary is outdated.
 
     def _feed(self, cached: CachedRun, committed: Committed) -> None:
         """Feed committed events to a run's replay, or add them to its backlog if they must be decrypted first."""
@@ -496,13 +485,14 @@ class Executor:
     def _evict_and_reload(self, run: Run) -> None:
         """Evict a run and schedule it for loading, because its cached state belongs to another history."""
         old = self.cached.pop(run.id, None)
+        self._eviction.release_permits(run.id)
         if old is not None:
             self._replayer.close(old)
             previous = old.core.run
             is_same = (previous.epoch, previous.generation) == (run.epoch, run.generation)
             if old.lost_attempt and is_same:
                 self._lost_attempts[run.id] = run.epoch
-        self.evicted[run.id] = _evicted_run(run.owner)
+        self.evicted[run.id] = evicted_run(run.owner)
         self._agenda.add(run.id)
 
     def _on_owner_changed(self, run: Run, lost: NodeId) -> None:
@@ -515,9 +505,9 @@ class Executor:
         if not run.owner:
             log.warning("run %s is parked: %s", run.id, run.reason, extra=log_fields(run))
         if (evicted := self.evicted.get(run.id)) is not None:
-            self.evicted[run.id] = _evicted_run(
-                run.owner, evicted.waiting_for, evicted.pending_steps
-            )
+            self._eviction.release_permits(run.id)
+            summary = () if evicted.attempts else (evicted.waiting_for, evicted.pending_steps)
+            self.evicted[run.id] = evicted_run(run.owner, *summary)
         cached = self.cached.get(run.id)
         if cached is None or run.epoch <= cached.core.run.epoch:
             return
@@ -561,12 +551,12 @@ class Executor:
             cached.core.step(TimeReached(path))
 
     # -------------------------------------------------------------- processing runs
-    def _work(self) -> None:
+    def _work(self, *, only_idle: bool = False) -> None:
         """Process runs from the agenda for one time slice, then propose their settlements together."""
         if self._closed:
             return
         clock, agenda = self._loop.time, self._agenda
-        until = clock() + SLICE_S
+        until = clock() + (IDLE_SLICE_S if only_idle else SLICE_S)
         while (run_id := agenda.next()) is not None:
             try:
                 self._process(run_id)
@@ -580,7 +570,7 @@ class Executor:
         if self._settlements:
             self._phases.do(self._driver.flush)
         if len(self.cached) > self.cached_runs_max:
-            self._evict()
+            self._eviction.evict(self.cached_runs_max)
 
     def _work_soon(self) -> None:
         if not self._scheduled:
@@ -589,7 +579,7 @@ class Executor:
 
     def _scheduled_work(self) -> None:
         self._scheduled = False
-        self._work()
+        self._work(only_idle=self._agenda.has_only_idle_runs())
 
     def _process(self, run_id: RunId) -> None:
         """Load a run if necessary. Then rebuild it, hand it over, move it to other code, or let the driver act."""
@@ -670,6 +660,7 @@ class Executor:
         self._report_heartbeats()
         self._fire_alarms()
         self._driver.retry_adoptions(self._node)
+        self._eviction.propose_marks()
         if evacuation.tick(self._driver, published=self._is_published):
             # This node was marked down only briefly, and started nothing in that time.
             self._schedule_own()

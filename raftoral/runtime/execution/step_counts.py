@@ -13,11 +13,19 @@ from raftoral.replay import waits as w
 from raftoral.replay.describe import last_key
 
 if TYPE_CHECKING:
-    from raftoral.ids import Position, RunId
+    from collections.abc import Callable, Sequence
+
+    from raftoral.ids import Millis, Position, RunId
     from raftoral.replay.interpreter import Replay
 
 PENDING_STEPS_MAX: Final = 20
 """The maximum number of pending steps that are reported for one run."""
+
+ERROR_LENGTH_MAX: Final = 500
+"""The maximum number of characters of an attempt's error in a view."""
+
+UNLIMITED_ATTEMPTS: Final = 100_000
+"""A retry policy with at least this many attempts is shown as unlimited."""
 
 
 class PendingStep(NamedTuple):
@@ -50,6 +58,44 @@ def pending_steps_of(replay: Replay | None) -> tuple[PendingStep, ...]:
         for wait in islice(replay.active_waits(), PENDING_STEPS_MAX)
     ]
     return tuple(sorted(steps, key=lambda each: each.kind == "update"))
+
+
+class AttemptState(NamedTuple):
+    """The attempts of the pending activity at ``path``; the other fields are those of a `StandingView`."""
+
+    path: str
+    due: int
+    attempt: int
+    of: int
+    error: str
+    message: str
+    queue: str
+
+
+def attempt_states(
+    steps: Sequence[PendingStep],
+    attempted: Callable[[], Sequence[tuple[w.ComputeWait, Millis]]],
+    queue_of: Callable[[w.ComputeWait], str],
+) -> tuple[AttemptState, ...]:
+    """Return the states of the activities among ``steps``. ``attempted`` is called only if there are any."""
+    paths = {each.path for each in steps if each.kind == "compute"}
+    states = []
+    for wait, _ in attempted() if paths else ():
+        if wait.path in paths:
+            limit = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
+            error, message, *_ = wait.failure or ["", ""]
+            states.append(
+                AttemptState(
+                    wait.path,
+                    wait.not_before or 0,
+                    wait.attempt,
+                    limit * (limit < UNLIMITED_ATTEMPTS),
+                    str(error),
+                    str(message)[:ERROR_LENGTH_MAX],
+                    queue_of(wait),
+                )
+            )
+    return tuple(states)
 
 
 def kind_of(wait: w.Wait) -> tuple[str, str]:

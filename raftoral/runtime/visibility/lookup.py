@@ -46,6 +46,7 @@ from raftoral.replay.history import (
 )
 from raftoral.runtime.base.routing import refusal_of
 from raftoral.runtime.base.subscriptions import STATE, STEPS, Topic
+from raftoral.runtime.execution.step_counts import ERROR_LENGTH_MAX
 from raftoral.runtime.peer_records import to_map
 from raftoral.runtime.views import (
     ActionView,
@@ -57,11 +58,13 @@ from raftoral.runtime.views import (
     is_unassigned,
     run_of,
 )
+from raftoral.runtime.visibility.missing_activities import MissingActivities
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping
 
     from raftoral.ids import Millis, RunId
+    from raftoral.registry.loader import Loader
     from raftoral.replay.rules import Rules
     from raftoral.replay.waits import ComputeWait
     from raftoral.runtime.base.routing import Routing
@@ -77,14 +80,10 @@ FIRST_CHECKPOINTS_S: Final = 2.0
 """How long a query waits for the checkpoints of a new generation. Bounded, because the owner may be down."""
 
 ATTEMPTS_SHOWN_MAX: Final = 20
-ERROR_LENGTH_MAX: Final = 500
-"""The limits of a run's view: the number of attempts, and the characters of each error."""
+"""The maximum number of attempts in a run's view."""
 
 LIST_REPLAY_EVENTS_MAX: Final = 200
 """The longest history that is replayed only to show the run's current steps in a list."""
-
-UNLIMITED_ATTEMPTS: Final = 100_000
-"""A retry policy with at least this many attempts is shown as unlimited."""
 
 _KINDS: Final = {ActivityEnded: "compute", ChildEnded: "call", CallbackEnded: "callback"}
 
@@ -97,11 +96,13 @@ class Lookup:
         routing: Routing,
         subscriptions: Subscriptions,
         executors: Mapping[GroupId, Executor],
+        loader: Loader,
     ) -> None:
         """``executors`` supply the steps that local runs are waiting for."""
         self._routing = routing
         self._subscriptions = subscriptions
         self._executors = executors
+        self._missing_activities = MissingActivities(routing, loader)
         routing.serve("run.show", self._serve_show)
         routing.serve("run.rules", self._serve_rules)
         routing.serve("run.plain", self.plain_input)
@@ -134,6 +135,8 @@ class Lookup:
                 view = replace(view, unconfirmed=unconfirmed, attempts=attempts)
             if run.live or not local:
                 view = self.with_details(view, run, whole=not local)
+            if not (run.owner or local):
+                view = await self._missing_activities.explain(view)
             return await self._routing.encryption.view(view) if run.encrypted else view
         # Nodes of older releases accept only one argument.
         request: list[Value] = [run_id, True] if or_copy else [run_id]
@@ -146,6 +149,7 @@ class Lookup:
             return await self.show(run_id)
         run = await self.find(group, run_id)
         view = self.with_details(self.view(group, run), run, wake=True)
+        view = await self._missing_activities.explain(view)
         return await self._routing.encryption.view(view)
 
     async def _serve_show(self, run_id: str, or_copy: bool = False) -> Value:
@@ -352,8 +356,13 @@ class Lookup:
         )
 
     async def wait_until_replayed(self, group: GroupId, run_id: RunId) -> None:
-        """Replay a live run on this node, however long its history is. Waits only briefly for decryption."""
-        await self._executors[group].wait_until_decrypted(run_id)
+        """Replay a live run on this node, however long its history is. Waits only briefly for decryption.
+
+        An evicted run whose steps are known needs no replay.
+        """
+        executor = self._executors[group]
+        if not (run_id in executor.evicted and executor.waiting_for(run_id)):
+            await executor.wait_until_decrypted(run_id)
 
     def is_ending(self, group: GroupId, run_id: RunId) -> bool:
         """Return whether this node's replay shows that a run's code has finished, and does not continue as new."""
@@ -383,10 +392,7 @@ class Lookup:
             )
             return [replace(failed, attempt=getattr(event, "attempts", 0), error=error)]
         pending, steps = executor.pending_steps(run.id, wake=wake), []
-        is_busy = any(each.kind == "compute" for each in pending)
-        attempted = (
-            {wait.path: wait for wait, _ in executor.attempted_steps(run.id)} if is_busy else {}
-        )
+        attempted = {each.path: each._asdict() for each in executor.attempt_states(run.id, pending)}
         for path, kind, name, line, position, unattended in pending:
             due = keyspace.number_of(state.get(keyspace.timer_key(run.id, path)))
             step = StandingView(
@@ -398,19 +404,7 @@ class Lookup:
                 due,
                 unattended=unattended,
             )
-            if (wait := attempted.get(path)) is not None:
-                limit = wait.effect.options.policy.attempts + wait.lost + wait.forgiven
-                last = wait.failure or ["", ""]
-                step = replace(
-                    step,
-                    due=wait.not_before or 0,
-                    attempt=wait.attempt,
-                    of=limit * (limit < UNLIMITED_ATTEMPTS),
-                    error=str(last[0]),
-                    message=str(last[1])[:ERROR_LENGTH_MAX],
-                    queue=executor.queue_of(wait),
-                )
-            steps.append(step)
+            steps.append(replace(step, **attempted[path]) if path in attempted else step)
         return steps
 
     def _attempts(self, group: GroupId, run: runs.Run) -> list[AttemptView]:

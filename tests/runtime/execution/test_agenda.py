@@ -8,10 +8,39 @@ from raftoral.ids import RunId
 from raftoral.runtime.execution.agenda import Agenda
 
 
+def opened(probes=None, now=lambda: 100):
+    """Return an open agenda. ``probes`` has the runs that seem idle."""
+    agenda = Agenda(now, lambda run_id: (probes or {}).get(run_id, (0, True)))
+    agenda.is_open = True
+    return agenda
+
+
+def test_the_backlog_is_ordered_by_urgency():
+    """Due runs, then work, then runs that only seem idle, then the idle ones by their times."""
+    clock = [100]
+    probes = {"seems": (900, False), "seems due": (70, False), "marked": (300, True)}
+    agenda = opened(probes, lambda: clock[0])
+    for run_id, until in {"late": 800, "due": 50, "soon": 200, "woken": 700}.items():
+        agenda.add_idle(run_id, until)
+    agenda.add("woken")
+    agenda.is_open = False
+    agenda.add_backlog(["late", "seems", "marked", "work", "more work", "seems due"])
+    assert [*iter(agenda.next, None)] == ["woken"]
+    agenda.is_open = True
+    assert [agenda.next() for _ in range(3)] == ["due", "seems due", "work"]
+    clock[0] = 200
+    assert [agenda.next() for _ in range(2)] == ["soon", "more work"]
+    assert not agenda.has_only_idle_runs()
+    assert agenda.next() == "seems"
+    assert agenda.has_only_idle_runs()
+    assert [*iter(agenda.next, None)] == ["marked", "late"]
+    assert not agenda
+
+
 def test_events_and_backlog_take_turns_and_nothing_is_lost() -> None:
     """Each run comes once for all that was noted of it, and neither queue waits for the other."""
     chance = Random(1)
-    agenda = Agenda()
+    agenda = opened()
     agenda.add_backlog(RunId(f"b{number}") for number in range(50))
     waiting = {RunId(f"b{number}") for number in range(50)}
     order: list[RunId] = []
@@ -33,7 +62,7 @@ def test_events_and_backlog_take_turns_and_nothing_is_lost() -> None:
 
 def test_a_cleared_agenda_is_empty() -> None:
     """A node that begins anew forgets what it wanted to look at."""
-    agenda = Agenda()
+    agenda = opened()
     agenda.add(RunId("a"))
     agenda.add_backlog([RunId("b")])
     agenda.clear()

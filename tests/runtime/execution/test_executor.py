@@ -631,7 +631,7 @@ async def test_a_returning_owner_waits_until_the_group_knows_of_its_start() -> N
         await made.until(lambda: not made.find("r").live)
         count = len(calls)
         lost.restart(made)
-        assert lost.executor.cached[RunId("r")].core.run.owner == lost.node, "so it is stored"
+        assert lost.executor.owners() == {lost.node: 1}, "so it is stored"
         lost.executor.tick()
         await asyncio.sleep(0.1)
         made.publish(lost)
@@ -1111,7 +1111,7 @@ async def test_what_happens_does_not_wait_for_all_that_a_restart_brought() -> No
 
 @run
 async def test_no_run_is_replayed_twice_because_its_start_is_not_known_yet() -> None:
-    """Runs beyond the bound are replayed once the group knows of the node's start, not before."""
+    """Runs are replayed once the group knows of the node's start, not before."""
     ours = registry(patient)
     async with cluster(ours, cached_runs_max=5) as made:
         ids = [f"r{number}" for number in range(20)]
@@ -1122,7 +1122,7 @@ async def test_no_run_is_replayed_twice_because_its_start_is_not_known_yet() -> 
         with replays() as replayed:
             mine.restart(made)
             await asyncio.sleep(0.05)
-            assert len(replayed) == 5
+            assert not replayed
             made.commit(Publish(mine.node, mine.port.incarnation).encode())
             await made.until(lambda: len(set(replayed)) == 20)
         assert len(replayed) <= 20

@@ -140,7 +140,7 @@ class Service(StackCluster):
     def owners(self) -> set[NodeId]:
         """Return which nodes own runs."""
         states = [self._any_member(gid).store.machine for gid in EXECUTION]
-        return {owner for state in states for _, owner in runs.live_owners(state)}
+        return {owner for state in states for _, owner, _ in runs.live_owners(state)}
 
     def stop(self, number: int) -> list[Any]:
         """Tell a node to stop, as SIGTERM does; when it has, there is something in the list."""

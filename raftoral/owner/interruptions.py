@@ -1,0 +1,92 @@
+"""Counts and bounds the attempts that are stopped without an outcome while their owner keeps the run.
+
+Such an attempt did not fail, so retry policies do not count it. Its event records how many attempts in a row have had
+no outcome, including those of crashed owners, and the run is parked at `INTERRUPTIONS_MAX`. A compensation is never
+parked for this; it is repeated with backoff.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftoral.errors import WorkflowFailed
+from raftoral.ids import Millis
+from raftoral.machines import owners
+from raftoral.owner.decisions import STREAK_RESET_MS
+from raftoral.owner.losses import last_progress
+from raftoral.replay.context import (
+    INTERRUPTIONS,
+    INTERRUPTIONS_MAX,
+    LAST_HEARTBEAT,
+    interruptions_of,
+)
+from raftoral.replay.effects.sagas import UNDO
+from raftoral.replay.history import AttemptFailed
+from raftoral.replay.waits import ComputeWait
+
+if TYPE_CHECKING:
+    from raftoral.kv import Reader
+    from raftoral.machines.runs import Run
+    from raftoral.replay.history import Failure
+    from raftoral.replay.interpreter import Replay
+    from raftoral.values import Value
+
+PERMIT_LOST: Final = "its node could not renew its permit"
+TASK_CANCELLED: Final = "something in the application cancelled its task"
+
+ADVICE: Final = {
+    PERMIT_LOST: "If an activity on that node holds the GIL, declare it with process=True or raise "
+    "--takeover-after; otherwise check the network",
+    TASK_CANCELLED: "Look for a timeout or a cancel scope that leaks from the activity",
+}
+"""What to do about each cause of an interruption."""
+
+COMPENSATION_DELAY_MS: Final = 10_000
+"""The delay before a compensation is repeated that was interrupted too often."""
+
+
+def event(reader: Reader, run: Run, wait: ComputeWait, cause: str, now: Millis) -> AttemptFailed:
+    """Return the event for an interrupted attempt."""
+    count = min(_count_earlier(reader, run, wait, now) + 1, INTERRUPTIONS_MAX)
+    details: dict[str, Value] = {INTERRUPTIONS: count}
+    if wait.last_heartbeat is not None:
+        details[LAST_HEARTBEAT] = wait.last_heartbeat
+    failure: Failure = ["Interrupted", cause, details]
+    delay = (
+        COMPENSATION_DELAY_MS if count == INTERRUPTIONS_MAX and wait.path.startswith(UNDO) else 0
+    )
+    return AttemptFailed(wait.path, wait.attempt, failure, Millis(now + delay), wait.lost + 1)
+
+
+def _count_earlier(reader: Reader, run: Run, wait: ComputeWait, now: Millis) -> int:
+    """Return how many attempts in a row before this one had no outcome, since the step's last progress."""
+    recent = Millis(max(now - STREAK_RESET_MS, run.started_at - 1))
+    since = max(recent, last_progress(reader, run, wait, recent))
+    planned = owners.planned_losses(reader, run) if wait.owners_lost else ()
+    crashes = sum(at > since and at not in planned for at in wait.owners_lost)
+    if wait.failure is None or wait.not_before is None or wait.not_before <= since:
+        return crashes
+    return crashes + interruptions_of(wait.failure)
+
+
+def final_failure(cause: str) -> WorkflowFailed:
+    """Return the failure of an interrupted ``at_most_once`` step."""
+    return WorkflowFailed("Interrupted", f"{cause} while it ran, and it may be attempted once only")
+
+
+def park_reason(run: Run, replay: Replay) -> str:
+    """Return a park reason if a step has been interrupted too often in a row, else an empty string."""
+    for wait in map(replay.waits.get, replay.interrupted):
+        if (
+            isinstance(wait, ComputeWait)
+            and wait.failure is not None
+            and interruptions_of(wait.failure) >= INTERRUPTIONS_MAX
+            and (wait.not_before or 0) > max(run.resumed_at, run.started_at - 1)
+            and not (wait.cancelling or wait.path.startswith(UNDO))
+        ):
+            cause = str(wait.failure[1])
+            return (
+                f"{wait.effect.call.activity} ({wait.path}) was interrupted {INTERRUPTIONS_MAX} times in a row: "
+                f"{cause}. {ADVICE.get(cause, 'Remove the cause')}, then resume the run"
+            )
+    return ""

@@ -1,0 +1,64 @@
+"""Explains why a run is parked for an activity that some node does have.
+
+Only a member of the run's group that has the workflow's code can own the run, and so run its activities. The stored
+reason is that of the last member that refused, which knew only its own registry.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftoral.ids import GroupId
+from raftoral.machines import management, runs
+from raftoral.registry import catalog
+from raftoral.registry.calls import unregistered_activity
+
+if TYPE_CHECKING:
+    from raftoral.registry.loader import Loader
+    from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.views import RunView
+    from raftoral.values import Value
+
+
+class MissingActivities:
+    """Asks the nodes which of them have an activity. Call all methods on the node's loop."""
+
+    def __init__(self, routing: Routing, loader: Loader) -> None:
+        self._routing = routing
+        self._loader = loader
+        routing.serve("activity.find", self._find_here)
+
+    async def explain(self, view: RunView) -> RunView:
+        """If a run is parked for an activity, add to its reason the nodes that have it and why they cannot help."""
+        activity = unregistered_activity(view.reason) if view.status == runs.PARKED else ""
+        if not activity:
+            return view
+        request: list[Value] = [activity, view.name, view.version, view.group]
+        found = await self._routing.call_all("activity.find", self._find_here, request)
+        places = []
+        for node in management.nodes(self._routing.topology):
+            has_activity, has_workflow, is_member, *_ = found.get(node.id, [False] * 3)
+            obstacles = [
+                *([] if has_workflow else [f"lacks {view.name} version {view.version}"]),
+                *([] if is_member else [f"is not a member of group {view.group}"]),
+            ]
+            if has_activity:
+                name = f"node {node.id} ({node.name})" if node.name else f"node {node.id}"
+                places.append(f"{name}, which {' and '.join(obstacles)}" if obstacles else name)
+        if not places:
+            return view
+        reason = (
+            f"{view.reason}. It is registered on {'; '.join(places)}. A run's activities run only on a member of "
+            "its group that also has its workflow"
+        )
+        return replace(view, reason=reason)
+
+    async def _find_here(self, activity: str, workflow: str, version: int, group: int) -> Value:
+        """Return whether this node has the activity, the workflow's code, and a replica of the group."""
+        definition = catalog.find(self._routing.topology, workflow, version)
+        return [
+            activity in self._loader.activity_names(),
+            definition is not None and not self._loader.missing(definition),
+            self._routing.is_here(GroupId(group)),
+        ]
