@@ -299,7 +299,7 @@ def crash_loop_reason(
         return ""
     return (
         f"{wait.effect.call.activity} ({wait.path}) lost {streak} owners in a row; it may be what ends "
-        "their processes"
+        "their processes. If it crashes or holds the GIL, declare it with process=True"
     )
 
 
@@ -408,12 +408,6 @@ def not_started_event(wait: ComputeWait, reason: str, now: Millis) -> AttemptFai
     failure = failure_of(WorkflowFailed("NotStarted", reason))
     if wait.unsure:
         failure = keep_outcome_unknown(failure, always=True)
-    return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
-
-
-def interrupted_event(wait: ComputeWait, now: Millis) -> AttemptFailed:
-    """Return the event for an attempt that its node had to stop. Retry policies do not count it."""
-    failure: Failure = ["Interrupted", "its node could not renew its permit", {}]
     return AttemptFailed(wait.path, wait.attempt, failure, now, wait.lost + 1)
 
 
