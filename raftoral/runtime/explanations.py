@@ -143,9 +143,9 @@ def _explain_retry(run: RunView, ago: str) -> str:
         return f"It failed {ago}. Its code was amended since, and `{retry}` continues it on the new code."
     if run.code_failed:
         where = f" at {run.error.where}" if run.error and run.error.where else ""
-        failed = f"The workflow's own code failed it {ago}{where}."
+        failed = f"The workflow's own code failed{where}, {ago}."
         if run.retry_version:
-            return f"{failed} `{retry}` continues it on that version."
+            return f"{failed} `{retry}` continues the run on that version."
         if not run.retry_refusal:
             return (
                 f"{failed} A retry on the same code fails again, unless repeated steps give other results. "

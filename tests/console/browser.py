@@ -119,7 +119,7 @@ def sign_in(page: Page, token: str) -> None:
     page.goto("/", wait_until="networkidle")
     look(page, "sign-in")
     page.keyboard.type(f"{token}\n")
-    expect(page.locator("h1")).to_contain_text("attention")
+    expect(page.locator("h1")).to_contain_text(re.compile("attention|runs? "))
 
 
 def look(page: Page, name: str) -> None:
@@ -174,6 +174,26 @@ def test_the_audit_finds_what_is_wrong(page: Page) -> None:
         "Object.assign(document.querySelector('.filters h2').style, {color: '#999', minWidth: '2000px'})"
     )
     assert len(page.evaluate(AUDIT)) == 2
+
+
+def test_a_wide_diagram_fits_and_opens_at_its_failure(page: Page, day: Shop) -> None:
+    """On a laptop's screen, even if the statement that failed has no shape."""
+    steps = "".join(f"compute step{n} = echo({n})\n" for n in range(12))
+    branches = "".join(f"branch b{n} {{ compute echo({n}) }}\n" for n in range(7))
+    day.client.deploy(
+        "activity echo(number: int) -> int idempotent\nworkflow wide version 1 () -> int {\n"
+        f"parallel {{ {branches} }}\n{steps}let share = 1 // step0\nreturn share\n}}"
+    )
+    day.client.wait(day.client.start("wide", id="w-1").id)
+    page.set_viewport_size({"width": 1366, "height": 768})
+    for path in ("/workflows/wide", "/runs/w-1"):
+        visit(page, path)
+        assert page.locator("#picture").evaluate("pane => pane.scrollWidth <= pane.clientWidth")
+    failure, slider = page.locator("#picture .token.b"), page.locator("#replay")
+    expect(failure).to_be_in_viewport()
+    assert failure.bounding_box()["y"] < slider.bounding_box()["y"]
+    expect(page.get_by_role("button", name="Retry")).to_have_count(0)
+    look(page, "run-wide")
 
 
 def test_runs_are_counted_on_the_picture(page: Page) -> None:

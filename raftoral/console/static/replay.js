@@ -15,7 +15,11 @@
 
   // ---------------------------------------------------------------- the diagram
   const svg = $("svg", pane) ?? make("svg"), width = svg.viewBox.baseVal?.width ?? 0;
-  Object.assign(svg.style, { minWidth: `${width * 0.72}px`, maxWidth: `${width * 1.1}px`, margin: "auto" });
+  // A wide diagram first widens its column, then takes a whole row. Only after that is it drawn smaller than is easy to read.
+  const columns = pane.closest(".two"), readable = Math.ceil(width * 0.74);
+  columns.style.setProperty("--diagram", `${readable}px`);
+  columns.classList.toggle("stacked", readable > columns.clientWidth - 420);
+  Object.assign(svg.style, { minWidth: `${width * (innerWidth > 700 ? 0.4 : 0.72)}px`, maxWidth: `${width * 1.1}px`, margin: "auto" });
   const shapes = $$(".n", svg).map(element => ({
     element, place: element.dataset.at.split(" ")[0], box: element.firstElementChild.getBBox(),
     is: kind => element.classList.contains(kind),
@@ -37,6 +41,14 @@
     if (left < box.scrollLeft || left > box.scrollLeft + box.clientWidth - 120) box.scrollLeft = left - 30;
   }
 
+  // A statement such as `let` has no shape, so its failure is marked on the line that leads to the next shape.
+  function placeOfFailure(stop) {
+    const failed = shapes.findLast(one => one.is("broke")), line = parseInt(stop.branches.at(-1)?.place);
+    if (failed) return [failed.box];
+    const { box } = shapes.find(one => parseInt(one.place) >= line) ?? shapes.at(-1) ?? {};
+    return box && line ? [{ x: box.x + box.width / 2, y: box.y - 16, height: 0 }] : [];
+  }
+
   function draw(stop, reached, isOver, isParked) {
     const holds = word => word[0] === "-" ? !holds(word.slice(1)) : reached[word] <= stop.position;
     $$("[data-at]", svg).forEach(one => one.classList.toggle("on", one.dataset.at.split(" ").filter(Boolean).every(holds)));
@@ -54,6 +66,7 @@
       Object.entries({ done: done > 0, broke, here: waits, person }).forEach(([name, on]) => shape.element.classList.toggle(name, on));
       if (waits || isEnd) here.push([shape.box, isEnd ? (broke ? "b" : "g0") : person ? "person" : ""]);
     }
+    if (!here.length && (isParked || (isOver && stop.mark === "failed"))) here.push(...placeOfFailure(stop).map(box => [box, isParked ? "person" : "b"]));
     while (tokens.children.length > here.length) tokens.lastChild.remove();
     here.forEach(([box, kind], n) => {
       const token = tokens.children[n] ?? tokens.appendChild(make("g", {}, make("circle", { class: "halo", r: 11 }), make("circle", { r: 7 })));
@@ -85,6 +98,9 @@
   const WINDOW = 50, DEBOUNCE_MS = 60;
   const slider = $("#at"), url = $("#replay").dataset.stops;
   let windows = new Map(), replay, debounceTimer, playing;
+  // The diagram ends above the slider, or a failure near its end would be covered.
+  const room = innerHeight - $("#replay").offsetHeight - pane.getBoundingClientRect().top - scrollY;
+  if (innerWidth > 700) pane.style.maxHeight = `${Math.max(room, 240)}px`;
 
   function showValues(stop) {
     $("#values").replaceChildren(...stop.branches.flatMap((branch, n) => [
