@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal, InvalidOperation
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.errors import InvalidInput, WorkflowFailed
 from raftoral.lang.diagnostics import closest_match
@@ -373,6 +373,14 @@ def _decode_timestamp(given: object, kind: Node, where: str) -> Value:
     except (OverflowError, ValueError):
         raise _mismatch_error(where, kind, given, " of the years 1 to 9999") from None
     return timestamp.replace(microsecond=timestamp.microsecond // 1000 * 1000)
+
+
+def parse_timestamp(text: str) -> datetime | None:
+    """Return the time that an ISO 8601 string with a zone denotes, or None if it is not one."""
+    try:
+        return cast("datetime", _decode_timestamp(text, ["timestamp"], ""))
+    except TypeMismatch:
+        return None
 
 
 def _parse_zone(zone: str) -> timezone:

@@ -35,6 +35,7 @@ DESCRIPTIONS: Final = {
     "DECIMAL": "a decimal",
     "DURATION": "a duration such as 30s",
     "MONEY": "an amount such as 9.99EUR",
+    "TIMESTAMP": "a timestamp such as 2026-05-01T12:00:00Z",
     "STRING": "a string",
     "LONG_STRING": "a string",
     "PERCENT": "a percentage such as 20%",

@@ -350,7 +350,7 @@ def _format_scalar(value: object) -> str:
         case Decimal():
             return f"{value:f}" if "." in f"{value:f}" else f"{value:f}.0"
         case datetime():
-            return f'decode(timestamp, "{text_of(value)}")'
+            return text_of(value).replace(".000Z", "Z")
         case bytes():
             return f'decode(bytes, "{b64encode(value).decode()}")'
         case _:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 # A word after a dot, before a colon or before a single `=` is a name, not a keyword.
 _NAMED = r"(?=[ \t\r\n]*(?::|=(?![=>])))"
+_TIMESTAMP = r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:[Zz]|[+-]\d\d:?\d\d)?\b"
 
 
 def _words(group: tuple[str, ...]) -> words:
@@ -52,6 +53,7 @@ class RwfLexer(RegexLexer):
         ],
         "expression": [
             (r"\s+", t.Whitespace),
+            (_TIMESTAMP, t.Literal.Date),
             (r"\d[\d_]*(?:\.\d+)?[A-Z]{3}\b", t.Number.Decimal),
             (r"(?:\d+(?:ms|w|d|h|m|s))+\b", t.Literal.Date),
             (r"\d+%", t.Number.Integer),

@@ -404,6 +404,13 @@ class Index:
                     else:
                         self._walk(step)
                 self._blocks.pop()
+            case (
+                ast.SendSignal(args=parts, child=ast.ChildSelector() as child)
+                | ast.CompleteCallback(answer=parts, child=ast.ChildSelector() as child)
+            ):
+                self._refer(child.workflow.text, child.workflow.span, "workflow")
+                self._arguments("workflow", child.workflow.text, child.args)
+                self._walk(parts)
             case ast.SendSignal(_, _, name_, args):
                 self._use(name_.text, name_.span)
                 self._walk(args)

@@ -92,6 +92,8 @@ class Verdict:
     """The duration of the run on the virtual clock, in milliseconds."""
     exported: HistoryView | None = field(default=None, repr=False)
     """The history for the debugger; None if the run did not start."""
+    calls: tuple[tuple[str, Any], ...] = field(default=(), repr=False)
+    """What ``calls(...)`` counts: the name and arguments of each attempt, and of each child of the run."""
 
     @property
     def events(self) -> tuple[Event, ...]:
@@ -222,8 +224,8 @@ class _TrialRunner:
         self.compiled = compiled
         self.world = self.world_of(self.mocks(results))
         self.ended_at = 0
-        self.children: dict[RunId, str] = {}
-        """The workflow name of each running child, by run id."""
+        self.children: dict[RunId, tuple[str, Any]] = {}
+        """The workflow name and the input of each running child, by run id."""
         self.events: list[Event] = []
         self.settled: list[tuple[RunId, Event]] = []
         self.wrong: list[tuple[Span, str]] = []
@@ -368,6 +370,7 @@ class _TrialRunner:
             attempts,
             elapsed,
             world.exported(_RUN_ID),
+            tuple(self.calls(self.events)),
         )
 
     def choose(self, default: Choose, name: str, real: Callable[..., Any] | None) -> Any:
@@ -385,7 +388,7 @@ class _TrialRunner:
         if len(self.settled) == self.crash_behind:
             self.world.crash_soon(rejoin=True)
         if run_id != _RUN_ID and isinstance(event, RunStarted):
-            self.children[run_id] = self.world.definition_of(run_id).name
+            self.children[run_id] = self.world.definition_of(run_id).name, event.input
         if run_id != _RUN_ID and isinstance(event, RunEnded):
             self.children.pop(run_id, None)
         if self.deferred_events and isinstance(event, CallbackOpened | RunStarted):
@@ -400,13 +403,19 @@ class _TrialRunner:
         world = self.world
         run_id: str | None = _RUN_ID
         if event.child:
-            run_id = next((key for key, name in self.children.items() if name == event.child), None)
+            matching = (
+                key
+                for key, (name, given) in self.children.items()
+                if name == event.child and self.matches(event.child_input, given)
+            )
+            run_id = next(matching, None)
         elif world.status(_RUN_ID) not in ("running", "paused"):
             return
         if run_id is None:
             if self.fault is None:
+                selector = " with these arguments" if event.child_input else ""
                 raise UsageError(
-                    f"no child {event.child} is running when the test sends it {event.name}"
+                    f"no child {event.child}{selector} is running when the test sends it {event.name}"
                 )
             self.deferred_events.append(event)
             return
@@ -471,6 +480,11 @@ class _TrialRunner:
             elif expectation.when is None:
                 self.check(expectation, outcome, failure)
 
+    def calls(self, events: Sequence[Event]) -> list[tuple[str, Any]]:
+        """Return the name and arguments of each attempt so far, and of each child that ``events`` request."""
+        children = [(each.name, each.input) for each in events if isinstance(each, ChildRequested)]
+        return [*self.world.attempts_made, *children]
+
     def frame(self, expectation: Expectation, outcome: list[Any]) -> list[Any]:
         """Build the variable frame in which an expectation is evaluated, from the current state.
 
@@ -478,10 +492,7 @@ class _TrialRunner:
         """
         events = self.world.events(_RUN_ID)
         checkpoints = {event.path: event.value for event in events if isinstance(event, CellSet)}
-        calls: list[tuple[str, Any]] = [*self.world.attempts_made]
-        calls += [
-            (event.name, event.input) for event in events if isinstance(event, ChildRequested)
-        ]
+        calls = self.calls(events)
         frame = [*outcome, *(checkpoints.get(name) for name in self.trial.cells)]
         frame += [None] * (self.trial.slots - len(frame))
         for count in expectation.counted:

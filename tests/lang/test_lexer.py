@@ -27,6 +27,7 @@ KINDS = {
     "MONEY": t.Number,
     "PERCENT": t.Number,
     "DURATION": t.Literal.Date,
+    "TIMESTAMP": t.Literal.Date,
     "UNAME": t.Name.Class,
     "NAME": t.Name,
 }

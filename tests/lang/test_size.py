@@ -30,6 +30,8 @@ def largest(text: str) -> str:
         ("checkpoint c = 1 c = 2", "4 events"),
         ("compute a.b(1)", "3 events"),
         ("compute a.b(1) retry 5", "7 events"),
+        ('compute a.b(1) retry 5 limit "q"', "7 events"),
+        ('compute a.b(1) at_most_once limit "q" by "k"', "4 events"),
         ("compute a.b(1) at_most_once", "4 events"),
         ("compute a.b(1) retry 3 on Interrupted at_most_once", "8 events"),
         ("compute a.b(1) retry 3 deadline 1h", "6 events"),

@@ -47,6 +47,10 @@ def _match(scope: str, pattern: str) -> dict[str, Any]:
 def grammar() -> str:
     """Return the text of ``rwf.tmLanguage.json``."""
     expression = [
+        _match(
+            "constant.numeric.timestamp",
+            r"\b\d{4}-\d\d-\d\d[Tt]\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:[Zz]|[+-]\d\d:?\d\d)?\b",
+        ),
         _match("constant.numeric.money", r"\b\d[\d_]*(?:\.\d+)?[A-Z]{3}\b"),
         _match("constant.numeric.duration", r"\b(?:\d+(?:ms|w|d|h|m|s))+\b"),
         _match("constant.numeric", r"\b\d[\d_]*(?:\.\d+)?%?"),

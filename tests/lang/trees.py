@@ -6,7 +6,7 @@ So it is a second opinion on what the parser and the formatter make of it.
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -94,7 +94,7 @@ class Maker:
         values: list[Any] = [
             True, False, None, 0, 42, 10**18, Decimal("0.60"), Decimal("12.5"), "", "text", "a\n\"{b}\\",
             Money(Decimal("9.99"), "EUR"), Money(Decimal("7"), "JPY"), timedelta(milliseconds=250),
-            timedelta(hours=1, minutes=30), timedelta(days=7),
+            timedelta(hours=1, minutes=30), timedelta(days=7), datetime(2026, 5, 1, 12, tzinfo=UTC),
         ]  # fmt: skip
         return ast.Literal(HERE, self.one(values))
 
@@ -446,11 +446,12 @@ class Maker:
 
     def test_step(self) -> Any:
         answer = ast.Answer(HERE, bool(self.choose(2)), self.expr())
+        child = self.maybe(lambda: ast.ChildSelector(HERE, self.dotted(), self.args()))
         event = self.one(
             [
                 ast.Happen(HERE, self.one(["crash", "cancel"])),
-                ast.SendSignal(HERE, bool(self.choose(2)), self.name(), self.args()),
-                ast.CompleteCallback(HERE, self.name(), answer),
+                ast.SendSignal(HERE, bool(self.choose(2)), self.name(), self.args(), child),
+                ast.CompleteCallback(HERE, self.name(), answer, child),
             ]
         )
         return self.one(
@@ -490,6 +491,8 @@ def _literal(node: ast.Literal) -> str:
             return f'"{_escaped(value)}"'
         case Money(amount, currency):
             return f"{amount}{currency}"
+        case datetime():
+            return value.isoformat()
         case timedelta():
             return format_span(value)
         case _:
@@ -630,8 +633,14 @@ def _activity(node: ast.ActivityDef) -> str:
     return f"activity {write(node.name)}({_list(node.params)}){_opt('->', node.result)}{raises}{_opt('timeout', node.timeout)}{idempotent}"
 
 
+def _to(node: ast.SendSignal | ast.CompleteCallback) -> str:
+    return "" if node.child is None else f"{write(node.child)}."
+
+
 def _send(node: ast.SendSignal) -> str:
-    return f"{'update' if node.update else 'signal'} {write(node.name)}{_args(node.args)}"
+    return (
+        f"{'update' if node.update else 'signal'} {_to(node)}{write(node.name)}{_args(node.args)}"
+    )
 
 
 def _test(node: ast.TestDef) -> str:
@@ -744,7 +753,8 @@ _WRITERS: Final[dict[type, Callable[[Any], str]]] = {
     ),
     ast.MockTakes: lambda n: f"mock {n.name.text} takes {write(n.value)}",
     ast.SendSignal: _send,
-    ast.CompleteCallback: lambda n: f"callback {n.name.text} {write(n.answer)}",
+    ast.CompleteCallback: lambda n: f"callback {_to(n)}{n.name.text} {write(n.answer)}",
+    ast.ChildSelector: lambda n: f"{write(n.workflow)}{_args(n.args)}",
     ast.Happen: lambda n: n.what,
     ast.At: lambda n: f"at {_group(n.when)} {write(n.event)}",
     ast.Expect: lambda n: f"expect {write(n.value)}",

@@ -100,6 +100,7 @@ from raftoral.lang.ast.statements import (
 from raftoral.lang.ast.tests import (
     Answer,
     At,
+    ChildSelector,
     CompleteCallback,
     Expect,
     ExpectFailure,
@@ -134,6 +135,7 @@ __all__ = [
     "Case",
     "Catch",
     "CheckpointStmt",
+    "ChildSelector",
     "ChildStmt",
     "Choice",
     "Clause",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @node
 class Literal:
-    """A number, a string without interpolation, a duration, an amount of money, true, false or none."""
+    """A number, a string without interpolation, a duration, a timestamp, an amount of money, true, false or none."""
 
     span: Span
     value: Value

@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeAlias
 
 from raftoral.lang.node import node
+from raftoral.lang.source import Span
 
 if TYPE_CHECKING:
     from raftoral.lang.ast.base import Ident
     from raftoral.lang.ast.expressions import Arg, Expr
-    from raftoral.lang.source import Span
+
+_NO_SPAN = Span(0, 0)
 
 
 @node
@@ -51,6 +53,15 @@ class MockTakes:
 
 
 @node
+class ChildSelector:
+    """``workflow(args)`` before ``.name``: the oldest running child that was started with these arguments."""
+
+    span: Span
+    workflow: Ident
+    args: tuple[Arg, ...]
+
+
+@node
 class SendSignal:
     """``signal name(args)`` or ``update name(args)``. A name of the form ``workflow.name`` addresses a child."""
 
@@ -58,6 +69,7 @@ class SendSignal:
     update: bool
     name: Ident
     args: tuple[Arg, ...]
+    child: ChildSelector | None = None
 
 
 @node
@@ -67,6 +79,7 @@ class CompleteCallback:
     span: Span
     name: Ident
     answer: Answer
+    child: ChildSelector | None = None
 
 
 @node
@@ -115,3 +128,5 @@ class TestDef:
     workflow: Ident
     version: int | None
     steps: tuple[TestStep, ...]
+    version_span: Span = _NO_SPAN
+    """From the end of the workflow's name to the end of the version."""

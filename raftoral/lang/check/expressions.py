@@ -14,11 +14,20 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, assert_never
 
 from raftoral.lang import ast
+from raftoral.lang.boundary import parse_timestamp
 from raftoral.lang.builtins import NAMES
 from raftoral.lang.check import calls, certain, constants, containers, enums, operators, patterns
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.check.operators import literal_type
-from raftoral.lang.diagnostics import Diagnostics, Fix, Label, Suggestion, did_you_mean, insert_fix
+from raftoral.lang.diagnostics import (
+    Diagnostics,
+    Fix,
+    Label,
+    Suggestion,
+    did_you_mean,
+    insert_fix,
+    replace_fix,
+)
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -27,6 +36,7 @@ from raftoral.lang.types import (
     JSON,
     NOTHING,
     STRING,
+    TIMESTAMP,
     UNKNOWN,
     CallbackType,
     EnumType,
@@ -176,6 +186,8 @@ class Expressions:
                 fixes = insert_fix(node.span.end, ".0", safe=True)
             else:
                 help_ = ("add `* 1.0` to make it a decimal",)
+        elif required(target) == TIMESTAMP and kind in (STRING, INT):
+            help_, fixes = _timestamp_help(node, kind)
         elif subject == RESULT and target == NOTHING:
             help_ = (f"declare the result type after the parameters: `-> {show(kind)}`",)
         elif isinstance(target, ErrorType):
@@ -569,3 +581,15 @@ class Expressions:
             message = f"`then` and `else` have incompatible types: {show(left)} and {show(right)}"
             return self.error("RWF0213", message, node.span)
         return kind, ["if", condition, then, otherwise]
+
+
+def _timestamp_help(node: ast.Expr, kind: Type) -> tuple[tuple[str, ...], tuple[Fix, ...]]:
+    """Return the help and the fixes for a string or an int where a timestamp belongs. A bare date is an int."""
+    if isinstance(node, ast.Literal) and parse_timestamp(text := str(node.value)):
+        literal = text.replace(" ", "T")
+        return (f"write it without quotes: `{literal}`",), replace_fix(
+            node.span, literal, safe=True
+        )
+    if kind == STRING and not isinstance(node, ast.Literal):
+        return ("parse it with `decode(timestamp, ...)`",), ()
+    return ("write a date, a time and a zone, without quotes: `2026-05-01T12:00:00Z`",), ()

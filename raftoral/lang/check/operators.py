@@ -7,7 +7,7 @@ that applies one. In the checks, ``left`` and ``right`` are the operands' types,
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Final
 
@@ -240,6 +240,7 @@ _LITERALS: Final[dict[type, Type]] = {
     str: STRING,
     type(None): NOTHING,
     timedelta: DURATION,
+    datetime: TIMESTAMP,
     Decimal: DECIMAL,
 }
 _OPERATOR_HELP: Final = {

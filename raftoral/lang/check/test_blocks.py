@@ -17,7 +17,7 @@ from raftoral.lang.check.arguments import check_arguments
 from raftoral.lang.check.expressions import Expressions
 from raftoral.lang.check.functions import link_functions
 from raftoral.lang.check.nodes import const
-from raftoral.lang.diagnostics import Suggestion, did_you_mean
+from raftoral.lang.diagnostics import Suggestion, did_you_mean, replace_fix
 from raftoral.lang.scope import Scope
 from raftoral.lang.types import (
     BOOL,
@@ -73,7 +73,8 @@ class TestEvent:
     """An event at time ``when``. ``what`` is signal, update, callback, crash or cancel.
 
     ``given`` holds the fields of a signal or update, or the single value that completes a callback; with
-    ``fails``, that value is an error. ``child`` is the receiving workflow, if it is not the one under test.
+    ``fails``, that value is an error. ``child`` is the receiving workflow, if it is not the one under test, and
+    ``child_input`` the arguments that it must have been started with.
     """
 
     when: Node
@@ -82,6 +83,7 @@ class TestEvent:
     given: tuple[tuple[str, Node], ...] = ()
     fails: bool = False
     child: str = ""
+    child_input: ArgumentMatchers = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,20 +146,26 @@ def check_test(
 ) -> CheckedTest | None:
     """Check a test block. Returns None if its workflow is undefined."""
     name = test.workflow
-    candidates = [w for w in workflows if w.node.name.text == name.text]
-    if test.version is not None:
-        candidates = [w for w in candidates if w.node.version == test.version]
-    if not candidates:
+    versions = {w.node.version or 1: w for w in workflows if w.node.name.text == name.text}
+    if not versions:
         known = [w.node.name.text for w in workflows]
-        subject = name.text if test.version is None else f"{name.text} version {test.version}"
         label = did_you_mean(name.text, known, "not defined in this file")
-        diagnostics.error("RWF0203", f"cannot find workflow `{subject}`", name.span, label)
+        diagnostics.error("RWF0203", f"cannot find workflow `{name.text}`", name.span, label)
         return None
-    if len(candidates) > 1:
-        versions = ", ".join(str(w.node.version) for w in candidates)
-        message = f"`{name.text}` is ambiguous: it has versions {versions}"
-        diagnostics.error("RWF0203", message, name.span, "add `version n`")
-    return _TestChecker(test, definitions, diagnostics, candidates[-1], workflows).build()
+    tested = versions.get(max(versions) if test.version is None else test.version)
+    if tested is None:
+        diagnostics.error(
+            "RWF0203",
+            f"cannot find workflow `{name.text} version {test.version}`",
+            name.span,
+            f"this file has version {' and '.join(map(str, sorted(versions)))}",
+            help=(
+                f"remove `version {test.version}`: the test then runs on the newest version in the file",
+            ),
+            fixes=replace_fix(test.version_span, "", safe=len(versions) == 1),
+        )
+        return None
+    return _TestChecker(test, definitions, diagnostics, tested, workflows).build()
 
 
 class _TestChecker(Expressions):
@@ -333,7 +341,7 @@ class _TestChecker(Expressions):
                 return TestEvent(when, event_kind)
             case ast.SendSignal(span, update, path, args):
                 word = "update" if update else "signal"
-                receiver, child, name = self.receiver(path)
+                receiver, child, name = self.receiver(path, event.child)
                 if receiver is None:
                     return TestEvent(when, word, name.text)
                 shape = receiver.shapes.get(f"{word} {name.text}")
@@ -341,17 +349,44 @@ class _TestChecker(Expressions):
                     self.report_undeclared(word, name, receiver)
                     return TestEvent(when, word, name.text)
                 given = self.check_named_arguments(args, shape.fields, f"{word} {name.text}", span)
-                return TestEvent(when, word, name.text, given, child=child)
+                return TestEvent(
+                    when,
+                    word,
+                    name.text,
+                    given,
+                    child=child,
+                    child_input=self.child_input(receiver, event.child),
+                )
             case ast.CompleteCallback(_, path, answer):
-                receiver, child, name = self.receiver(path)
+                receiver, child, name = self.receiver(path, event.child)
                 kind = UNKNOWN if receiver is None else self.callback(name, receiver)
                 fails, value = self.answer(answer, kind)
-                return TestEvent(when, "callback", name.text, (("", value),), fails, child)
+                return TestEvent(
+                    when,
+                    "callback",
+                    name.text,
+                    (("", value),),
+                    fails,
+                    child,
+                    self.child_input(receiver, event.child),
+                )
 
-    def receiver(self, path: ast.Ident) -> tuple[Workflow | None, str, ast.Ident]:
+    def child_input(
+        self, receiver: Workflow | None, selector: ast.ChildSelector | None
+    ) -> ArgumentMatchers:
+        """Return the arguments by which an event selects one of several children."""
+        if receiver is None or selector is None:
+            return ()
+        return self.wanted(selector.args, receiver.inputs, selector.workflow)
+
+    def receiver(
+        self, path: ast.Ident, selector: ast.ChildSelector | None
+    ) -> tuple[Workflow | None, str, ast.Ident]:
         """Resolve ``child.name`` to the receiving workflow (None if an error was reported), child and name."""
         child, _, last = path.text.rpartition(".")
         name = ast.Ident(path.span._replace(start=path.span.end - len(last)), last)
+        if selector is not None:
+            child, path = selector.workflow.text, selector.workflow
         if not child:
             return self.workflow, child, name
         candidates = [workflow for workflow in self.workflows if workflow.node.name.text == child]

@@ -168,6 +168,11 @@ SYNTAX: Final = (
     Habit(r"(?:\bf)?(?<![a-eg-z])(['`])(.*?)\1", _QUOTES, lambda _, inside: _string(inside)),
     Habit(r"[“„‘«](.*?)[”“’»]", _QUOTES, _string, safe=True),
     Habit(
+        r"\b(\d{4}-\d\d-\d\d) (?=\d\d:\d\d)",
+        "a timestamp has a `T` between its date and time: `2026-05-01T12:00:00Z`",
+        r"\1T",
+    ),
+    Habit(
         r"\b(\d+) *(?i:(ms|milli\w*|sec\w*|min(?:utes?|s)?|hours?|hrs?|days?|weeks?)\b|(?-i:([smhdwSHD]))\b)",
         _DURATION,
         lambda n, a, b: _unit(n, a or b),

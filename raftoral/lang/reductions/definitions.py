@@ -194,8 +194,10 @@ class Definitions(Statements):
         where = at(children[1])
         title = literals.plain(where, where.start + 1, where.end - 1)
         version = None if children[5] is None else literals.integer_value(children[5])
+        name, steps = children[3], tuple(children[7:-1])
+        version_span = span(name, children[5] or name)._replace(start=name.span.end)
         return ast.TestDef(
-            span(children[0], children[-1]), title, children[3], version, tuple(children[7:-1])
+            span(children[0], children[-1]), title, name, version, steps, version_span
         )
 
     def given(self, children: list[Any]) -> ast.Given:
@@ -219,13 +221,19 @@ class Definitions(Statements):
         return ast.At(span(children[0], children[2]), children[1], children[2])
 
     def signal_event(self, children: list[Any]) -> ast.SendSignal:
-        return ast.SendSignal(span(children[0], children[-1]), False, children[1], children[3])
+        where, is_update = span(children[0], last(children)), children[0].value == "update"
+        if children[6] is None:
+            return ast.SendSignal(where, is_update, children[1], children[3])
+        return ast.SendSignal(where, is_update, ident(children[6]), children[8], _child(children))
 
     def update_event(self, children: list[Any]) -> ast.SendSignal:
-        return ast.SendSignal(span(children[0], children[-1]), True, children[1], children[3])
+        return self.signal_event(children)
 
     def callback_event(self, children: list[Any]) -> ast.CompleteCallback:
-        return ast.CompleteCallback(span(children[0], children[2]), children[1], children[2])
+        where = span(children[0], children[-1])
+        if children[6] is None:
+            return ast.CompleteCallback(where, children[1], children[-1])
+        return ast.CompleteCallback(where, ident(children[6]), children[-1], _child(children))
 
     def plain_event(self, children: list[Any]) -> ast.Happen:
         return ast.Happen(at(children[0]), children[0].value)
@@ -237,3 +245,8 @@ class Definitions(Statements):
         if children[-1] is None:
             return ast.ExpectFailure(span(children[0], children[2]), children[2])
         return ast.ExpectFailure(span(children[0], children[-1]), children[2], children[4])
+
+
+def _child(children: list[Any]) -> ast.ChildSelector:
+    """Return the ``workflow(args)`` that follows the keyword of a test's event."""
+    return ast.ChildSelector(span(children[1], children[4]), children[1], children[3])

@@ -7,6 +7,7 @@ and `span` the range from one child to another.
 
 from __future__ import annotations
 
+from datetime import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
@@ -181,6 +182,9 @@ class Expressions(Transformer[Any, Any]):
             at(children[0]), Money(literals.decimal_value(text[:-3], at(children[0])), text[-3:])
         )
 
+    def timestamp(self, children: list[Any]) -> ast.Literal:
+        return ast.Literal(at(children[0]), literals.timestamp_value(children[0]))
+
     def string(self, children: list[Any]) -> ast.Literal | ast.Text:
         where = at(children[0])
         return literals.text(where, where.start + 1, where.end - 1)
@@ -220,7 +224,7 @@ class Expressions(Transformer[Any, Any]):
         if len(children) == 1:
             return ast.LiteralPattern(where, literal)
         match literal.value:
-            case bool() | None | str():
+            case bool() | None | str() | datetime():
                 report("RWF0001", "only a number can be negative", where)
                 return ast.LiteralPattern(where, ast.Literal(where, 0))
             case Money(amount, currency):

@@ -13,16 +13,22 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.lang import ast
 from raftoral.lang.ast import Ident
+from raftoral.lang.boundary import parse_timestamp
 from raftoral.lang.reductions.tokens import at, reading, report
 from raftoral.lang.source import Span
-from raftoral.values import EXACT, INT_MAX
+from raftoral.values import EXACT, INT_MAX, instant_of
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from lark import Token
 
 _ESCAPES: Final = {"n": "\n", "t": "\t", '"': '"', "\\": "\\", "{": "{", "}": "}"}
 _SPECIAL = re.compile(r"\\(u\{[0-9A-Fa-f]{1,6}\}|.)|\{([^{}]*)\}|([{}])", re.DOTALL)
 _SIMPLE_INTERPOLATION = re.compile(r"[A-Za-z_][A-Za-z0-9_]*(?:\.[a-z_][A-Za-z0-9_]*)*\Z")
+_ZONE: Final = re.compile(r"[Zz+-]")
+_BELOW_MILLISECONDS: Final = re.compile(r"\.[0-9]{3}0*[1-9]")
+_INVALID_OFFSET: Final = re.compile(r"[+-][0-9]{2}:?[6-9][0-9]\Z")
 _NOT_VALUES: Final = frozenset({"true", "false", "none", "not", "if", "decode"})
 
 
@@ -42,6 +48,25 @@ def decimal_value(text: str, span: Span) -> Decimal:
         report("RWF0008", f"a decimal can have at most {EXACT.prec} digits", span, "too long")
         return Decimal(0)
     return Decimal(text)
+
+
+def timestamp_value(token: Token) -> datetime:
+    """Return the value of a timestamp literal. Reports an invalid one and returns the start of 1970."""
+    text, where = str(token.value), at(token)
+    if not _ZONE.search(text, len("2026-05-01T")):
+        report(
+            "RWF0008",
+            "this timestamp has no zone",
+            where,
+            "add `Z` for UTC, or an offset such as `+02:00`",
+        )
+    elif _BELOW_MILLISECONDS.search(text):
+        report("RWF0008", "a timestamp has whole milliseconds", where, "too many digits")
+    elif (value := parse_timestamp(text)) is None or _INVALID_OFFSET.search(text):
+        report("RWF0008", f"`{text}` is not a valid date and time", where, "out of range")
+    else:
+        return value
+    return instant_of(0)
 
 
 def percent(token: Token) -> int:
