@@ -222,7 +222,8 @@ class _MoveFinder:
             ((out, group) for group, members in self._groups.items() for out in members),
             key=lambda each: (-load[each[0]], -crowding[each[1]], -each[0]),
         )
-        for into in self._ranked:
+        most = max(load.values(), default=0)
+        for into in (node for node in self._ranked if most - load[node] >= 2):
             # A move within the group of the node's seat needs no snapshot.
             in_seat = [each for each in replicas if (each[1], into) in self._seats]
             for out, group in [*in_seat, *replicas]:

@@ -30,7 +30,7 @@ RETENTION: Final = span_of(RETENTION_MS)
 ID_RETENTION: Final = span_of(ID_RETENTION_MS)
 
 GROUPS: Final = 12
-"""Default number of execution groups in a new cluster. Up to 12 nodes can own runs, and 36 can hold a replica.
+"""Default number of execution groups in a new cluster. Up to 36 nodes can hold a replica; others get seats.
 
 With more groups, fewer steps share a log entry and its messages, so each step costs more.
 """

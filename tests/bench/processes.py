@@ -175,9 +175,14 @@ class Cluster:
         while time.monotonic() < until:
             views = [self.get(member, "/v1/status") for member in self.members]
             groups = [group for view in views for group in view["groups"] if group["member"]]
+            seated = {node["id"] for node in views[0]["nodes"] if node.get("seats")}
             if all(
                 len(group["members"]) == min(3 if group["id"] else 5, size)
-                and len(group["learners"]) == (0 if group["id"] else max(0, size - 5))
+                and (
+                    {*group["learners"]} <= seated
+                    if group["id"]
+                    else len(group["learners"]) == max(0, size - 5)
+                )
                 and group["leader"]
                 for group in groups
             ) and all(node["alive"] for view in views for node in view["nodes"]):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.codec import pack
 from raftoral.errors import RaftoralError
+from raftoral.formats import OLDEST
 from raftoral.groups.config import HostConfig
 from raftoral.groups.host import Host
 from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, RunId, Term, Version
@@ -174,7 +175,13 @@ class Topology:
     """A cluster that grows, shrinks and is shaken."""
 
     def __init__(
-        self, seed: int, *, groups: int = 2, leave_grace_s: float = 2.0, **options: Any
+        self,
+        seed: int,
+        *,
+        groups: int = 2,
+        leave_grace_s: float = 2.0,
+        data_format: int = OLDEST,
+        **options: Any,
     ) -> None:
         self.random = Random(seed)
         self.groups = groups
@@ -196,7 +203,8 @@ class Topology:
         self._add(FOUNDER).start()
         self.run(1)
         founder = self.nodes[FOUNDER]
-        self.ask(founder, lambda: founder.host.propose(MANAGEMENT, _form(groups), 5))
+        form = FormCluster("sim", groups, data_format).encode()
+        self.ask(founder, lambda: founder.host.propose(MANAGEMENT, form, 5))
         self.join("founder")
 
     def _add(self, number: NodeId) -> SimNode:
@@ -371,7 +379,3 @@ class Topology:
                     f"gone {sorted(management.departed_nodes(node.topology))}"
                 )
         return "\n".join(lines)
-
-
-def _form(groups: int) -> bytes:
-    return FormCluster("sim", groups).encode()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from raftoral import Compute, Flow, ReceiveSignal, Registry, activity, workflow
 from raftoral.api.app import application
 from raftoral.groups.host import Host
-from raftoral.ids import NO_NODE, NodeId, RunId
+from raftoral.ids import NO_NODE, GroupId, NodeId, RunId
 from raftoral.machines import commands
 from raftoral.owner import protocol
 from raftoral.owner.core import RunOwner
@@ -32,7 +32,7 @@ from tests.sim.calls import Calls
 from tests.sim.cluster import Options
 from tests.sim.faults import CALM
 from tests.sim.soak import quiet
-from tests.sim.stack.cluster import EXECUTION, StackCluster
+from tests.sim.stack.cluster import StackCluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -64,6 +64,9 @@ def order(amount: int) -> Flow[str]:
 class Journey(StackCluster):
     """Three nodes without faults, and the lines of the probes."""
 
+    execution = (GroupId(1), GroupId(2), GroupId(3))
+    """As many groups as nodes, so that leaders own the runs."""
+
     def __init__(self) -> None:
         super().__init__(0, Options(nodes=3, faults=CALM))
         self.lines: list[str] = []
@@ -90,7 +93,7 @@ class Journey(StackCluster):
         self, node: int, gid: int, index: int, _at: int, command: bytes, result: Any
     ) -> None:
         """Write what the first member to apply an entry makes of it; the others do the same."""
-        if gid in EXECUTION and (gid, index) not in self.applied:
+        if gid in self.execution and (gid, index) not in self.applied:
             self.applied.add((gid, index))
             self.say(node, "machines.execution", f"applies {words(command)}: {result[0]}")
 

@@ -25,7 +25,7 @@ from raftoral.errors import (
 )
 from raftoral.formats import supports
 from raftoral.ids import MANAGEMENT, NO_NODE, GroupId, NodeId, RunId
-from raftoral.machines import management
+from raftoral.machines import management, shares
 from raftoral.machines.commands import By
 from raftoral.machines.placement import preferred_owner, slot_of
 from raftoral.replay.history import sealed_in
@@ -64,6 +64,9 @@ class Routing:
         self._transport = transport
         self.timeout_s = timeout_s
         self._election_s = election_s
+        self._shares: shares.Shares = {}
+        self._shares_at = -1
+        """The applied index of group 0 for which the shares were computed."""
         self.encryption = Encryption(self)
         self.check_room: Callable[[GroupId], None] = lambda _group: None
         """Raises `DiskFull` if a group accepts no new work. Set by `NodeReports`."""
@@ -125,8 +128,18 @@ class Routing:
     def owner_of_new(self, run_id: RunId) -> NodeId:
         """Choose the owner of a new run among its group's members. Return `NO_NODE` if this node cannot.
 
-        The leader owns new runs, except that in-memory nodes, which never lead, receive their share.
+        With more nodes than groups, each responding member owns its share. Otherwise the leader owns new runs,
+        except that in-memory nodes, which never lead, receive their share.
         """
+        if self._shares_at != (applied := self.applied(MANAGEMENT)):
+            self._shares, self._shares_at = shares.planned(self.topology), applied
+        if self._shares:
+            responding = {
+                node: share
+                for node, share in self._shares[self.group_of(run_id)].items()
+                if node == self.node or self._host.heard(node) <= self._election_s
+            }
+            return shares.choose(run_id, responding)
         group = self._host.groups.get(self.group_of(run_id))
         if group is None:
             return NO_NODE
