@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from raftoral.replay.context import current as current_attempt
     from raftoral.replay.effects import (
         RESULT,
+        TIMED_OUT,
         Activity,
         Branch,
         Callback,
@@ -101,6 +102,7 @@ __version__ = "0.5.0"
 
 __all__ = [
     "RESULT",
+    "TIMED_OUT",
     "Activity",
     "ActivityContext",
     "AsyncClient",

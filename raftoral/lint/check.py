@@ -27,6 +27,7 @@ from raftoral.lint.kinds import Names
 from raftoral.lint.mail import Mail
 from raftoral.lint.modules import Function, Module, Project, Variable
 from raftoral.lint.steps import Steps
+from raftoral.lint.traps import TRAPS, check_traps
 from raftoral.lint.uses import decorated_as
 from raftoral.lint.variables import assigned_as
 
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from raftoral.lint.names import External
     from raftoral.replay.effects import Workflow
 
-WARNINGS = frozenset({"RPY20", "RPY24", "RPY26"})
+WARNINGS = frozenset({"RPY20", "RPY24", "RPY26", *TRAPS})
 """Codes that are only warnings, because the source alone does not show whether the code is wrong."""
 
 
@@ -210,6 +211,7 @@ class Checker:
             Steps(names, visit, flow=flow).read()
             Keys(names, visit).read()
             check_error_names(names, visit)
+            check_traps(names, visit)
             self._mail.read(names, flow=flow)
             self._report_malformed_comments(function)
 

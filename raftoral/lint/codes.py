@@ -515,6 +515,51 @@ _LIST: Final = (
         """,
         severity="warning",
     ),
+    _page(
+        "RPY27",
+        "a timed wait cannot tell a signal from its timeout",
+        """A timed `ReceiveSignal` returns None when its time is up, and also for a signal without a payload, such
+        as `raftoral signal RUN cancel`. Pass `default=TIMED_OUT`, or declare a payload type that excludes None.""",
+        """
+        @workflow("trial", version=1)
+        def trial() -> Flow[str]:
+            cancel = yield from ReceiveSignal("cancel").timeout("14d")
+            return "expired" if cancel is None else "cancelled"
+        """,
+        """
+        @workflow("trial", version=1)
+        def trial() -> Flow[str]:
+            cancel = yield from ReceiveSignal("cancel").timeout("14d", default=TIMED_OUT)
+            return "expired" if cancel is TIMED_OUT else "cancelled"
+        """,
+        severity="warning",
+    ),
+    _page(
+        "RPY28",
+        "a handler for an exception that no step raises",
+        """The error of an activity or a child is stored as data, and reaches the workflow as `WorkflowFailed`,
+        whatever its class was. A handler for that class never runs. Catch `WorkflowFailed`, and compare its
+        `name` with the name of the class.""",
+        """
+        @workflow("pay", version=1)
+        def pay(order: Order) -> Flow[str]:
+            try:
+                return (yield from Compute("payment", charge, order.id, order.total))
+            except ConnectionError:
+                return "offline"
+        """,
+        """
+        @workflow("pay", version=1)
+        def pay(order: Order) -> Flow[str]:
+            try:
+                return (yield from Compute("payment", charge, order.id, order.total))
+            except WorkflowFailed as failure:
+                if failure.name != "ConnectionError":
+                    raise
+                return "offline"
+        """,
+        severity="warning",
+    ),
 )
 
 _PAGES: Final = {page.code: page for page in _LIST}

@@ -114,17 +114,21 @@ class Registry:
     def _check(self, workflow: Workflow[Any, Any]) -> None:
         """Lint a workflow's current source, and raise `DefinitionRefused` if it has errors.
 
-        Warnings are only shown by `raftoral lint`.
+        Of the warnings, only the `TRAPS` are logged; `raftoral lint` shows them all.
         """
         from raftoral.lang.render import render_all
         from raftoral.lint.check import check_workflow
         from raftoral.lint.modules import Project
+        from raftoral.lint.traps import TRAPS
 
         self._project = self._project or Project()
         checked = check_workflow(workflow, self._project)
         python_definition(
             workflow, checked
         )  # Caches the code's digests before the files can change.
+        for report in checked.reports:
+            if traps := [each for each in report.diagnostics if each.code in TRAPS]:
+                log.warning("%s", render_all(traps, report.source).rstrip())
         if not checked.has_errors:
             _passed_lint[workflow] = checked.mail
         if not checked.has_errors or not self._lint:

@@ -516,6 +516,8 @@ class Replay(Scheduler):
         match event, wait:
             case SignalReceived() | UpdateAnswered(), SignalWait() | UpdateWait():
                 self._resume_with_value(branch, event, wait.effect.kind)
+            case TimerFired(), SignalWait():
+                self._resume(branch, wait.effect.default)
             case ValueRecorded(_, "now", int(at)), _:
                 self._resume(branch, instant_of(at))
             case ValueRecorded(), _:

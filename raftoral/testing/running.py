@@ -11,7 +11,18 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypedDict, TypeVar, Unpack
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    TypeAlias,
+    TypedDict,
+    TypeVar,
+    TypeVarTuple,
+    Unpack,
+    overload,
+)
 
 from raftoral.convert import flow_result, result_as
 from raftoral.errors import UnknownDefinition, UsageError
@@ -22,7 +33,7 @@ from raftoral.lang.source import Source
 from raftoral.registry.app import Registry
 from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.registry.files import import_loader
-from raftoral.replay.effects import Span, Workflow, as_span, invocation_of
+from raftoral.replay.effects import Flow, Span, Workflow, as_span, invocation_of
 from raftoral.replay.failures import as_application_error, failure_of
 from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
 from raftoral.runtime.history.rhx import build_history_view, write_rhx
@@ -36,6 +47,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 
 DEFAULT_RUN_ID: Final = "run"
 """The default id of a run under test."""
@@ -189,7 +201,15 @@ class Options(TypedDict, total=False):
     registry: Registry
 
 
-def run(workflow: Testable[R], /, *args: Any, **options: Unpack[Options]) -> Tested[R]:
+@overload
+def run(
+    workflow: Callable[[*Ts], Flow[R]], /, *args: *Ts, **options: Unpack[Options]
+) -> Tested[R]: ...
+@overload
+def run(workflow: Workflow[..., R], /, **options: Unpack[Options]) -> Tested[R]: ...
+@overload
+def run(workflow: Definition, /, *args: Any, **options: Unpack[Options]) -> Tested[Any]: ...
+def run(workflow: Any, /, *args: Any, **options: Unpack[Options]) -> Tested[Any]:
     """Run ``workflow`` with these arguments until it ends or is blocked, and return the outcome.
 
     The virtual clock jumps to the next event, so waiting takes no real time. See `Options`.

@@ -29,6 +29,7 @@ from raftoral.replay.effects.queues import Queue
 from raftoral.replay.effects.sagas import Saga, Undo, undo_now
 from raftoral.replay.effects.scopes import Scopes, current_scopes, scope
 from raftoral.replay.effects.waits import (
+    TIMED_OUT,
     AwaitCallback,
     Callback,
     Log,
@@ -45,6 +46,7 @@ from raftoral.replay.effects.waits import (
 
 __all__ = [
     "RESULT",
+    "TIMED_OUT",
     "Activity",
     "AwaitCallback",
     "Branch",

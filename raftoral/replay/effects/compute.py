@@ -197,6 +197,12 @@ class Compute(Effect[T]):
         """
         return self._with(token=check_idempotency_key(key))
 
+    @overload
+    def compensate(
+        self, fn: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Compute[T]: ...
+    @overload
+    def compensate(self, fn: str, /, *args: Any, **kwargs: Any) -> Compute[T]: ...
     def compensate(self, fn: Callable[..., Any] | str, /, *args: Any, **kwargs: Any) -> Compute[T]:
         """Return a copy with a compensating activity, which the enclosing `Saga` runs if it fails.
 

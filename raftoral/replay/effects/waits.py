@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 
 from raftoral.errors import UsageError
@@ -44,6 +45,19 @@ class SleepUntil(Effect[None]):
             raise UsageError("SleepUntil needs a time with a zone, such as datetime.now(UTC)")
 
 
+class TimedOut(Enum):
+    """The type of `TIMED_OUT`. As an enum, it lets type checkers narrow ``is TIMED_OUT``."""
+
+    TIMED_OUT = "TIMED_OUT"
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+TIMED_OUT: Final = TimedOut.TIMED_OUT
+"""A ``default`` for `ReceiveSignal.timeout` that no signal can have as its payload."""
+
+
 class ReceiveSignal(Effect[T]):
     """Wait for the next signal with this name, and return its payload.
 
@@ -54,7 +68,7 @@ class ReceiveSignal(Effect[T]):
     then not listed by `attention` while it waits.
     """
 
-    __slots__ = ("key", "kind", "name", "unattended", "within")
+    __slots__ = ("default", "key", "kind", "name", "unattended", "within")
 
     @overload
     def __init__(self: ReceiveSignal[Any], name: str, *, unattended: bool = False) -> None: ...
@@ -67,16 +81,23 @@ class ReceiveSignal(Effect[T]):
         self.unattended = bool(unattended)
         self.kind = declared(kind)
         self.within: timedelta | None = None
+        self.default: object = None
         self.key: str | None = None
 
-    def timeout(self, limit: Span) -> ReceiveSignal[T | None]:
-        """Return a copy that returns None if no signal arrives within ``limit``.
+    @overload
+    def timeout(self, limit: Span) -> ReceiveSignal[T | None]: ...
+    @overload
+    def timeout(self, limit: Span, *, default: R) -> ReceiveSignal[T | R]: ...
+    def timeout(self, limit: Span, *, default: object = None) -> ReceiveSignal[Any]:
+        """Return a copy that returns ``default`` if no signal arrives within ``limit``.
 
+        A signal without a payload returns None, so wait for one with ``default=TIMED_OUT``.
         With a limit of zero or less, it only receives a signal that has already arrived.
         """
-        copy: ReceiveSignal[T | None] = ReceiveSignal.__new__(ReceiveSignal)
+        copy: ReceiveSignal[Any] = ReceiveSignal.__new__(ReceiveSignal)
         copy.name, copy.kind, copy.key = self.name, self.kind, self.key
         copy.within, copy.unattended = as_span(limit), self.unattended
+        copy.default = default
         return copy
 
     def __repr__(self) -> str:

@@ -1,0 +1,223 @@
+"""Report code that replays correctly but does not do what it appears to do (RPY27, RPY28).
+
+These are warnings, because workflows that contain them are already deployed and must keep running.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+from typing import TYPE_CHECKING, Final
+
+from raftoral.lint.kinds import Names, innermost_call
+from raftoral.lint.modules import Class, Function, own_nodes
+from raftoral.lint.names import Builtin, External, source_text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftoral.lint.names import Target
+    from raftoral.lint.uses import Visitor
+
+TRAPS: Final = frozenset({"RPY27", "RPY28"})
+
+_NULLABLE: Final = frozenset({"Any", "object", "Optional", "NoneType"})
+_FAILING_EFFECTS: Final = frozenset({"Compute", "CallWorkflow", "AwaitCallback"})
+_ACTIVITY_OPTIONS: Final = frozenset({"retry", "with_policy", "compensate", "undone_by"})
+_OPERATIONS: Final = (ast.Subscript, ast.BinOp, ast.AugAssign, ast.Starred, ast.For, ast.With)
+"""The syntax that may raise a built-in exception, other than calls."""
+
+
+def check_traps(names: Names, visitor: Visitor) -> None:
+    """Report the ambiguous timed waits and the unreachable handlers of one function."""
+    nodes = own_nodes(names.function.node)
+    discarded = {
+        each.value.value
+        for each in nodes
+        if isinstance(each, ast.Expr) and isinstance(each.value, ast.Yield | ast.YieldFrom)
+    }
+    for node in nodes:
+        if isinstance(node, ast.Call) and node not in discarded:
+            _check_timed_wait(node, names, visitor)
+        elif isinstance(node, ast.Try):
+            _check_handlers(node, names, visitor)
+
+
+# ------------------------------------------------------------------ RPY27
+def _check_timed_wait(node: ast.Call, names: Names, visitor: Visitor) -> None:
+    if getattr(node.func, "attr", "") != "timeout" or names.effect(node) != "ReceiveSignal":
+        return
+    receive = innermost_call(node)
+    assert receive is not None
+    kinds = [*receive.args[1:], *(each.value for each in receive.keywords if each.arg == "kind")]
+    has_default = any(each.arg in ("default", None) for each in node.keywords)
+    if not has_default and all(map(_allows_none, kinds)):
+        visitor.report(
+            "RPY27",
+            "a signal without a payload cannot be told from the timeout",
+            node,
+            "this returns None for both",
+            help=(
+                "write `.timeout(limit, default=TIMED_OUT)`, and test the result with `is TIMED_OUT`",
+                'if the signal always has a payload, declare its type: `ReceiveSignal("name", str)`',
+            ),
+        )
+
+
+def _allows_none(kind: ast.expr) -> bool:
+    """Return whether a type expression visibly includes None."""
+    match kind:
+        case ast.Constant(None) | ast.Call(ast.Name("type"), [ast.Constant(None)]):
+            return True
+        case ast.BinOp(left, ast.BitOr(), right):
+            return _allows_none(left) or _allows_none(right)
+        case ast.Subscript(outer, ast.Tuple(members)) if ast.unparse(outer).endswith("Union"):
+            return any(map(_allows_none, members))
+        case ast.Subscript(outer):
+            return _allows_none(outer)
+        case ast.Name(name) | ast.Attribute(_, name):
+            return name in _NULLABLE
+        case _:
+            return False
+
+
+# ------------------------------------------------------------------ RPY28
+def _check_handlers(node: ast.Try, names: Names, visitor: Visitor) -> None:
+    """Report each class that the `try` catches, but that neither its steps nor its other code can raise."""
+    caught = [
+        (each, target)
+        for handler in node.handlers
+        for each in getattr(handler.type, "elts", [handler.type])
+        if each is not None and _is_never_from_a_step(target := names.target(each))
+    ]
+    if not caught:
+        return
+    body = _TryBody(names, node.body)
+    for expression, target in caught if body.has_steps else ():
+        if target is not None and not body.may_raise(target):
+            text = source_text(names.function.module, expression)
+            name = "Timeout" if target == Builtin("TimeoutError") else text.rpartition(".")[2]
+            visitor.report(
+                "RPY28",
+                f"`except {text}` does not catch the failure of a step",
+                expression,
+                "a step fails with `WorkflowFailed`, whatever its activity or child raised",
+                help=(
+                    f'write `except WorkflowFailed as failure:`, and test `failure.name == "{name}"`',
+                ),
+            )
+
+
+def _is_never_from_a_step(target: Target | None) -> bool:
+    """Return whether ``target`` is a class that matches no exception that an effect raises."""
+    match target:
+        case Builtin(name):
+            return name not in ("Exception", "BaseException", "GeneratorExit")
+        case External(dotted):
+            return not dotted.startswith("raftoral.")
+        case _:
+            return isinstance(target, Class)
+
+
+class _TryBody:
+    """What the body of a `try` does, including the project's functions that it uses, but not its activities."""
+
+    def __init__(self, names: Names, statements: Iterable[ast.AST]) -> None:
+        self.has_steps = False
+        self._raised: list[Target | None] = []
+        """The classes that are raised explicitly. None stands for an unknown one."""
+        self._has_unknown_calls = False
+        self._may_raise_builtins = False
+        self._names = names
+        self._seen: set[Function] = {names.function}
+        self._read(names, statements)
+
+    def may_raise(self, caught: Target) -> bool:
+        """Return whether the code may raise an exception that ``caught`` matches."""
+        if any(each is None or self._may_match(each, caught) for each in self._raised):
+            return True
+        if isinstance(caught, Builtin):
+            kind = getattr(builtins, caught.name)
+            if isinstance(kind, type) and issubclass(kind, OSError):
+                return False  # Workflow code does no I/O.
+            is_common = caught.name in ("AttributeError", "TypeError", "AssertionError")
+            return is_common or self._may_raise_builtins or self._has_unknown_calls
+        return self._has_unknown_calls
+
+    def _may_match(self, raised: Target | None, caught: Target, depth: int = 0) -> bool:
+        """Return whether the class ``raised`` may be ``caught`` or a subclass of it."""
+        match raised, caught:
+            case Class(), _:
+                bases = (self._names.top(raised.module, each) for each in raised.node.bases)
+                return raised is caught or (
+                    depth < 20 and any(self._may_match(each, caught, depth + 1) for each in bases)
+                )
+            case Builtin(name), Builtin(base):
+                kind = getattr(builtins, name)
+                return not isinstance(kind, type) or issubclass(kind, getattr(builtins, base))
+            case External(dotted), _:
+                return not dotted.startswith("raftoral.") and not isinstance(caught, Class)
+            case _:
+                return not isinstance(raised, Builtin)
+
+    def _read(self, names: Names, statements: Iterable[ast.AST]) -> None:
+        for node in _executed(names, statements):
+            if isinstance(node, ast.Raise):
+                error = node.exc.func if isinstance(node.exc, ast.Call) else node.exc
+                # A bare `raise` repeats what another statement of this body has raised.
+                self._raised += [] if error is None else [names.target(error)]
+            elif isinstance(node, ast.Call):
+                self._read_call(names, node)
+            elif isinstance(node, ast.Name | ast.Attribute):
+                self._follow(names, names.target(node))
+            elif isinstance(node, ast.YieldFrom | ast.Yield):
+                # Such as a generator that the caller has passed in.
+                self._has_unknown_calls |= not isinstance(node.value, ast.Call)
+            elif isinstance(node, _OPERATIONS):
+                self._may_raise_builtins = True
+
+    def _read_call(self, names: Names, node: ast.Call) -> None:
+        if (effect := names.effect(node)) is not None:
+            self.has_steps |= effect in _FAILING_EFFECTS
+            return
+        match names.target(node.func):
+            case Function():
+                pass
+            case Class() as kind:
+                self._may_raise_builtins = True
+                self._has_unknown_calls |= bool(kind.node.bases)  # A model may validate.
+                for method in kind.methods.values():
+                    self._follow(names, method)
+            case External(dotted) if dotted.startswith("raftoral."):
+                pass
+            case Builtin():
+                self._may_raise_builtins = True
+            case None if _is_method_of_a_builtin(node.func):
+                self._may_raise_builtins = True
+            case _:
+                self._has_unknown_calls = True
+
+    def _follow(self, names: Names, target: Target | None) -> None:
+        if isinstance(target, Function) and target not in self._seen:
+            self._seen.add(target)
+            self._read(Names(names.project, target), target.node.body)
+
+
+def _is_method_of_a_builtin(callee: ast.expr) -> bool:
+    """Return whether a call looks like one of ``items.append(...)`` or ``text.strip()``."""
+    name = getattr(callee, "attr", "")
+    return any(hasattr(kind, name) for kind in (str, list, dict, set))
+
+
+def _executed(names: Names, nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """Yield the nodes that run as workflow code: all but the activities and children that steps name."""
+    pending = [*nodes]
+    for node in pending:
+        yield node
+        children = [*ast.iter_child_nodes(node)]
+        if isinstance(node, ast.Call) and (effect := names.effect(node)) is not None:
+            if getattr(node.func, "attr", "") in _ACTIVITY_OPTIONS:
+                children = [node.func]
+            elif innermost_call(node) is node and effect in ("Compute", "CallWorkflow"):
+                children = [each for each in children if each not in node.args[1:2]]
+        pending += children
