@@ -18,13 +18,13 @@ try:
 
     from raftoral.agents.responses import CompactingModel, Request, StoringModel, has_hook
     from raftoral.agents.tool_results import Call
+    from raftoral.agents.turn import Turn
 except ImportError as missing:
     raise ImportError(
         "durable agents need a recent Pydantic AI: pip install -U 'raftoral[pydantic-ai]'"
     ) from missing
 
 from raftoral.agents.digests import digest, normalize_messages
-from raftoral.agents.turn import Turn
 from raftoral.replay.context import attempt_context
 from raftoral.replay.tracebacks import causes_of
 

@@ -224,8 +224,31 @@ class StoringModel(WrapperModel):
             async with super().request_stream(
                 messages, model_settings, model_request_parameters, run_context
             ) as stream:
-                yield stream
+                has_ended = _watch_end(stream)
+                try:
+                    yield stream
+                except BaseException:
+                    # The reader may have failed on the events that follow the provider's last chunk.
+                    if has_ended():
+                        async for _ in stream:
+                            pass
+                        await self._request.record(stream.get())
+                    raise
             await self._request.record(stream.get())
+
+
+def _watch_end(stream: Any) -> Callable[[], bool]:
+    """Return a function that says whether the provider has sent the whole stream."""
+    provider_events, has_ended = stream._get_event_iterator, False  # noqa: SLF001
+
+    async def events() -> AsyncGenerator[Any]:
+        nonlocal has_ended
+        async for event in provider_events():
+            yield event
+        has_ended = True
+
+    stream._get_event_iterator = events  # noqa: SLF001
+    return lambda: has_ended
 
 
 class CompactingModel(WrapperModel):

@@ -2,15 +2,17 @@
 
 Pydantic AI copies the context for toolsets and hooks, and each copy keeps its class and fields. So the class of the
 call's own context is swapped for a subclass that reports to a `Recording`. A recorded *action* is the list
-``[method, capability, arguments]``, where ``capability`` identifies the one whose hook acted, or is None.
+``[method, capability, arguments, number]``, where ``capability`` identifies the one whose hook acted, or is None.
 """
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, Any
+from itertools import count
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from pydantic import Discriminator, TypeAdapter
 from pydantic_ai import RunContext
@@ -20,19 +22,47 @@ from pydantic_ai.messages import CapabilityEvent, CustomEvent, ModelMessagesType
 from pydantic_core import to_jsonable_python
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
-    from raftoral.agents.turn import Turn
+SIBLING_WAIT_S: Final = 1.0
+"""How long a call waits for a stored sibling, which may never start if the agent has changed."""
 
 _acting: ContextVar[bool] = ContextVar("acting", default=False)
 """Set during an action. What its listeners and validators do is not recorded, since it repeats with the action."""
+
+
+class Order:
+    """Numbers the actions of the calls of one response, and repeats the ``stored`` ones in their order.
+
+    Parallel calls race: an output is refused if a message was enqueued before it. Stored calls return at once, so
+    they would otherwise act in the order of the response.
+    """
+
+    def __init__(self, stored: Iterable[list[Any]]) -> None:
+        self._repeated = {number: asyncio.Event() for *_, number in stored}
+        self.numbers = count(max(self._repeated, default=0) + 1)
+
+    async def wait(self, number: float = float("inf")) -> None:
+        """Wait until the stored actions before ``number`` have been repeated; by default all of them."""
+        earlier = [event for each, event in self._repeated.items() if each < number]
+        try:
+            async with asyncio.timeout(SIBLING_WAIT_S):
+                for event in earlier:
+                    await event.wait()
+        except TimeoutError:
+            for event in earlier:
+                event.set()
+
+    def release(self, number: int) -> None:
+        """Record that the action ``number`` has been repeated."""
+        self._repeated[number].set()
 
 
 @dataclass
 class Recording:
     """The actions of one tool call. ``messages`` has the contents of its ``enqueue`` actions, in their order."""
 
-    turn: Turn
+    order: Order
     actions: list[list[Any]] = field(default_factory=list)
     messages: list[list[Any]] = field(default_factory=list)
     obstacle: str = ""
@@ -59,7 +89,7 @@ class Recording:
 
     def has_cancelled(self) -> bool:
         """Return whether the call has cancelled the agent run."""
-        return any(method == "cancel" for method, _, _ in self.actions)
+        return any(method == "cancel" for method, *_ in self.actions)
 
 
 @dataclass(repr=False, kw_only=True)
@@ -68,7 +98,7 @@ class _RecordingContext(RunContext[Any]):
 
     _recording: Recording | None = None
 
-    def _note(self, method: str, arguments: Callable[[], Any]) -> None:
+    def _note(self, method: str, arguments: Callable[[], Any], number: int = 0) -> None:
         if self._recording is None or _acting.get():
             return
         try:
@@ -76,7 +106,8 @@ class _RecordingContext(RunContext[Any]):
         except (TypeError, ValueError):
             self._recording.obstacle = f"passed a value to `ctx.{method}` that cannot be stored"
         else:
-            self._recording.actions.append([method, self._id_of(self._capability), stored])
+            number = number or next(self._recording.order.numbers)
+            self._recording.actions.append([method, self._id_of(self._capability), stored, number])
 
     def _id_of(self, capability: Any) -> str | int | None:
         """Return a capability's id, or else its position, since a generated id differs between attempts."""
@@ -121,7 +152,6 @@ class _RecordingContext(RunContext[Any]):
             # The conversation has the messages in the form that a later attempt reads.
             pending.messages = ModelMessagesTypeAdapter.validate_json(text)
             recording.messages.append([text, pending.priority, pending.placement])
-            recording.turn.enqueued.add(pending.enqueue_id)
             return {"enqueue_id": enqueue_id, "call": pending._tool_call}  # noqa: SLF001
 
         if enqueue_id is not None:
@@ -129,22 +159,31 @@ class _RecordingContext(RunContext[Any]):
         return enqueue_id
 
     async def emit(self, event: Any, /) -> Any:
-        with _action():
-            emitted = await super().emit(event)
-        self._note("emit", lambda: _event_adapter().dump_json(event).decode())
-        return emitted
+        with self._async_action("emit", lambda: _event_adapter().dump_json(event).decode()):
+            return await super().emit(event)
 
     async def submit_output(self, tool_name: str, args: dict[str, Any]) -> None:
-        arguments = {"tool_name": tool_name, "args": args}
+        with self._async_action("submit_output", lambda: {"tool_name": tool_name, "args": args}):
+            await super().submit_output(tool_name, args)
+
+    @contextmanager
+    def _async_action(self, method: str, arguments: Callable[[], Any]) -> Iterator[None]:
+        """Record an action with the number of its start, unless it raises anything but the rejection of an output."""
+        if self._recording is None or _acting.get():
+            yield
+            return
+        number, token = next(self._recording.order.numbers), _acting.set(True)
+        is_done = False
         try:
-            with _action():
-                await super().submit_output(tool_name, args)
+            yield
+            is_done = True
         except ToolRetryError as rejection:
-            self._note("submit_output", lambda: arguments)
-            if self._recording is not None:
-                self._recording.rejection = rejection
+            self._recording.rejection, is_done = rejection, True
             raise
-        self._note("submit_output", lambda: arguments)
+        finally:
+            _acting.reset(token)
+            if is_done:
+                self._note(method, arguments, number)
 
     @property
     def in_flight(self) -> Any:
@@ -155,15 +194,6 @@ class _RecordingContext(RunContext[Any]):
         return registry
 
 
-@contextmanager
-def _action() -> Iterator[None]:
-    token = _acting.set(True)
-    try:
-        yield
-    finally:
-        _acting.reset(token)
-
-
 def _event_adapter() -> TypeAdapter[Any]:
     """Return an adapter for events. It knows only the event classes that exist when it is built."""
     return TypeAdapter(Annotated[CustomEvent | CapabilityEvent, Discriminator("event_kind")])
@@ -172,11 +202,12 @@ def _event_adapter() -> TypeAdapter[Any]:
 async def repeat(ctx: RunContext[Any], recording: Recording) -> None:
     """Repeat the actions of a stored call. Sets ``rejection``, and ``obstacle`` if one of them is now impossible."""
     messages = iter(recording.messages)
-    for method, owner, arguments in recording.actions:
+    for method, owner, arguments, number in sorted(recording.actions, key=lambda each: each[-1]):
+        await recording.order.wait(number)
         actor = ctx if owner is None else replace(ctx, _capability=_capability(ctx, owner))
         match method:
             case "enqueue":
-                _enqueue(ctx, recording.turn, next(messages), **arguments)
+                _enqueue(ctx, next(messages), **arguments)
             case "emit":
                 await actor.emit(_event_adapter().validate_json(arguments))
             case "submit_output":
@@ -194,10 +225,10 @@ async def repeat(ctx: RunContext[Any], recording: Recording) -> None:
                     )
             case _:
                 getattr(actor, method)(**arguments)
+        recording.order.release(number)
     for content in messages:  # Release 0.4 stored messages, but no actions.
         _enqueue(
             ctx,
-            recording.turn,
             content,
             PendingMessage([]).enqueue_id,
             (ctx.tool_call_id, ctx.run_step),
@@ -210,19 +241,11 @@ def _capability(ctx: RunContext[Any], key: str | int | None) -> Any:
     return by_key.get(key)
 
 
-def _enqueue(
-    ctx: RunContext[Any], turn: Turn, content: list[Any], enqueue_id: str, call: Any
-) -> None:
-    """Enqueue a stored message. Ids grow with time, so they restore the order among parallel tools."""
+def _enqueue(ctx: RunContext[Any], content: list[Any], enqueue_id: str, call: Any) -> None:
+    """Enqueue a stored message, with its id and the tool call whose result it accompanies."""
     text, priority, placement = content
     messages = ModelMessagesTypeAdapter.validate_json(text)
-    queue = ctx.pending_messages
-    assert queue is not None
-    later = (
-        index
-        for index, each in enumerate(queue)
-        if each.enqueue_id in turn.enqueued and each.enqueue_id > enqueue_id
+    assert ctx.pending_messages is not None
+    ctx.pending_messages.append(
+        PendingMessage(messages, priority, enqueue_id, placement, call and tuple(call))
     )
-    pending = PendingMessage(messages, priority, enqueue_id, placement, call and tuple(call))
-    queue.insert(next(later, len(queue)), pending)
-    turn.enqueued.add(enqueue_id)

@@ -60,6 +60,7 @@ class Call:
         self._tool = call.tool_name
         # Nested in the request, so that forgetting a response also forgets the results of its tools.
         self._part = f"{request}/{call.tool_name}-{digest(call.tool_call_id, call.args)}"
+        self._order = turn.order(request, self._part)
         # A deferred call can be executed again in the same turn, once it is approved.
         self._deferral = f"{self._part}/deferred{'-again' * self._ctx.tool_call_approved}"
 
@@ -70,6 +71,7 @@ class Call:
             if (stored := self._turn.peek(part)) is not None:
                 await self._turn.use(part)
                 return await self._replay(ToolPart.decode(stored))
+        await self._order.wait()
         if self._turn.is_cancelled:
             raise asyncio.CancelledError  # The cancellation takes a few iterations of the loop to arrive.
         self._turn.check_new_call(self._request, self._ctx.run_step)
@@ -77,7 +79,7 @@ class Call:
             return await self._execute(handler)
 
     async def _execute(self, handler: Callable[[], Awaitable[Any]]) -> Any:
-        recording = steering.Recording(self._turn)
+        recording = steering.Recording(self._order)
         try:
             with (
                 self._turn.inside(self._part),
@@ -139,7 +141,7 @@ class Call:
 
     async def _replay(self, stored: ToolPart) -> Any:
         recording = steering.Recording(
-            self._turn, [*stored.actions], [*stored.messages], stored.obstacle
+            self._order, [*stored.actions], [*stored.messages], stored.obstacle
         )
         if not recording.obstacle:
             metering.restore(self._ctx.usage, stored.usage)

@@ -19,8 +19,9 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from raftoral.agents.digests import digest
+from raftoral.agents.steering import Order
 from raftoral.errors import UsageError
-from raftoral.replay.agent_parts import RETRY, fingerprint_of
+from raftoral.replay.agent_parts import RETRY, actions_of, fingerprint_of
 from raftoral.replay.context import attempt_context
 from raftoral.replay.rules import RELEASE_0_4
 from raftoral.runtime.remembering import remember
@@ -66,8 +67,7 @@ class Turn:
         """The step and the fingerprint of each request of this attempt."""
         self._calls: dict[str, bool] = {}
         """The tool calls of this attempt, and whether each may have had an effect."""
-        self.enqueued: set[str] = set()
-        """The ids of the messages that tools have enqueued."""
+        self._orders: dict[str, Order] = {}
         self.is_cancelled = False
         """Whether a stored tool call has cancelled the agent run."""
         self.has_old_readers = outer.rules.number <= RELEASE_0_4.number
@@ -151,6 +151,19 @@ class Turn:
         """Record that this attempt has reached a tool call, or has learned that the call had no effect."""
         self._calls[call] = has_effect
 
+    def order(self, request: str, call: str) -> Order:
+        """Return the order of the actions of ``call`` and of the other calls after a request."""
+        if request not in self._orders:
+            key = self._scope(call).part, request
+            calls = (
+                each for each in self._stored if each.tool and (each.prefix, each.request) == key
+            )
+            own = (each.name for each in calls if _is_outcome(each))
+            self._orders[request] = Order(
+                action for name in own for action in actions_of(self._memory.peek(name))
+            )
+        return self._orders[request]
+
     def forget(self, request: str) -> None:
         """Make the next attempt send a request again, unless a tool that its response called may have had an effect."""
         scope = self._scope(request)
@@ -222,12 +235,11 @@ class Turn:
 
     def _is_refusal(self, part: _Part) -> bool:
         """Return whether a part says that its tool requested a retry or approval."""
-        call = f"{part.request}/{part.call}"
-        if part.name.removesuffix("/deferred") != f"{part.prefix}/{call}":
+        if not _is_outcome(part):
             return False
         stored = self._memory.peek(part.name)
         if stored is None:
-            return self._calls.get(call) is False
+            return self._calls.get(f"{part.request}/{part.call}") is False
         return isinstance(stored, list) and stored[:1] in ([RETRY], ["ApprovalRequired"])
 
     @cached_property
@@ -248,6 +260,12 @@ class Turn:
                     _Part(name, prefix, found["digest"], found["request"], step, call, tool)
                 )
         return parts
+
+
+def _is_outcome(part: _Part) -> bool:
+    """Return whether a part holds how its tool call ended, and not something that was remembered inside the call."""
+    call = f"{part.prefix}/{part.request}/{part.call}"
+    return part.name in (call, f"{call}/deferred", f"{call}/deferred-again")
 
 
 def _differences(old: Fingerprint, new: Fingerprint) -> str:

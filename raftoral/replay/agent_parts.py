@@ -56,6 +56,15 @@ class ToolPart(NamedTuple):
         )
 
 
+def actions_of(value: Any) -> Sequence[list[Any]]:
+    """Return the actions of a stored tool outcome; none for a value that a hook remembered under a similar name."""
+    match value:
+        case [str(), str(), dict(), list()]:
+            return ToolPart.decode(value).actions
+        case _:
+            return ()
+
+
 def notes_of(response: Sequence[Any]) -> dict[str, Any]:
     """Return the notes of a stored response; empty if release 0.4 stored it."""
     notes: dict[str, Any] = json.loads(response[0]).get(NOTES, {})
@@ -107,7 +116,7 @@ def _outcome_text(outcome: ToolPart) -> str:
         text = _json_text(result["return_value"] if outcome.kind else result)
     else:
         text = f"{outcome.kind}: {outcome.text}".removesuffix(": ")
-    return text + "".join(f", with ctx.{method}()" for method, _, _ in outcome.actions)
+    return text + "".join(f", with ctx.{method}()" for method, *_ in outcome.actions)
 
 
 def _without_files(value: Any) -> Any:

@@ -276,7 +276,9 @@ class RandomAgent:
             kinds = random.choices(
                 TOOLS[: None if step == self.steps else -2], k=random.randint(1, 3)
             )
-            if "cancel" in kinds:  # It interrupts calls that run in parallel, at no defined point.
+            if {"cancel", "submit"} & {
+                *kinds
+            }:  # These race with parallel calls, also in a plain run.
                 return request, [
                     ToolCallPart("alone", {"kind": kind, "n": n}, f"{own_id}.{n}")
                     for n, kind in enumerate(kinds)

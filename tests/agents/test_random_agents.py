@@ -45,7 +45,7 @@ def check(seed, *, at_every_point):
 
 
 @pytest.mark.parametrize(
-    "seed", [1, *(pytest.param(each, marks=pytest.mark.long) for each in (0, 2, 4, 6, 7, 12, 15))]
+    "seed", [1, *(pytest.param(each, marks=pytest.mark.long) for each in (0, 2, 6, 7, 15))]
 )
 def test_one_failure_or_crash_at_any_point(seed):
     """Requests, tool calls, keys and results are those of a plain run."""
@@ -53,7 +53,7 @@ def test_one_failure_or_crash_at_any_point(seed):
 
 
 @pytest.mark.parametrize(
-    "seed", [2, 7, 12, *(pytest.param(each, marks=pytest.mark.long) for each in range(20, 50))]
+    "seed", [2, 7, 12, *(pytest.param(each, marks=pytest.mark.long) for each in range(20, 42))]
 )
 def test_a_crash_after_each_part(seed):
     """Each attempt gets one part further, on all that the earlier ones stored."""

@@ -25,7 +25,13 @@ from pydantic_ai.capabilities import (
     ProcessHistory,
 )
 from pydantic_ai.exceptions import CallDeferred, ModelHTTPError, RunCancelled, SkipModelRequest
-from pydantic_ai.messages import CapabilityEvent, ModelRequest, ModelResponse, ToolCallPart
+from pydantic_ai.messages import (
+    CapabilityEvent,
+    ModelRequest,
+    ModelResponse,
+    PartEndEvent,
+    ToolCallPart,
+)
 from pydantic_ai.models.fallback import FallbackModel
 
 from raftoral import UsageError, WorkflowFailed, current_attempt, remember
@@ -320,6 +326,19 @@ def test_a_stream_that_its_reader_left_is_not_taken_for_a_whole_response(shop):
     assert (play(work), len(model.requests)) == ("a long answer", 2)
 
 
+def test_a_stream_is_stored_although_its_reader_fails_on_the_last_event(shop):
+    """The provider has sent all of it by then."""
+
+    async def save(_ctx, events):
+        async for event in events:
+            if isinstance(event, PartEndEvent):
+                fail_first()
+
+    model = Scripted("a long answer")
+    assert play(twice(shop.agent(model), event_stream_handler=save)) == "a long answer"
+    assert len(model.requests) == 1
+
+
 # ------------------------------------------------------------------ tools that steer the run
 @pytest.mark.parametrize("kind", ["async", "waits", "thread", "hook"])
 def test_a_cancellation_by_a_tool_holds_in_the_next_attempt(shop, kind):
@@ -429,6 +448,34 @@ def test_messages_of_parallel_tools_keep_their_order(shop):
     )
     assert play(twice(shop.agent(model, tools=[note]))) == "['scripted-1', 'scripted-0']"
     assert len(model.requests) == 3
+
+
+@pytest.mark.parametrize("first", ["note", "price"])
+def test_a_race_between_a_message_and_an_output_ends_as_it_did(shop, first):
+    """An output is refused after a message, whatever the order of the calls in the response."""
+    has_acted = asyncio.Event()
+
+    async def act(ctx: RunContext) -> str:
+        if ctx.tool_name != first:
+            await has_acted.wait()
+        if ctx.tool_name == "note":
+            ctx.enqueue("wait")
+        else:
+            await ctx.submit_output(*ctx.output_tools, {"response": "42"})
+        has_acted.set()
+        return "ok"
+
+    names = sorted(["note", "price"], key=first.__eq__)
+    agent = shop.agent(Scripted(names, "done"), tools=[Tool(act, name=name) for name in names])
+    seen = []
+
+    async def work():
+        result = await agent.run("go")
+        seen.append((result.output, [part.content for part in result.all_messages()[2].parts]))
+        fail_first()
+
+    play(work)
+    assert seen == [seen[0]] * 2
 
 
 @pytest.mark.parametrize("obstacle", ["returned a ToolReturn", "started work"])
