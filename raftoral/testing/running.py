@@ -209,7 +209,7 @@ def run(
 def run(workflow: Workflow[..., R], /, **options: Unpack[Options]) -> Tested[R]: ...
 @overload
 def run(workflow: Definition, /, *args: Any, **options: Unpack[Options]) -> Tested[Any]: ...
-def run(workflow: Any, /, *args: Any, **options: Unpack[Options]) -> Tested[Any]:
+def run(workflow: Any, /, *args: Any, **options: Unpack[Options]) -> Tested[Any]:  # type: ignore[misc]
     """Run ``workflow`` with these arguments until it ends or is blocked, and return the outcome.
 
     The virtual clock jumps to the next event, so waiting takes no real time. See `Options`.
