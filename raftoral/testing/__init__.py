@@ -10,6 +10,7 @@
 """
 
 from raftoral.testing.blocks import Verdict, run_trial
+from raftoral.testing.calls import Call
 from raftoral.testing.coverage import Coverage, Covered
 from raftoral.testing.crashing import crash_at_every_event, crash_trial
 from raftoral.testing.faults import fault_trial
@@ -20,6 +21,7 @@ from raftoral.testing.running import InTurn, Request, Signal, Tested, run, rwf
 from raftoral.testing.world import World
 
 __all__ = [
+    "Call",
     "Coverage",
     "Covered",
     "InTurn",

@@ -35,8 +35,18 @@ from raftoral.registry.definition import Definition, rwf_definition
 from raftoral.registry.files import import_loader
 from raftoral.replay.effects import Flow, Span, Workflow, as_span, invocation_of
 from raftoral.replay.failures import as_application_error, failure_of
-from raftoral.replay.history import CallbackOpened, CellSet, Event, Logged, RunEnded, decode
+from raftoral.replay.history import (
+    CallbackOpened,
+    CellSet,
+    ChildRequested,
+    Event,
+    Logged,
+    RunEnded,
+    decode,
+)
 from raftoral.runtime.history.rhx import build_history_view, write_rhx
+from raftoral.testing.calls import Call
+from raftoral.testing.descendants import Descendants, Route
 from raftoral.testing.failed import RECENT_RUNS
 from raftoral.testing.mocks import Takes, to_mock_function
 from raftoral.testing.world import START_TIME, World
@@ -58,20 +68,26 @@ Testable: TypeAlias = "Workflow[..., R] | Definition"
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """A signal to send. ``after`` is measured from the start of the run."""
+    """A signal to send. ``after`` is measured from the start of the run.
+
+    ``child`` is the path of a step, whose child gets the signal as soon as it runs. For the child of a child, give
+    a tuple of paths.
+    """
 
     name: str
     payload: Any = None
     after: Span = "0s"
+    child: str | tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An update to send. ``after`` is measured from the start of the run."""
+    """An update to send. ``after`` and ``child`` are as in `Signal`."""
 
     name: str
     payload: Any = None
     after: Span = "0s"
+    child: str | tuple[str, ...] = ()
 
 
 class InTurn:
@@ -92,7 +108,8 @@ class Tested(Generic[R]):
 
     - ``status``: ``completed``, ``failed``, ``cancelled``, or ``running`` if the run is blocked.
     - ``waits``: the steps that a blocked run is waiting for.
-    - ``calls``: the name and arguments of each activity attempt.
+    - ``calls``: the name and positional arguments of each activity attempt.
+    - ``activities``, ``children``: each attempt and each start of a child as a `Call`, with all its arguments.
     - ``times``: the time at which each event of the history was committed.
     - ``clock``: the virtual time at which nothing was left to do.
 
@@ -107,6 +124,8 @@ class Tested(Generic[R]):
     clock: datetime
     definition: Definition = field(repr=False)
     kind: Any = field(default=Any, repr=False)
+    activities: list[Call] = field(default_factory=list, repr=False, compare=False)
+    children: list[Call] = field(default_factory=list, repr=False, compare=False)
 
     @property
     def events(self) -> list[Event]:
@@ -180,7 +199,8 @@ class Options(TypedDict, total=False):
       exception to raise, a function of the arguments, `Takes` (with a duration), or `InTurn` (a sequence).
     - ``real``: run unmocked activities. Otherwise calling one ends the test with a `UsageError`.
     - ``signals``, ``updates``: sent at their scheduled times. A mapping of signals is sent immediately.
-    - ``callbacks``: the outcome of each callback, by path. Use `Takes` to delay it.
+    - ``callbacks``: the outcome of each callback, by path. Use `Takes` to delay it. The key for a child's
+      callback is a tuple: the path of the child's step, then that of the callback.
     - ``cancel_after``: cancel the run after this duration.
     - ``clock``: the start time of the run, with a time zone.
     - ``seed``: the random seed.
@@ -193,7 +213,7 @@ class Options(TypedDict, total=False):
     real: bool
     signals: Mapping[str, Any] | Iterable[Signal]
     updates: Iterable[Request]
-    callbacks: Mapping[str, Any]
+    callbacks: Mapping[Any, Any]
     cancel_after: Span
     clock: datetime
     seed: int
@@ -272,7 +292,7 @@ class Plan(Generic[R]):
     real: bool
     signals: tuple[Signal, ...]
     updates: tuple[Request, ...]
-    callbacks: Mapping[str, Any]
+    callbacks: Mapping[Any, Any]
     cancel_after: Span | None
     start: Millis
     seed: int
@@ -285,16 +305,31 @@ class Plan(Generic[R]):
         mocks = Mocks(self.mocks, real=self.real)
         world = World(self.registry, definitions=self.definitions, seed=self.seed, start=self.start)
         world.choose = mocks.choose
-        world.settled = self._callback_hook(world)
+        descendants, activities, children = (
+            Descendants(world, DEFAULT_RUN_ID),
+            list[Call](),
+            list[Call](),
+        )
+
+        def settled(run_id: str, event: Event) -> None:
+            descendants.on_settled(run_id, event)
+            if isinstance(event, ChildRequested):
+                children.append(Call.of_child(event))
+            elif isinstance(event, CallbackOpened) and run_id in descendants.routes:
+                self._schedule_callback(world, descendants.routes[run_id], event)
+
+        world.settled = settled
+        world.on_call = lambda call: activities.append(Call.of_activity(call))
         if prepare is not None:
             prepare(world, mocks)
         try:
             world.start(
                 self.workflow.name, self.input, version=self.workflow.version, run_id=DEFAULT_RUN_ID
             )
-            self._schedule(world)
+            self._schedule(world, descendants)
             world.run()
             self._report_refused_starts(world)
+            descendants.check_all_sent()
             return Tested(
                 world.status(DEFAULT_RUN_ID),
                 tuple(world.history(DEFAULT_RUN_ID)),
@@ -304,6 +339,8 @@ class Plan(Generic[R]):
                 instant_of(world.clock),
                 world.definition_of(DEFAULT_RUN_ID),
                 self._result_type(),
+                activities,
+                children,
             )
         except NotMocked as missing:
             raise UsageError(str(missing)) from None
@@ -323,35 +360,29 @@ class Plan(Generic[R]):
     def _result_type(self) -> Any:
         return flow_result(self.workflow.function) if isinstance(self.workflow, Workflow) else Any
 
-    def _schedule(self, world: World) -> None:
+    def _schedule(self, world: World, descendants: Descendants) -> None:
         """Schedule the plan's signals, updates and cancellation on the world's clock."""
-        for signal in self.signals:
-            send = partial(world.signal, DEFAULT_RUN_ID, signal.name, signal.payload)
-            world.at(signal.after, _with_context(f"signal {signal.name}", signal.after, send))
-        for request in self.updates:
-            send_update = partial(world.update, DEFAULT_RUN_ID, request.name, request.payload)
-            world.at(
-                request.after, _with_context(f"update {request.name}", request.after, send_update)
+        messages: list[tuple[str, Signal | Request]] = [("signal", each) for each in self.signals]
+        messages += [("update", each) for each in self.updates]
+        for noun, each in messages:
+            send = partial(getattr(world, noun), name=each.name, payload=each.payload)
+            route = (each.child,) if isinstance(each.child, str) else each.child
+            action = (
+                partial(descendants.send, route, send) if route else partial(send, DEFAULT_RUN_ID)
             )
+            world.at(each.after, _with_context(f"{noun} {each.name}", each.after, action))
         if self.cancel_after is not None:
             cancel = partial(world.cancel, DEFAULT_RUN_ID, "the test cancels it")
             world.at(self.cancel_after, _with_context("cancellation", self.cancel_after, cancel))
 
-    def _callback_hook(self, world: World) -> Callable[[str, Event], None]:
-        """Return a `World.settled` hook that completes each callback for which the test gives an outcome."""
-
-        def settled(run_id: str, event: Event) -> None:
-            if (
-                run_id == DEFAULT_RUN_ID
-                and isinstance(event, CallbackOpened)
-                and event.path in self.callbacks
-            ):
-                outcome = self.callbacks[event.path]
-                after = outcome.span if isinstance(outcome, Takes) else "0s"
-                value = outcome.result if isinstance(outcome, Takes) else outcome
-                world.at(after, lambda: _complete(world, event.token, value))
-
-        return settled
+    def _schedule_callback(self, world: World, route: Route, event: CallbackOpened) -> None:
+        """Complete a callback of the run at ``route``, if the test gives an outcome for it."""
+        key = (*route, event.path) if route else event.path
+        if key in self.callbacks:
+            outcome = self.callbacks[key]
+            after = outcome.span if isinstance(outcome, Takes) else "0s"
+            value = outcome.result if isinstance(outcome, Takes) else outcome
+            world.at(after, lambda: _complete(world, event.token, value))
 
 
 def _with_context(

@@ -106,7 +106,7 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
     from raftoral.registry.definition import Definition
     from raftoral.replay.context import ActivityContext
-    from raftoral.replay.effects import Compute
+    from raftoral.replay.effects import Compute, Invocation
     from raftoral.replay.notation import Notation
     from raftoral.replay.remembered import Memory
     from raftoral.replay.scheduler import Observer
@@ -185,6 +185,8 @@ class World:
         """Returns the function to call for an activity, given its name and real function (None if unknown)."""
         self.attempts_made: list[tuple[str, tuple[Any, ...]]] = []
         """The activity name and arguments of each attempt, in start order."""
+        self.on_call: Callable[[Invocation], object] = lambda _call: None
+        """Hook that is called before each attempt."""
         self.ended_before = 0
         """Number of earlier attempts of the current step, excluding those lost in a crash."""
         self.clock = start
@@ -511,6 +513,7 @@ class World:
         context.memory.settle = partial(self._settle_part, live, wait.path, context.memory)
         self.ended_before = wait.attempt - wait.lost - 1
         self.attempts_made.append((wait.effect.call.activity, wait.effect.call.args))
+        self.on_call(wait.effect.call)
         try:
             outcome = self._call(wait, context)
         except (Exception, SystemExit, Cancelled, asyncio.CancelledError) as error:

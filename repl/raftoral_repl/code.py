@@ -116,6 +116,9 @@ class Code(ABC):
     def encode_input(self, value: object) -> Value:
         """Validate an input as a node does, and return its stored form."""
 
+    def check_typed_input(self, value: object, stored: Value) -> None:  # noqa: B027
+        """Reject what `encode_input` accepts only from programs. ``stored`` is its result for ``value``."""
+
     @abstractmethod
     def validate_start_input(self, started: RunStarted) -> Value:
         """Return the stored input of a run that started on other code. Raises if this code rejects it."""

@@ -23,14 +23,19 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.convert import EXACT_VALUES, describe_type, find_mismatch, flow_result, to_plain
 from raftoral.convert.hints import hints_of, type_text
+from raftoral.convert.screening import unknown_fields
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.lang.inspecting import Typed
+from raftoral.lint.check import check_workflow
 from raftoral.registry.apps import INSTALLED
 from raftoral.registry.definition import python_definition
-from raftoral.registry.python import caller_input, check_started
+from raftoral.registry.mail import Mailboxes
+from raftoral.registry.python import caller_input, check_started, screen_input
+from raftoral.registry.screening import Screening
 from raftoral.replay.effects import Activity, Cell, Compute, Workflow, workflow
 from raftoral.replay.notation import PYTHON
 from raftoral.replay.packing import pack_result
+from raftoral.replay.rules import CURRENT
 from raftoral.replay.text import text_of
 from raftoral.replay.waits import CallbackWait, ChildWait, ComputeWait, SignalWait, UpdateWait
 from raftoral.testing.histories import begin_of
@@ -175,6 +180,10 @@ class PythonCode(Code):
         """Validate an input as a node does, and return its stored form."""
         return caller_input(self.workflow, value)
 
+    def check_typed_input(self, value: object, stored: Value) -> None:
+        """Reject an unknown field in an input that the user has typed."""
+        screen_input(self.workflow, value, stored, CURRENT, Screening(rejects_unknown=True))
+
     def validate_start_input(self, started: RunStarted) -> Value:
         """Return the stored input of a run that started on other code. Raises if this code rejects it."""
         check_started(self.workflow, started)
@@ -273,6 +282,7 @@ class PythonCode(Code):
     def evaluate_result(self, text: str, scope: FrameType, wait: Wait) -> Value:
         """Evaluate an expression as the result of a step, check its type, and return its stored form."""
         value = self.evaluate(text, scope).value
+        _reject_unknown_fields(value, [_result_type(wait)], "result")
         if isinstance(wait, ComputeWait):
             return pack_result(wait.effect, value, wait.rules)
         plain = cast("Value", to_plain(value))
@@ -283,7 +293,12 @@ class PythonCode(Code):
     def payload(self, name: str, arguments: str, scope: FrameType, noun: str = "signal") -> Value:
         """Return the stored payload of the signal or update ``name(arguments)``."""
         text = f"(lambda one=None, /, **named: named or one)({arguments})"
-        return cast("Value", to_plain(self.evaluate(text, scope).value))
+        value = self.evaluate(text, scope).value
+        mailboxes = Mailboxes(self.workflow, check_workflow(self.workflow).mail)
+        _reject_unknown_fields(
+            value, mailboxes.accepted(noun).kinds.get(name, []), f"{noun} {name}"
+        )
+        return cast("Value", to_plain(value))
 
     def names(self) -> list[str]:
         """Return the names other than variables that expressions can use."""
@@ -319,6 +334,11 @@ def define_workflow(text: str, name: str) -> Workflow[Any, Any]:
     exec(compile(text, file, "exec"), names)  # noqa: S102
     defined: Workflow[Any, Any] = names[name]
     return defined
+
+
+def _reject_unknown_fields(value: object, kinds: list[Any], at: str) -> None:
+    for message in unknown_fields(value, kinds, at):
+        raise UsageError(message)
 
 
 def _result_type(wait: Wait) -> Any:

@@ -2,7 +2,8 @@
 
 A mock returns its outcomes in call order, and branches may make their calls in a different order in a test than
 on a cluster. The generated test is therefore run repeatedly, and its mocks are reordered to match the calls that
-it made, until every step ends as it did in the history.
+it made, until every step ends as it did in the history and every message reaches the same run. The test then
+asserts the calls that it made, except for arguments that differ from the history's, such as a callback's token.
 """
 
 from __future__ import annotations
@@ -21,12 +22,14 @@ from raftoral.lang.definitions import ERRORS
 from raftoral.lang.diagnostics import Diagnostics
 from raftoral.lang.format import format_source
 from raftoral.lang.inspecting import Inspector, Typed
+from raftoral.lang.primitives import same
 from raftoral.registry.files import import_loader
 from raftoral.replay import history as h
 from raftoral.replay.effects import Workflow
 from raftoral.replay.failures import as_error
 from raftoral.replay.waits import ChildWait, ComputeWait
 from raftoral.testing import InTurn, Request, Signal, Takes, run_trial
+from raftoral.testing import calls as asserted
 from raftoral.testing.coverage import Coverage
 from raftoral.testing.running import build_plan
 from raftoral.testing.world import START_TIME
@@ -36,17 +39,19 @@ from raftoral_repl.python import PythonCode, define_workflow
 from raftoral_repl.rwf import RwfCode, read_source
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from raftoral.ids import RunId
     from raftoral.replay.waits import Wait
+    from raftoral.testing import Tested, Verdict
     from raftoral.testing.running import Options
     from raftoral.testing.world import World
-    from raftoral_repl.history import History
+    from raftoral_repl.history import History, Route
 
 ROUNDS_MAX: Final = 8
 NEVER_MS: Final = 365 * 86_400_000
 """The duration given to a call that never completed."""
+_CANCELS_CHILD: Final = "a test cannot cancel a child; save this run with `export FILE.rhx`"
 
 
 class Call(NamedTuple):
@@ -104,8 +109,9 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
         else _PytestWriter(tree, code, file)
     )
     expected = _outcomes(tree.settled, tree)
-    for (timed, by_arguments), spread in product(
-        ((False, False), (True, False), (True, True)), (False, True)
+    # From the simplest test to the most specific one.
+    for (timed, by_arguments), selects, spread in product(
+        ((False, False), (True, False), (True, True)), writer.child_selections(), (False, True)
     ):
         calls, events_to_send = (
             tree.timed_calls() if timed else tree.calls(tree.settled),
@@ -118,9 +124,11 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
             for call in calls:
                 mocks[tree.mocked_steps[call.step].name].append(call)
             mocks = {name: its_calls for name, its_calls in mocks.items() if its_calls}
-            text, settled = writer.attempt(title, mocks, events_to_send, by_arguments=by_arguments)
-            if text and _outcomes(settled, tree) == expected:
-                return text
+            passed, settled = writer.attempt(
+                title, mocks, events_to_send, by_arguments=by_arguments, selects=selects
+            )
+            if passed and _outcomes(settled, tree) == expected:
+                return writer.finish()
             order = {call[:2]: at for at, call in enumerate(tree.calls(settled))}
             before, calls = calls, sorted(calls, key=lambda call: order.get(call[:2], len(order)))
             if calls == before:
@@ -151,9 +159,11 @@ class _Tree:
         self.top = top
         self.mocked_steps: dict[tuple[str, int, str], MockedStep] = {}
         self.runs: list[History] = []
+        self.routes: dict[History, Route] = {}
         ordered = []
         for route, each in top.tree():
             self.runs.append(each)
+            self.routes[each] = strip_restarts(route)
             for path, (_, wait) in each.trace.steps.items():
                 if isinstance(wait, ComputeWait | ChildWait) and path not in each.children:
                     self.mocked_steps[self._step(each, path)] = MockedStep(each, wait)
@@ -188,6 +198,23 @@ class _Tree:
                 attempts[step] += 1
                 calls += [Call(step, attempts[step], _outcome(event))] * (step in self.mocked_steps)
         return calls
+
+    def recorded_calls(self) -> list[asserted.Call]:
+        """Return the activity calls and the starts of children in the history."""
+        waits = (wait for run in self.runs for _, wait in run.trace.steps.values())
+        events = (event for _, event in self.settled)
+        return [
+            *(
+                asserted.Call.of_activity(w.effect.call)
+                for w in waits
+                if isinstance(w, ComputeWait)
+            ),
+            *(
+                asserted.Call.of_child(each)
+                for each in events
+                if isinstance(each, h.ChildRequested)
+            ),
+        ]
 
     def timed_calls(self) -> list[Call]:
         """Return the calls in start order, each with its duration."""
@@ -232,16 +259,47 @@ def _outcome(event: Any) -> Any:
 
 
 def _outcomes(settled: SettledEvents, tree: _Tree) -> object:
-    """Return the outcomes of the mocked steps and of the top-level run, for comparison. Errors compare equal."""
+    """Return what a test must reproduce: the outcomes of the mocked steps, the children's messages, and the end.
+
+    Errors compare equal.
+    """
     outcomes = {
         c.step: [] if isinstance(c.outcome, WorkflowFailed) else [c.outcome]
         for c in tree.calls(settled)
     }
     last = next((event for run_id, event in reversed(settled) if run_id == settled[0][0]), None)
-    return outcomes, isinstance(last, h.RunEnded) and (
-        last.status,
-        last.status == "completed" and last.value,
+    top = settled[0][0] if settled else ""
+    # The id of a child starts with its parent's generation, which is 0 in a test.
+    messages = Counter(
+        (re.sub(r"^/\d+", "", run_id.removeprefix(top)), event.path)
+        for run_id, event in settled
+        if run_id != top and isinstance(event, h.MailReceived | h.CallbackEnded)
     )
+    return (
+        outcomes,
+        messages,
+        isinstance(last, h.RunEnded)
+        and (
+            last.status,
+            last.status == "completed" and last.value,
+        ),
+    )
+
+
+def _reproduced(call: asserted.Call, recorded: Sequence[asserted.Call]) -> dict[int | str, Any]:
+    """Return the arguments of a test's call, by position or name, that the most similar recorded call has too."""
+    made = _arguments_of(call)
+    if call in recorded:
+        return made
+    shared = (
+        {key: value for key, value in made.items() if key in other and other[key] == value}
+        for other in (_arguments_of(each) for each in recorded if each.name == call.name)
+    )
+    return max(shared, key=len, default={})
+
+
+def _arguments_of(call: asserted.Call) -> dict[int | str, Any]:
+    return {**dict(enumerate(call.args)), **call.kwargs}  # type: ignore[dict-item]
 
 
 def _format_duration(millis: int) -> str:
@@ -259,8 +317,54 @@ class _TestBlockWriter:
                 Inspector(read_source(str(file)), import_loader(file), name, version)
             )
         self._inspector = self._code.inspector
+        self._lines: list[str] = []
+        """The lines of the latest attempt, without the closing brace."""
+        self._calls: Sequence[tuple[str, Any]] = ()
+
+    def child_selections(self) -> tuple[bool, ...]:
+        """Return the values of ``selects`` to try: whether events select their child by its arguments."""
+        events = self._tree.external_events(spread=False)
+        return (
+            (False, True)
+            if any(self._selector(each.run) for each in events if each.child)
+            else (False,)
+        )
 
     def find_obstacle(self) -> str:
+        """Explain why no test passes: the target file has other code, or two children cannot be told apart."""
+        if difference := self._file_difference():
+            return difference
+        for event in self._tree.external_events(spread=False):
+            started = event.run.started
+            if event.child and any(
+                each.input == started.input for each in self._siblings(event.run)
+            ):
+                return (
+                    f"this run has several `{started.name}` children with the same arguments, and a test can "
+                    "signal only the oldest of them. Save the run with `export FILE.rhx`, and test that file with "
+                    "`raftoral replay`"
+                )
+        return ""
+
+    def _siblings(self, child: History) -> list[h.RunStarted]:
+        """Return the starts of the other children of the same workflow."""
+        return [
+            each.started
+            for each in self._tree.runs
+            if each.started.name == child.started.name
+            and each.trace.run_id not in (child.trace.run_id, self._tree.top.trace.run_id)
+        ]
+
+    def _selector(self, child: History) -> str:
+        """Return the arguments that tell a child from its siblings, in parentheses; empty if there are none."""
+        given: Any = child.started.input
+        others: list[Any] = [each.input for each in self._siblings(child)]
+        distinct = {
+            n: value for n, value in given.items() if any(o.get(n) != value for o in others)
+        }
+        return _argument_list(child, _code_of(child).inspector.workflow.inputs, distinct)
+
+    def _file_difference(self) -> str:
         """Explain how the target file differs from the run's code; empty if it does not."""
         recorded, in_file = self._recorded.definition, self._code.definition
         if recorded.meaning_hash == in_file.meaning_hash:
@@ -276,19 +380,82 @@ class _TestBlockWriter:
         )
 
     def attempt(
-        self, title: str, mocks: Mocks, events_to_send: list[TimedEvent], *, by_arguments: bool
-    ) -> tuple[str, SettledEvents]:
-        """Generate and run the test. Return its source (empty if it fails) and the events of its runs."""
+        self,
+        title: str,
+        mocks: Mocks,
+        events_to_send: list[TimedEvent],
+        *,
+        by_arguments: bool,
+        selects: bool,
+    ) -> tuple[bool, SettledEvents]:
+        """Generate and run the test without its calls. Return whether it passes, and the events of its runs."""
         unit, source = self._inspector.unit, self._inspector.source
-        head = f"test {self._text(Typed(title))} for {unit.name} version {unit.version} {{"
-        mocked = self._mock_lines(mocks, by_arguments=by_arguments)
-        lines = [
+        units = compile_source(source, self._inspector.imported.get).units
+        is_newest = all(each.version <= unit.version for each in units if each.name == unit.name)
+        version = "" if is_newest else f" version {unit.version}"
+        self._lines = [
+            f"test {self._text(Typed(title))} for {unit.name}{version} {{",
             self._given_line(),
-            *mocked,
-            *map(self._event_line, events_to_send),
+            *self._mock_lines(mocks, by_arguments=by_arguments),
+            *(self._event_line(each, selects=selects) for each in events_to_send),
             *self._expect_lines(),
         ]
-        text = "\n".join([head, *lines, "}"])
+        verdict = self._run(self._lines)[1]
+        self._calls = verdict.calls
+        return verdict.passed, verdict.settled
+
+    def finish(self) -> str:
+        """Return the source of the latest attempt, with expectations for its calls."""
+        text, verdict = self._run([*self._lines, *self._call_lines()])
+        if not verdict.passed:
+            raise UsageError(f"the test would not pass: {verdict.wrong[0][1]}")
+        return text
+
+    def _call_lines(self) -> Iterator[str]:
+        """Yield an expectation for each distinct call of the latest attempt, and for each total."""
+        recorded = self._tree.recorded_calls()
+        made: dict[str, list[asserted.Call]] = {}
+        for name, given in self._calls:
+            args, kwargs = ((), given) if isinstance(given, dict) else (given, {})
+            made.setdefault(name, []).append(asserted.Call(name, *args, **kwargs))
+        for plain, calls in made.items():
+            if (callee := self._callee(plain)) is None:
+                continue  # The stub of a mocked child, or a call that the history did not reach.
+            run, name, params = callee
+            names, lines = [*params], dict[str, None]()
+            for call in calls:
+                wanted = _reproduced(call, recorded)
+                if wanted != _arguments_of(call) and (difference := self._file_difference()):
+                    raise UsageError(difference)
+                by_name = {names[k] if isinstance(k, int) else k: v for k, v in wanted.items()}
+                count = sum(
+                    all(same(_arguments_of(each)[key], value) for key, value in wanted.items())
+                    for each in calls
+                )
+                lines[f"expect calls({name}{_argument_list(run, params, by_name)}) == {count}"] = (
+                    None
+                )
+            yield from lines | {f"expect calls({name}) == {len(calls)}": None}
+
+    def _callee(self, plain: str) -> tuple[History, str, Mapping[str, Any]] | None:
+        """Return a run that calls an activity or child, and its name and parameters in a test."""
+        for run in self._tree.runs:
+            workflow = _code_of(run).inspector.workflow
+            if (
+                any(run.trace.name_of(path) == plain for path in run.trace.steps)
+                and plain in workflow.activities
+            ):
+                name = self._inspector.qualified_name("activities", plain)
+                return run, name, workflow.activities[plain].params
+        top = self._tree.top
+        for (child, _), declared in _code_of(top).inspector.workflow.children.items():
+            if child == plain:
+                return top, self._inspector.qualified_name("children", plain), declared.params
+        return None
+
+    def _run(self, lines: list[str]) -> tuple[str, Verdict]:
+        """Format, compile and run a test. Return its source and its verdict."""
+        source, text = self._inspector.source, "\n".join([*lines, "}"])
         text = "\n" + (format_source(Source("", text), Diagnostics()) or text)
         compiled = compile_source(
             Source(source.path, source.text + text), self._inspector.imported.get
@@ -296,11 +463,10 @@ class _TestBlockWriter:
         for diagnostic in compiled.diagnostics:
             if diagnostic.severity == "error":
                 raise UsageError(
-                    self.find_obstacle()
+                    self._file_difference()
                     or f"the test would not compile in {source.path}: {diagnostic.message}"
                 )
-        verdict = run_trial(compiled.tests[-1], compiled)
-        return text * verdict.passed, verdict.settled
+        return text, run_trial(compiled.tests[-1], compiled)
 
     def _text(self, value: Typed) -> str:
         return "".join(self._inspector.literal(value))
@@ -345,9 +511,10 @@ class _TestBlockWriter:
             if duration := min(call.duration for call in calls):
                 yield f"mock {head} takes {_format_duration(duration)}"
 
-    def _event_line(self, timed: TimedEvent) -> str:
+    def _event_line(self, timed: TimedEvent, *, selects: bool) -> str:
         event, at, trace = timed.event, f"at {_format_duration(timed.after)}", timed.run.trace
-        to = f"{trace.code.definition.name}." * timed.child
+        selector = self._selector(timed.run) if selects and timed.child else ""
+        to = f"{trace.code.definition.name}{selector}." * timed.child
         if isinstance(event, h.MailReceived):
             kind: Any = _code_of(timed.run).result_type(trace.steps[event.path][1])
             return f"{at} {kind.name.replace(' ', f' {to}')}{_literal(timed.run, Typed(event.value, kind))}"
@@ -355,7 +522,7 @@ class _TestBlockWriter:
             clause = self._outcome_clause(timed.run, trace.steps[event.path][1], _outcome(event))
             return f"{at} callback {to}{event.path.rpartition('/')[2]} {clause}"
         if timed.child:
-            raise UsageError("a test cannot cancel a child; save this run with `export FILE.rhx`")
+            raise UsageError(_CANCELS_CHILD)
         return f"{at} cancel"
 
     def _expect_lines(self) -> Iterator[str]:
@@ -394,7 +561,12 @@ def _arguments(step: MockedStep) -> str:
     else:
         params, values = workflow.children[step.name, wait.effect.version].params, wait.effect.given
         arguments = values if isinstance(values, dict) else dict(zip(params, values, strict=False))
-    pairs = (f"{n}: {_literal(step.run, Typed(v, params[n].type))}" for n, v in arguments.items())
+    return _argument_list(step.run, params, arguments)
+
+
+def _argument_list(run: History, params: Mapping[str, Any], arguments: Mapping[str, Any]) -> str:
+    """Format named arguments in parentheses; empty if there are none."""
+    pairs = (f"{n}: {_literal(run, Typed(v, params[n].type))}" for n, v in arguments.items())
     return f"({', '.join(pairs)})" if arguments else ""
 
 
@@ -403,8 +575,10 @@ class _PytestWriter:
 
     IMPORTS: Final = {
         "datetime.": "import datetime",
+        "zoneinfo.": "import zoneinfo",
         "Decimal(": "from decimal import Decimal",
         "Path(": "from pathlib import Path",
+        "ANY": "from unittest.mock import ANY",
         "pytest.": "import pytest",
         "Money(": "from raftoral import Money",
         "@workflow(": "from raftoral import Compute, workflow",
@@ -412,7 +586,7 @@ class _PytestWriter:
         "load_file(": "from raftoral.registry.apps import load_file",
         **{
             f"{n}(": f"from raftoral.testing import {n}"
-            for n in ("InTurn", "Request", "Signal", "Takes", "run")
+            for n in ("Call", "InTurn", "Request", "Signal", "Takes", "run")
         },
     }
 
@@ -426,17 +600,22 @@ class _PytestWriter:
         """The source of a stub workflow for each mocked child, by function name."""
         stubs = (define_workflow(text, name) for name, text in self._stubs.items())
         self._real_children, self._children = [*workflows.values()], [*workflows.values(), *stubs]
+        self._title, self._lines = "", list[str]()
+        """The body of the latest attempt."""
+        self._tested: Tested[Any] | None = None
+
+    def child_selections(self) -> tuple[bool, ...]:
+        """Return the values of ``selects`` to try. A child is always selected by its step."""
+        return (True,)
 
     def find_obstacle(self) -> str:
-        """Explain why the run's children prevent a test; empty if they do not."""
-        if any(each.child for each in self._tree.external_events(spread=False)):
-            return "`raftoral.testing.run` sends signals only to the top-level run; use a `World`, or `export` this run"
+        """Return "": the test imports the run's own code."""
         return ""
 
     def attempt(
-        self, title: str, mocks: Mocks, events_to_send: list[TimedEvent], *, by_arguments: bool
-    ) -> tuple[str, SettledEvents]:
-        """Generate and run the test. Return its source (empty if it fails) and the events of its runs."""
+        self, title: str, mocks: Mocks, events_to_send: list[TimedEvent], **_: bool
+    ) -> tuple[bool, SettledEvents]:
+        """Generate and run the test without its calls. Return whether it ran, and the events of its runs."""
         options = {
             name: value for name, value in self._options(mocks, events_to_send).items() if value
         }
@@ -454,7 +633,7 @@ class _PytestWriter:
         try:
             tested = build_plan(self._code.workflow, (), cast("Options", options)).run(listen)
         except Exception:
-            return "", ()  # For example a workflow bug on a path that the history did not take.
+            return False, ()  # For example a workflow bug on a path that the history did not take.
         last: Any = tested.events[-1]
         lines = ["tested = run(", f"    {self._code.workflow.function.__name__},"]
         lines += [*(f"    {name}={_python_source(value)}," for name, value in options.items()), ")"]
@@ -467,10 +646,21 @@ class _PytestWriter:
             ]
             lines += ["    _ = tested.result"]
         lines += [f"assert tested.cells == {_python_source(tested.cells)}"] * bool(tested.cells)
-        name = re.sub(r"[^a-z0-9]+", "_", title.lower()).strip("_")
+        self._title, self._lines, self._tested = title, lines, tested
+        return True, settled
+
+    def finish(self) -> str:
+        """Return the source of the latest attempt, with assertions for its calls."""
+        assert self._tested is not None
+        lines, recorded = [*self._lines], self._tree.recorded_calls()
+        for attribute in ("activities", "children"):
+            if calls := getattr(self._tested, attribute):
+                lines.append(f"assert tested.{attribute} == [")
+                lines += [*(f"    {_expected_call(each, recorded)!r}," for each in calls), "]"]
+        name = re.sub(r"[^a-z0-9]+", "_", self._title.lower()).strip("_")
         return self._with_imports(
             f"def test_{name}() -> None:", "".join(f"\n    {line}" for line in lines)
-        ), settled
+        )
 
     def _options(self, mocks: Mocks, events_to_send: list[TimedEvent]) -> dict[str, Any]:
         top = self._tree.top
@@ -494,16 +684,23 @@ class _PytestWriter:
                 InTurn(*outcomes) if len({*map(_python_source, outcomes)}) > 1 else outcomes[0]
             )
         for millis, event, run, _ in events_to_send:
-            after, trace = _format_duration(millis), run.trace
+            after, trace, route = _format_duration(millis), run.trace, self._tree.routes[run]
+            child = route[0] if len(route) == 1 else route
             if isinstance(event, h.SignalReceived):
-                options["signals"].append(Signal(trace.name_of(event.path), event.value, after))
+                options["signals"].append(
+                    Signal(trace.name_of(event.path), event.value, after, child)
+                )
             elif isinstance(event, h.UpdateAnswered):
-                options["updates"].append(Request(trace.name_of(event.path), event.value, after))
+                options["updates"].append(
+                    Request(trace.name_of(event.path), event.value, after, child)
+                )
             elif isinstance(event, h.CallbackEnded):
                 opened = run.spans()[event.path][0] - top.times[0]
-                options["callbacks"][event.path] = Takes(
+                options["callbacks"][(*route, event.path) if route else event.path] = Takes(
                     _format_duration(millis - opened), _outcome(event)
                 )
+            elif route:
+                raise UsageError(_CANCELS_CHILD)
             else:
                 options["cancel_after"] = after
         has_time = any(isinstance(e, h.ClockDependent) for _, e in self._tree.settled)
@@ -530,6 +727,20 @@ class _PytestWriter:
         imports += dict.fromkeys(filter(None, workflow_imports))
         missing = "".join(f"{line}\n" for line in imports if line not in existing.splitlines())
         return ("\n\n" if existing and missing else "") + f"{missing}\n\n{head}{body}\n"
+
+
+class _Any:
+    """Stands for `unittest.mock.ANY` in the source of a test."""
+
+    def __repr__(self) -> str:
+        return "ANY"
+
+
+def _expected_call(call: asserted.Call, recorded: Sequence[asserted.Call]) -> asserted.Call:
+    """Return a test's call with ``ANY`` for each argument that differs from the history's."""
+    wanted = _reproduced(call, recorded)
+    args = (wanted.get(position, _Any()) for position in range(len(call.args)))
+    return asserted.Call(call.name, *args, **{key: wanted.get(key, _Any()) for key in call.kwargs})
 
 
 def _stub_workflows(tree: _Tree) -> Iterator[tuple[str, str]]:
@@ -582,6 +793,8 @@ def _python_source(value: Any) -> str:
             )
         case [Workflow(), *_]:
             return f"[{', '.join(each.function.__name__ for each in value)}]"
+        case [Signal() | Request(), *_]:
+            return f"[{', '.join(map(_message_source, value))}]"
         case InTurn():
             return _call_source("InTurn", *value.outcomes)
         case Takes():
@@ -590,6 +803,12 @@ def _python_source(value: Any) -> str:
             return f"{{{', '.join(f'{key!r}: {_python_source(item)}' for key, item in value.items())}}}"
         case _:
             return repr(value)
+
+
+def _message_source(message: Signal | Request) -> str:
+    child = f", child={message.child!r}" if message.child else ""
+    fields = f"name={message.name!r}, payload={message.payload!r}, after={message.after!r}"
+    return f"{type(message).__name__}({fields}{child})"
 
 
 def _call_source(name: str, *arguments: Any) -> str:

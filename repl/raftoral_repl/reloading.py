@@ -6,7 +6,8 @@ The *draft* is the source file being edited. A *stop* is a point where the debug
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
+from copy import copy
 from dataclasses import replace
 from difflib import SequenceMatcher
 from functools import cache
@@ -14,11 +15,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftoral.errors import RaftoralError
+from raftoral.replay import history as h
+from raftoral.replay.describe import last_key
+from raftoral.replay.effects import Compute, ReceiveSignal, Update
+from raftoral.replay.waits import ComputeWait, SignalWait, UpdateWait
 from raftoral_repl import words
 from raftoral_repl.breakpoints import matches_file, parse_line
 from raftoral_repl.fork_run import initial_history
 from raftoral_repl.forks import ForkBuilder
-from raftoral_repl.trace import path_of
+from raftoral_repl.trace import Trace, path_of
 from raftoral_repl.words import Line
 
 if TYPE_CHECKING:
@@ -27,7 +32,6 @@ if TYPE_CHECKING:
     from raftoral_repl.code import Code
     from raftoral_repl.history import History, Route
     from raftoral_repl.session import Session
-    from raftoral_repl.trace import Trace
 
 
 def reload(session: Session) -> Iterator[Line | str]:
@@ -45,7 +49,7 @@ def reload(session: Session) -> Iterator[Line | str]:
     run, old = session.run, session.run.root
     try:
         code = draft.workflow(old.started.name, old.trace.code.definition.version)
-        new = _rerun(old, code)
+        new = _rerun(_with_all_results(session, old), code)
     except RaftoralError as error:
         yield Line(f"{draft.path} reloaded, but the run stays on the old code: {error}", "error")
         yield Line("`new` starts a run on the new code", "note")
@@ -83,6 +87,38 @@ def reload(session: Session) -> Iterator[Line | str]:
     session.switch(new, at, route)
     yield Line(f"{draft.path} reloaded: {summary}", "note")
     yield from words.describe_stop(session)
+
+
+def _with_all_results(session: Session, old: History) -> History:
+    """Return a history from which a rerun can reuse the results after a divergence too.
+
+    A result is reused if the code makes the same request, and a replay that diverged has not seen those requests.
+    They come from the run's own code or, if that is not available, from the events.
+    """
+    trace, view = old.trace, session.run.view
+    if not trace.diverges or old is not session.run.histories[0]:
+        return old
+    with suppress(RaftoralError):
+        own = Trace(session.sources.code(view), trace.run_id, trace.history)
+        if not own.problem:
+            return replace(old, trace=own)
+    diverged_at, complete = trace.stops[-1].position, copy(trace)
+    complete.steps = {**trace.steps}
+    for event in trace.events[diverged_at:]:
+        if isinstance(event, h.ActivityEnded):
+            step = Compute(None, "recorded")  # Only its packed call is compared.
+            complete.steps[event.path] = -1, ComputeWait(event.path, step, event.call)
+        elif isinstance(event, h.MailReceived) and event.path not in trace.steps:
+            name = last_key(event.path)
+            complete.steps[event.path] = (
+                -1,
+                (
+                    SignalWait(event.path, ReceiveSignal(name))
+                    if isinstance(event, h.SignalReceived)
+                    else UpdateWait(event.path, Update(name))
+                ),
+            )
+    return replace(old, trace=complete)
 
 
 def _rerun(old: History, code: Code) -> History:

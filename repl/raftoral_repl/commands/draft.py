@@ -51,6 +51,7 @@ def _new(session: Session, rest: str) -> Output:
     if rest or session.last_new:
         code, arguments = _parse_input(session, rest or session.last_new)
         stored = code.encode_input(arguments)
+        code.check_typed_input(arguments, stored)
     elif old is not None:  # Reuse the input of the open test or run.
         started = old.root.started
         code = draft.workflow(started.name, started.version)

@@ -1,0 +1,55 @@
+"""`Call`: an activity call or a child's start with its arguments, as a test asserts it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from raftoral.convert import result_as, to_plain
+
+if TYPE_CHECKING:
+    from raftoral.replay.effects import Invocation
+    from raftoral.replay.history import ChildRequested
+
+
+class Call:
+    """The name of an activity or workflow, and its arguments: ``Call("card.charge", "o-1", cents=927)``.
+
+    The arguments are held and compared as plain data, so an object equals the `dict` of its fields.
+    `unittest.mock.ANY` matches any argument.
+    """
+
+    __slots__ = ("args", "kwargs", "name")
+
+    def __init__(self, name: str, /, *args: Any, **kwargs: Any) -> None:
+        self.name = name
+        self.args = tuple(map(to_plain, args))
+        self.kwargs = {key: to_plain(value) for key, value in kwargs.items()}
+
+    @classmethod
+    def of_activity(cls, call: Invocation) -> Call:
+        """Return the call that a step makes."""
+        return cls(call.activity, *call.args, **dict(call.kwargs))
+
+    @classmethod
+    def of_child(cls, event: ChildRequested) -> Call:
+        """Return the call that starts a child."""
+        given = result_as(event.input)
+        if isinstance(given, dict):
+            return cls(event.name, **given)
+        return cls(event.name, *cast("list[Any]", given))
+
+    def __eq__(self, other: object) -> bool:
+        """Return whether both have the same name and arguments."""
+        if not isinstance(other, Call):
+            return NotImplemented
+        return (self.name, self.args, self.kwargs) == (other.name, other.args, other.kwargs)
+
+    def __hash__(self) -> int:
+        """Hash only the name, since the arguments may be lists."""
+        return hash(self.name)
+
+    def __repr__(self) -> str:
+        named = [f"{key}={value!r}" for key, value in self.kwargs.items()]
+        if not all(key.isidentifier() for key in self.kwargs):
+            named = [f"**{self.kwargs!r}"]
+        return f"Call({', '.join([*map(repr, (self.name, *self.args)), *named])})"

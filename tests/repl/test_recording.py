@@ -1,0 +1,214 @@
+"""A recorded test holds the calls and messages of its session, and `reload` keeps what was recorded."""
+
+import runpy
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftoral.errors import UsageError
+from raftoral.lang.compile import compile_source
+from raftoral.lang.source import Source
+from raftoral.registry.apps import load_file
+from raftoral.testing import Signal, run, run_trial, rwf
+from tests.repl.workbench import edit, opened, typed
+
+SAMPLE = Path(__file__).parents[2] / "repl" / "sample"
+
+
+@pytest.fixture(autouse=True)
+def _modules(_folder):
+    yield
+    forget_modules()
+
+
+def forget_modules():
+    """Make the next import read the files in the test's folder again."""
+    for name, module in [*sys.modules.items()]:
+        if str(getattr(module, "__file__", "")).startswith(str(Path.cwd())):
+            del sys.modules[name]
+    shutil.rmtree("__pycache__", ignore_errors=True)
+
+
+def passes(file):
+    """Return whether the one test in a file passes."""
+    if file.endswith(".rwf"):
+        compiled = compile_source(Source(file, Path(file).read_text()))
+        (trial,) = compiled.tests
+        return run_trial(trial, compiled).passed
+    forget_modules()
+    (test,) = (each for name, each in runpy.run_path(file).items() if name.startswith("test_"))
+    try:
+        test()
+    except AssertionError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("file", "tests"), [("order.rwf", "order.rwf"), ("order.py", "test_order.py")]
+)
+def test_the_test_of_the_tutorial_catches_its_typo_and_survives_a_new_version(file, tests):
+    """The session is the one that the documents show."""
+    shutil.copy(SAMPLE / file, file)
+    session = opened(file)
+    for line in (SAMPLE / f"{file}.rdb").read_text().splitlines():
+        if line == "reload":
+            edit(file, "1.3", "1.03")
+        typed(session, line)
+    assert passes(tests)
+    version = (
+        ("order version 1", "order version 2")
+        if file == tests
+        else ('"order", version=1', '"order", version=2')
+    )
+    edit(file, *version)
+    assert passes(tests)
+    edit(file, "1.03", "1.3")
+    assert not passes(tests)
+
+
+CLAIM = """
+activity mail.ask(role: string, token: string) timeout 5s
+
+workflow review version 1 (role: string) -> string {
+  signal decided(by: string)
+  await decided as verdict
+  return verdict.by
+}
+
+workflow claim version 1 (roles: list<string>) -> list<string> {
+  for role in roles parallel collect all {
+    call verdict = review(role)
+    give verdict
+  }
+  return all
+}
+
+workflow ask version 1 () -> string {
+  callback reply: string timeout 1d
+  compute mail.ask("ann", reply.token)
+  await reply as text
+  return text
+}
+"""
+SECOND_FIRST = ["open all[1]/verdict", 'signal decided(by: "2")', 'signal decided(by: "1")']
+
+
+def test_a_signal_to_the_second_of_two_children_is_recorded():
+    """If their arguments are the same too, the refusal says so."""
+    Path("c.rwf").write_text(CLAIM)
+    session = opened("c.rwf", 'new claim(roles: ["ann", "sam"])', *SECOND_FIRST)
+    assert 'review(role: "sam").decided(by: "2")' in typed(session, 'record-test "t" c.rwf')
+    assert passes("c.rwf")
+    typed(session, 'new claim(roles: ["ann", "ann"])', *SECOND_FIRST)
+    with pytest.raises(UsageError, match="several `review` children with the same arguments"):
+        typed(session, 'record-test "same"')
+
+
+def test_an_argument_that_a_test_cannot_repeat_is_left_out():
+    """A callback's token differs in every world."""
+    Path("c.rwf").write_text(CLAIM)
+    session = opened("c.rwf", "new ask()", "answer mail.ask result = none", 'answer result = "yes"')
+    assert 'expect calls(mail.ask(role: "ann")) == 1' in typed(session, 'record-test "t"')
+
+
+BILLING = """
+from dataclasses import dataclass
+from raftoral import Callback, CallWorkflow, Compute, Flow, ReceiveSignal, activity, workflow
+
+@dataclass
+class Card:
+    number: str
+    holder: str = ""
+
+@activity("card.charge")
+def charge(card: Card, *, cents: int, token: str = "") -> str:
+    return "paid"
+
+@workflow("dunning", version=1)
+def dunning(card: Card) -> Flow[Card]:
+    new = yield from ReceiveSignal("card", Card).timeout("3d")
+    check = yield from Callback("check", bool)
+    yield from Compute("probe", charge, new or card, cents=1, token=check.token)
+    yield from check.wait()
+    return new or card
+
+@workflow("subscription", version=1)
+def subscription(card: Card) -> Flow[str]:
+    card = yield from CallWorkflow("dunning", dunning, card)
+    return (yield from Compute("charge", charge, card, cents=900))
+"""
+
+
+def test_a_python_test_sends_to_children_and_asserts_keywords():
+    """A misspelt field is rejected on the way."""
+    Path("billing.py").write_text(BILLING)
+    session = opened("billing.py")
+    with pytest.raises(UsageError, match="did you mean holder"):
+        typed(session, 'new subscription({"number": "old", "holdr": "bo"})')
+    typed(session, 'new subscription(Card("old"))')
+    with pytest.raises(UsageError, match="did you mean holder"):
+        typed(session, 'signal card(number="new", holdr="bo")')
+    typed(
+        session, 'signal card(Card("new"))', 'answer probe result = "p-0"', "answer result = True"
+    )
+    text = typed(session, 'answer result = "p-1"', 'record-test "new card" test_it.py')
+    assert "child='dunning'" in text
+    assert "cents=1, token=ANY" in text
+    assert passes("test_it.py")
+    edit("billing.py", "cents=900", "cents=9000")
+    assert not passes("test_it.py")
+
+
+def test_a_message_to_a_child_that_never_runs_is_an_error():
+    """The error lists the children."""
+    Path("billing.py").write_text(BILLING)
+    billing = load_file(Path("billing.py"))
+    options = {"children": [billing.dunning], "real": True, "signals": [Signal("card", child="x")]}
+    with pytest.raises(UsageError, match=r"child `x`.*children are: dunning"):
+        run(billing.subscription, billing.Card("old"), **options)
+
+
+STEPS = {
+    "steps.rwf": """
+activity a.step(n: int) -> int timeout 5s
+workflow steps version 1 () -> int {
+  signal go(n: int)
+  compute one = a.step(1)
+  #EDIT
+  compute two = a.step(2)
+  await go as last
+  return one + two + last.n
+}
+""",
+    "steps.py": """
+from raftoral import Compute, Log, ReceiveSignal, workflow
+
+@workflow("steps", version=1)
+def steps():
+    one = yield from Compute("one", "a.step", 1)
+    #EDIT
+    two = yield from Compute("two", "a.step", 2)
+    return one + two + (yield from ReceiveSignal("go"))["n"]
+""",
+}
+
+
+@pytest.mark.parametrize("file", STEPS)
+def test_a_reload_after_a_divergence_reuses_the_later_results(file):
+    """It does so with and without the code that recorded them, but not for a call that has changed."""
+    Path(file).write_text(STEPS[file])
+    is_rwf = file.endswith(".rwf")
+    code = rwf(file) if is_rwf else load_file(Path(file)).steps
+    run(code, mocks={"a.step": lambda n: n * 10}, signals={"go": {"n": 3}}).save("r.rhx")
+    forget_modules()
+    edit(file, "#EDIT", 'log "new"' if is_rwf else 'yield from Log("new")')
+    session = opened(file, f"open r.rhx on {file}")
+    assert session.trace.diverges
+    typed(session, "reload")
+    assert session.run.root.trace.events[-1].value == 33
+    edit(file, "2)", "5)")
+    typed(session, f"open r.rhx on {file}", "reload")
+    assert [*session.run.root.trace.waits] == ["two"]
