@@ -291,7 +291,12 @@ def _is_deployed(
     http: Client, deployed: Mapping[tuple[str, int], DefinitionView], new: Definition
 ) -> bool:
     """Return whether a version is already deployed. Exits with 1 if it is deployed with different code."""
-    from raftoral.registry.definition import changed_models, describe_changes
+    from raftoral.registry.definition import (
+        changed_children,
+        changed_models,
+        describe_changes,
+        is_same_program,
+    )
 
     view = deployed.get((new.name, new.version))
     if view is None:
@@ -300,8 +305,13 @@ def _is_deployed(
         return True
     old = http.definition(new.name, new.version)
     if new.kind != old.kind or (
-        old.text_hash != new.text_hash if new.kind == "rwf" else describe_changes(old, new)
+        not is_same_program(old, new) if new.kind == "rwf" else describe_changes(old, new)
     ):
+        for child, was, now in changed_children(old, new) if new.kind == old.kind == "rwf" else ():
+            fail(
+                f"{new} is deployed with a call of {child} version {was}, and this file calls version {now}, so "
+                f"nothing is deployed; give {new.name} a new version too"
+            )
         unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
         changed = describe_changes(old, new) if new.kind == old.kind == "python" else ""
         verb = "have" if "` and `" in changed else "has"

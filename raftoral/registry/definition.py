@@ -119,6 +119,42 @@ def rwf_definition(unit: WorkflowUnit) -> Definition:
     )
 
 
+def is_same_program(deployed: Definition, new: Definition) -> bool:
+    """Return whether two `.rwf` definitions differ only because an earlier release compiled the deployed one.
+
+    That holds if their text is the same, or if the new one only adds the declarations of errors that it catches.
+    """
+    if not deployed.kind == new.kind == "rwf":
+        return False
+    if deployed.text_hash == new.text_hash:
+        return True
+    from raftoral.lang.verify import decode
+
+    old, unit = decode(deployed.ir), decode(new.ir)
+    tables = {name: getattr(old, name) for name in ("errors", "records", "enums")}
+    return (
+        len(old.errors) < len(unit.errors)
+        and all(row in getattr(unit, name) for name, rows in tables.items() for row in rows)
+        and replace(unit, **tables).meaning() == old.meaning()
+    )
+
+
+def changed_children(deployed: Definition, new: Definition) -> list[tuple[str, int, int]]:
+    """Return the name, old version and new version of each child for which a `.rwf` workflow calls another version."""
+    from raftoral.lang.verify import decode
+
+    old, now = (
+        {(name, version) for name, version, _, _ in decode(each.ir).children}
+        for each in (deployed, new)
+    )
+    return sorted(
+        (name, version, other)
+        for name, version in old - now
+        for same, other in now - old
+        if same == name
+    )
+
+
 _definition_cache: WeakKeyDictionary[Workflow[Any, Any], Definition] = WeakKeyDictionary()
 
 

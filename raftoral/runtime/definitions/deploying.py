@@ -25,7 +25,13 @@ from raftoral.machines import management
 from raftoral.machines.commands import AmendVersion, DeployAll, DeployVersion
 from raftoral.registry import catalog
 from raftoral.registry.canary import ALL, Limit, Rollback, Share
-from raftoral.registry.definition import Definition, Reach, python_definition, rwf_definition
+from raftoral.registry.definition import (
+    Definition,
+    Reach,
+    is_same_program,
+    python_definition,
+    rwf_definition,
+)
 from raftoral.runtime.views import DefinitionView, checks_of
 
 if TYPE_CHECKING:
@@ -220,11 +226,11 @@ class DefinitionService:
         ]
 
     def _prefer_deployed(self, new: Definition) -> Definition:
-        """Return the deployed version if its source is identical: an earlier release may compile it differently."""
+        """Return the deployed version if it is the same program: an earlier release may compile it differently."""
         old = catalog.find(self._routing.topology, new.name, new.version)
         if old is None or old.meaning_hash == new.meaning_hash:
             return new
-        return old if old.kind == new.kind == "rwf" and old.text_hash == new.text_hash else new
+        return old if is_same_program(old, new) else new
 
     async def amend(
         self, definition: Definition, instead_of: str, signature: bytes = b""
