@@ -5,6 +5,9 @@ A leader timestamps its entries with the group's clock, which has these properti
 - It never goes backwards and never stops.
 - It follows the median of the nodes' wall clocks, and runs at half speed while it is ahead of that median.
 - If the median jumps forward by more than a minute, it follows only after the jump has lasted for a minute.
+
+An operator corrects a clock that is far ahead by giving it an *offset*: it then follows the median plus that offset.
+The state machine subtracts the offset from the timestamps.
 """
 
 from __future__ import annotations
@@ -59,6 +62,8 @@ class GroupClock:
     ) -> None:
         """``applied`` is the timestamp of the last applied entry. For ``median``, see `PeerClocks.median`."""
         self.applied = applied
+        self.offset = 0
+        """By how many milliseconds this clock is meant to be ahead of the median."""
         self._monotonic = monotonic
         self._median = median
         self._is_leader = False
@@ -71,7 +76,7 @@ class GroupClock:
         """Return the group's time. On the leader, this is the timestamp for an entry proposed now."""
         now = self._monotonic()
         lower_bound = self._known + (now - self._since) * 500
-        time = max(lower_bound, self._median(now, lower_bound))
+        time = max(lower_bound, self._median(now, lower_bound - self.offset) + self.offset)
         if self._is_leader:
             self._known, self._since = time, now
         return Millis(int(time))
@@ -150,6 +155,10 @@ class PeerClocks:
         """
         median = now * 1_000 + self._median
         return median if median - lower_bound <= JUMP_MS else now * 1_000 + self._steady
+
+    def wall(self) -> Millis:
+        """Return the median of the wall clocks."""
+        return Millis(int(self._monotonic() * 1_000 + self._median))
 
     def offsets(self) -> dict[NodeId, int]:
         """Return by how many milliseconds each peer's clock is ahead of ours."""

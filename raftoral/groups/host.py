@@ -831,7 +831,7 @@ class Host:
         return self.groups[gid].view()
 
     def stamp_now(self, gid: GroupId) -> Millis:
-        """Return this member's estimate of the group's time."""
+        """Return this member's estimate of the group's log time, which is never set back."""
         return self.groups[gid].clock.now()
 
     def heard(self, node: NodeId) -> float:

@@ -36,7 +36,9 @@ def end_if_too_long(run: Run, events: Sequence[history.Event], size: int) -> Run
 
 def append_events(context: CommandContext, old: Run, run: Run, events: list[bytes]) -> Run:
     """Append ``events`` to ``run``, store it in place of ``old`` and emit `Settled`; return the stored run."""
-    updated = runs.append(context.txn, run, history.filter_history_events(events), context.now)
+    updated = runs.append(
+        context.txn, run, history.filter_history_events(events), context.time_of(run)
+    )
     if not updated.warned and not is_short(updated.length, updated.size):
         updated = updated._replace(warned=True)
         text = f"its history has {updated.length:,} events in {updated.size:,} bytes, over a quarter of the limit"
@@ -101,7 +103,10 @@ def mark_ended(
     run = children.report_end(context, run, event)
     return run._replace(
         status=event.status,
-        ended_at=context.now,
+        # A run that started while the group's time was ahead must not end before its start.
+        ended_at=context.now
+        if context.now >= run.started_at
+        else max(context.time_of(run), run.started_at),
         ended_age=retention.age(context),
         reason="",
         paused=None,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack_record, unpack_record
-from raftoral.machines import keyspace
+from raftoral.machines import group_time, keyspace
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
@@ -45,7 +45,7 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
         else [each for each in owner_history(txn, old) if each[0] <= new.length]
     )
     if not entries or entries[-1][1] != new.owner:
-        entries.append([new.length, new.owner, keyspace.number_of(txn.get(keyspace.CLOCK))])
+        entries.append([new.length, new.owner, group_time.now(txn)])
     key = keyspace.run_prefix(new.id) + b"o"
     if len(entries) > 1 or (entries[0][0] and not is_new_history):
         txn.put(key, pack_record(entries[-ENTRIES_MAX:]))

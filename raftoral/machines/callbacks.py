@@ -150,7 +150,9 @@ def _digest(ok: bool, value: Value) -> bytes:
 
 def record_opened(context: CommandContext, run: Run, event: CallbackOpened) -> None:
     """Store the record for a `CallbackOpened` event."""
-    record = Open(sha256(event.token.encode()).digest(), event.due, event.beat, context.now)
+    record = Open(
+        sha256(event.token.encode()).digest(), event.due, event.beat, context.time_of(run)
+    )
     _put(context.txn, run.id, event.path, record)
 
 
@@ -179,7 +181,7 @@ def time_out(context: CommandContext, run: Run, event: CallbackEnded) -> None:
         raise Refused("stale", f"no callback `{event.path}` waits")
     match event.value:
         case [str(name), str(), dict()] if not event.ok and name in (TIMEOUT, HEARTBEAT_TIMEOUT):
-            if record.overdue(context.now) != name:
+            if record.overdue(context.time_of(run)) != name:
                 raise Refused("early", f"callback `{event.path}` is not due for {name}")
         case _:
             raise UsageError("an owner completes a callback only because its time is up")
@@ -196,7 +198,12 @@ def mark(context: CommandContext, command: commands.MarkCallback) -> Result:
     if record is None or record.outcome != old:
         return ["ok", "unchanged"]
     # Heartbeats are refused while it is marked, so that time does not count as silence.
-    _put(context.txn, run.id, command.path, replace(record, outcome=new, beaten_at=context.now))
+    _put(
+        context.txn,
+        run.id,
+        command.path,
+        replace(record, outcome=new, beaten_at=context.time_of(run)),
+    )
     context.events.append(CallbackMarked(run.id, command.path))
     return ["ok", "marked"]
 
@@ -224,7 +231,7 @@ def heartbeat(context: CommandContext, command: commands.BeatCallback) -> Result
     """Record a heartbeat from the token's holder."""
     run, path, record = _find_by_token(context, command.token)
     _check_pending(context.txn, run, path, record)
-    _put(context.txn, run.id, path, replace(record, beaten_at=context.now))
+    _put(context.txn, run.id, path, replace(record, beaten_at=context.time_of(run)))
     return ["ok", "beaten"]
 
 

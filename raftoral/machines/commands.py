@@ -265,6 +265,8 @@ class Adopt(Command):
     ``generation`` is the source's generation, and ``times`` holds the timestamp of each event. With ``renews``,
     open time limits restart. The other fields are as in `StartRun`. A duplicate joins the run that the original
     created.
+
+    The source's time is ``ahead`` of its group's by that many milliseconds (`raftoral.machines.group_time`).
     """
 
     tag = "adopt"
@@ -282,6 +284,7 @@ class Adopt(Command):
     retention: Millis = RETENTION_MS
     id_retention: Millis = ID_RETENTION_MS
     renews: bool = False
+    ahead: int = 0
 
 
 @command
@@ -498,7 +501,8 @@ class Fired(Command):
     """Fire a schedule for the time ``at``, and set its next time to ``next_at`` (0: never).
 
     Accepted only if ``at`` is the stored next time of this ``revision``, so a duplicate is refused. If ``missed``
-    is set, no run starts: that many times from ``at`` on are too old to catch up on.
+    is set, no run starts: that many times from ``at`` on are too old to catch up on. With ``recorded``, no run
+    starts for a time that has fired before (`raftoral.machines.fired_times`).
     """
 
     tag = "fired"
@@ -507,6 +511,21 @@ class Fired(Command):
     at: Millis
     next_at: Millis
     missed: int = 0
+    recorded: bool = False
+
+
+@command
+class Reschedule(Command):
+    """Give a schedule its first time after ``since``, to which the group's time was set back (0: never).
+
+    Fenced by the schedule's ``revision``. Accepted only once for each `SetTimeBack`.
+    """
+
+    tag = "reschedule"
+    schedule: str
+    revision: Index
+    since: Millis
+    next_at: Millis
 
 
 @command
@@ -734,6 +753,18 @@ class OwnSlots(Command):
 
     tag = "slots"
     bitmap: bytes
+
+
+# ------------------------------------------------------------------ any group
+@command
+class SetTimeBack(Command):
+    """Set the group's time back to ``to``; see `raftoral.machines.group_time`.
+
+    The result is by how many milliseconds. It is 0 unless the time is far ahead, so a duplicate changes nothing.
+    """
+
+    tag = "timeback"
+    to: Millis
 
 
 # ------------------------------------------------------------------ group 0
@@ -1072,6 +1103,7 @@ ALL: Final[tuple[type[Command], ...]] = (
     SetReplicas, Promoted, Seat,
     MoveMember, Closed, SetZone, UseFormat, DeployAll, SetStanding, Enact, RollBack, AddToken, Revoke, CountRuns,
     KeepOwners, By, Legacy, Retain,
+    SetTimeBack, Reschedule,
     ReportEnd, ScheduledLive,
     Grant, ReportKeys, UseCodec,
 )  # fmt: skip

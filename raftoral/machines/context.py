@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 from raftoral.codec import VALUE_BYTES_MAX, unpack
 from raftoral.errors import CorruptionError, LimitExceeded, RaftoralError, UsageError
+from raftoral.ids import Millis
 from raftoral.machines import purged_runs, runs
 from raftoral.machines.placement import slot_of
 from raftoral.replay.history import sealed_in
 
 if TYPE_CHECKING:
-    from raftoral.ids import Index, Millis, RunId
+    from raftoral.ids import Index, RunId
     from raftoral.kv import Reader, Transaction
     from raftoral.machines.events import Event
     from raftoral.machines.runs import Run
@@ -32,6 +33,9 @@ class CommandContext:
     """The state of applying one command, at log position ``index`` and group time ``now``.
 
     ``origin`` is ``(group, message number)`` if the command came from another group's outbox.
+
+    ``now`` is a date, and an operator can set it back. Measure intervals with `log_time` or `time_of`; see
+    `raftoral.machines.group_time`, which also defines ``offset``.
     """
 
     txn: Transaction
@@ -39,6 +43,16 @@ class CommandContext:
     now: Millis
     events: list[Event] = field(default_factory=list)
     origin: tuple[int, int] | None = None
+    offset: int = 0
+
+    @property
+    def log_time(self) -> Millis:
+        """The entry's timestamp, which never decreases."""
+        return Millis(self.now + self.offset)
+
+    def time_of(self, run: Run) -> Millis:
+        """Return the time on the clock of a run's history, which never decreases."""
+        return Millis(self.now + self.offset - run.clock_offset)
 
 
 def get_run(context: CommandContext, run_id: RunId) -> Run:

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.codec import pack_record, unpack_record
-from raftoral.machines import keyspace
+from raftoral.machines import group_time, keyspace
 from raftoral.replay.describe import step_name
 from raftoral.replay.history import StepEnd, decode
 
@@ -60,7 +60,7 @@ def _add_cause(txn: Transaction, run: Run) -> None:
         detail, event = find_failure(txn, run)
         step = "" if event is None else step_name(event)
     cause = pack_record([run.status, run.name, run.version, step, detail])
-    since = run.ended_at or keyspace.number_of(txn.get(keyspace.CLOCK))
+    since = run.ended_at or group_time.now(txn)
     entry = cause + keyspace.u64(since)
     txn.put(_CAUSE_OF_RUN + run.id.encode(), entry)
     txn.put(_RUNS_OF_CAUSE + entry + run.id.encode(), b"")

@@ -41,7 +41,7 @@ def check_timer_due(context: CommandContext, run: Run, path: str) -> None:
     due = context.txn.get(keyspace.timer_key(run.id, path))
     if due is None:
         raise Refused("stale", f"no timer `{path}` is set")
-    if keyspace.number_of(due) > context.now:
+    if keyspace.number_of(due) > context.time_of(run):
         raise Refused("early", f"timer `{path}` is not due yet")
 
 

@@ -4,7 +4,7 @@ This module dispatches each command to its handler. `Execution.apply` is determi
 
 - An invalid or stale command produces the same refusal on every node, never an exception.
 - A refused command changes nothing.
-- The current time is the entry's timestamp, and never decreases.
+- The current time comes from the entry's timestamp; see `raftoral.machines.group_time`.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from raftoral.machines import (
     callbacks,
     commands,
     generations,
+    group_time,
     idle_runs,
-    keyspace,
     lifecycle,
     listing,
     mail,
@@ -27,8 +27,8 @@ from raftoral.machines import (
     owners,
     queues,
     refused_starts,
+    restored_runs,
     retention,
-    runs,
     scheduled_runs,
     schedules,
     settling,
@@ -95,14 +95,21 @@ class Execution:
         Returns its result, ``["ok", ...]`` or ``["refused", code, message, ...]``, and the events
         in the order in which they happened.
         """
-        now = max(at, runs.clock(txn))
-        txn.put(keyspace.CLOCK, now.to_bytes(8, "big"))
-        context = CommandContext(txn, index, now)
+        now, offset = group_time.advance(txn, at)
+        context = CommandContext(txn, index, now, [], None, offset)
         return _apply(context, command, depth=0), context.events
 
     def clock(self, reader: Reader) -> Millis:
         """Return the timestamp of the last applied entry."""
-        return runs.clock(reader)
+        return group_time.log_time(reader)
+
+
+def _set_time_back(context: CommandContext, command: commands.SetTimeBack) -> Result:
+    """Set the group's time back, and correct the stored dates that control what happens next."""
+    if by := group_time.set_back(context.txn, command.to):
+        schedules.mark_outdated(context, command.to)
+        restored_runs.end_period(context.txn, command.to)
+    return ["ok", by]
 
 
 _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] = {
@@ -134,6 +141,7 @@ _HANDLERS: Final[dict[type[Command], Callable[[CommandContext, Any], Result]]] =
     commands.ResumeSchedule: schedules.resume,
     commands.DropSchedule: schedules.drop,
     commands.Fired: schedules.fire,
+    commands.Reschedule: schedules.reschedule,
     commands.Backfill: schedules.backfill,
     commands.ScheduledEnded: schedules.on_run_ended,
     commands.ScheduledLive: schedules.on_run_live,
@@ -166,6 +174,8 @@ def _apply(context: CommandContext, data: bytes, depth: int) -> Result:
         match command:
             case commands.Many(many) if depth == 0:
                 return ["ok", [_apply(context, each, depth=1) for each in many]]
+            case commands.SetTimeBack() if depth == 0:
+                return _set_time_back(context, command)
             case commands.Delivered() if depth <= 1:
                 return _apply_delivered(context, command)
             case commands.Legacy(inner) if depth == 0:
@@ -192,7 +202,7 @@ def _apply_atomically(
 ) -> Result:
     """Run a handler atomically: its writes go to an overlay, which is discarded if it raises."""
     overlay = Overlay(context.txn)
-    nested = CommandContext(overlay, context.index, context.now, [], context.origin)
+    nested = CommandContext(overlay, context.index, context.now, [], context.origin, context.offset)
     result = handler(nested, command)
     overlay.copy_to(context.txn)
     context.events += nested.events

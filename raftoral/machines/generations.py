@@ -78,6 +78,9 @@ def continue_as_new(context: CommandContext, run: Run, event: ContinuedAsNew, ru
         behind="",
         newest=event.newest,
     )
+    if ahead := context.offset - run.clock_offset:  # The new history starts on the group's time.
+        resumed_at = Millis(max(0, run.resumed_at - ahead))
+        next_run = next_run._replace(clock_offset=context.offset, resumed_at=resumed_at)
     events: list[Event] = [
         RunStarted(
             run.name,
@@ -258,18 +261,20 @@ def _retry_ended(
     if thorough:
         scheduled_runs.notify_live(context, next_run)
         if not cut.retries_compensations:
-            _renew_limits(context, events, kept_times, truncation.next_capacity(old_events))
+            _renew_limits(
+                context.time_of(run), events, kept_times, truncation.next_capacity(old_events)
+            )
     rebuild(context, next_run, events)
     if cut.retries_compensations:
         events.append(history.CompensationsRetried())
-        kept_times.append(context.now)
+        kept_times.append(context.time_of(run))
     if undoes_end and _ends_paused(events):
         # Record that the end lifted the pause, or the owner would assume that no attempt has started since.
         events.append(history.Resumed())
-        kept_times.append(context.now)
+        kept_times.append(context.time_of(run))
     if next_run.queue:
         events.append(history.Paused(queued_runs.reason_of(next_run)))
-        kept_times.append(context.now)
+        kept_times.append(context.time_of(run))
     losses = _losses_until_end(context, run) if was_interrupted else ()
     return store_history(context, run, next_run, events, kept_times, losses)
 
@@ -303,16 +308,15 @@ def _losses_until_end(context: CommandContext, run: Run) -> tuple[Millis, ...]:
 
     Both discard the attempts in flight, so the next owner must treat the outcomes of the open steps as unknown.
     """
-    earlier = [at for at in owners.owner_loss_times(context.txn, run) if at < run.ended_at]
-    return (*earlier, run.ended_at)[-owners.LOSSES_KEPT :]
+    ended_at = runs.end_time(context.txn, run)
+    earlier = [at for at in owners.owner_loss_times(context.txn, run) if at < ended_at]
+    return (*earlier, ended_at)[-owners.LOSSES_KEPT :]
 
 
-def _renew_limits(
-    context: CommandContext, events: list[Event], times: list[Millis], capacity: int = 1
-) -> None:
+def _renew_limits(now: Millis, events: list[Event], times: list[Millis], capacity: int = 1) -> None:
     """Restart the time limits of open steps, by modifying ``events`` and ``times`` before they are stored.
 
-    Also raise the limits of the history to ``capacity``.
+    Also raise the limits of the history to ``capacity``. ``now`` is the run's time.
     """
     open_steps = truncation.open_steps(events)
     is_needed, renewed_at = truncation.has_open_timer(events), 0
@@ -321,15 +325,15 @@ def _renew_limits(
             renewed_at = max(renewed_at, times[position])
         elif isinstance(event, history.CallbackOpened) and event.due and event.path in open_steps:
             # The group enforces this deadline itself, so it has to be moved in the event.
-            idle = max(0, context.now - max(times[position], renewed_at))
+            idle = max(0, now - max(times[position], renewed_at))
             events[position] = event._replace(due=Millis(min(event.due + idle, history.DUE_MAX)))
             is_needed = True
     if capacity > history.capacity_of(events):
         events.append(history.LimitsRenewed(capacity))
-        times.append(context.now)
+        times.append(now)
     elif is_needed:
         events.append(history.LimitsRenewed())
-        times.append(context.now)
+        times.append(now)
 
 
 def rebuild(context: CommandContext, run: Run, events: Sequence[Event]) -> None:
@@ -397,6 +401,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         encrypted=bool(history.sealed_in(started.input)),
         retention=command.retention,
         id_retention=command.id_retention,
+        clock_offset=context.offset - command.ahead,
     )
     run = owners.with_new_owner(context, run)
     events[0] = started._replace(
@@ -406,9 +411,10 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         parent="",
         generation=run.generation,
     )
-    times = [Millis(min(at, context.now)) for at in command.times] or [context.now] * len(events)
+    now = context.time_of(run)
+    times = [Millis(min(at, now)) for at in command.times] or [now] * len(events)
     if command.renews:
-        _renew_limits(context, events, times)
+        _renew_limits(now, events, times)
     rebuild(context, run, events)
     store_history(context, None, run, events, times)
     return ["ok", "started", run.version]

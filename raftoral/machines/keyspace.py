@@ -2,7 +2,7 @@
 
 Keys of the group::
 
-    c                   clock
+    c                   clock (`raftoral.machines.group_time`)
     t                   the group's age: its total uptime, by which retention is measured
     k                   members
     b                   the versions whose code members lack
@@ -18,6 +18,8 @@ Keys of the group::
     T/<id>/<run>        a schedule's additional live runs
     g/<id>              results of requests about a schedule, for deduplication
     d/<due>             schedules by next firing time
+    F/<id>              the times that a schedule has fired
+    D/<id>              schedules whose next time must be computed again
     i/<digest>          reserved ids of purged runs
     j/<due>             when those ids are released
     u                   the prefix of an unfinished deletion
@@ -68,7 +70,6 @@ if TYPE_CHECKING:
     from raftoral.ids import NodeId, RunId
     from raftoral.kv import Transaction
 
-CLOCK: Final = b"c"
 MEMBERS: Final = b"k"
 SLOT_MAP: Final = b"s"
 MISSING_CODE: Final = b"b"
@@ -77,6 +78,7 @@ MESSAGES: Final = b"x/"
 WATERMARKS: Final = b"w/"
 SCHEDULES: Final = b"z/"
 DUE: Final = b"d/"
+OUTDATED: Final = b"D/"
 LIVE: Final = b"a/"
 OWNERS: Final = b"o/"
 PARKED_RUNS: Final = b"p/"
@@ -239,6 +241,11 @@ def scheduled_key(schedule: str, run_id: str) -> bytes:
 def schedule_requests_key(schedule: str) -> bytes:
     """Return the key of the stored results of requests about a schedule."""
     return b"g/" + schedule.encode()
+
+
+def fired_times_key(schedule: str) -> bytes:
+    """Return the key of the times that a schedule has fired; see `raftoral.machines.fired_times`."""
+    return b"F/" + schedule.encode()
 
 
 def due_key(at: int, schedule: str) -> bytes:

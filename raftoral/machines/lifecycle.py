@@ -95,7 +95,9 @@ def without_fault(context: CommandContext, run: Run) -> Run:
     if not run.fault:
         return run
     status = status_of(run.owner, run.paused)
-    return run._replace(fault="", status=status, reason=run.paused or "", resumed_at=context.now)
+    return run._replace(
+        fault="", status=status, reason=run.paused or "", resumed_at=context.time_of(run)
+    )
 
 
 def park(context: CommandContext, command: commands.Park) -> Result:

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from raftoral.ids import RunId
-from raftoral.machines import keyspace, runs
+from raftoral.machines import group_time, keyspace, runs
 from raftoral.machines.children import parent_of
 from raftoral.machines.commands import JOIN
 from raftoral.values import millis_since_epoch
@@ -59,4 +59,4 @@ def _reuses_of_time(reader: Reader, schedule: str, start: StartRun) -> int:
     if reader.get(keyspace.scheduled_key(schedule, start.run_id)) is None:
         return 0
     due = millis_since_epoch(datetime.fromisoformat(start.run_id.rpartition("@")[2]))
-    return max(0, runs.clock(reader) - due) // max(start.retention, start.id_retention, 1)
+    return max(0, group_time.now(reader) - due) // max(start.retention, start.id_retention, 1)

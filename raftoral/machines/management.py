@@ -56,7 +56,7 @@ from raftoral.codec import pack_record, unpack_record
 from raftoral.errors import CorruptionError, ReleaseTooOld, UsageError
 from raftoral.formats import NEWEST, OLDEST, supports
 from raftoral.ids import MANAGEMENT, NO_NODE, SLOTS, GroupId, Index, Millis, NodeId
-from raftoral.machines import commands, encryption_keys, tokens
+from raftoral.machines import commands, encryption_keys, group_time, tokens
 from raftoral.machines.base import Unreadable
 from raftoral.registry import catalog
 from raftoral.registry.canary import Outcomes
@@ -72,7 +72,7 @@ NAME_LENGTH_MAX: Final = 200
 REPLICA_COUNTS: Final = (3, 5)
 MANAGEMENT_VOTERS_MAX: Final = 5
 """The size of the largest possible execution group, regardless of the configured number of replicas."""
-_CLUSTER, _CLOCK = b"C", b"c"
+_CLUSTER: Final = b"C"
 FORMAT: Final = b"f"
 REPLICAS: Final = b"R"
 
@@ -393,8 +393,7 @@ class Management:
         self, index: Index, at: Millis, command: bytes, txn: Transaction
     ) -> tuple[Result, Sequence[Event]]:
         """Apply one committed command; see `raftoral.machines.execution.Execution.apply`."""
-        now = Millis(max(at, self.clock(txn)))
-        txn.put(_CLOCK, now.to_bytes(8, "big"))
+        now, _ = group_time.advance(txn, at)
         try:
             match commands.decode(command):
                 case commands.FormCluster() as form:
@@ -406,6 +405,11 @@ class Management:
                     if incoming_node(txn, group) == node_id:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
                     return ["ok"], ()
+                case commands.SetTimeBack(to):
+                    if by := group_time.set_back(txn, to):
+                        tokens.set_back(txn, to, by)
+                        catalog.set_back(txn, to, by)
+                    return ["ok", by], ()
                 case commands.UseFormat() as use:
                     return _use_format(txn, use)
                 case commands.AddNode() as add:
@@ -472,7 +476,7 @@ class Management:
 
     def clock(self, reader: Reader) -> Millis:
         """Return the timestamp of the last applied entry."""
-        return Millis(int.from_bytes(reader.get(_CLOCK) or b"", "big"))
+        return group_time.log_time(reader)
 
 
 def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result, Sequence[Event]]:

@@ -36,18 +36,21 @@ LOSSES_KEPT: Final = 16
 
 
 def owner_loss_times(reader: Reader, run: Run) -> tuple[Millis, ...]:
-    """Return the times at which a run lost its owner, oldest first, on the group's clock.
+    """Return the times at which a run lost its owner, oldest first, in the run's time.
 
     A restart of the owner counts as a loss, however quick it was, because its attempts in flight are gone.
     """
-    restarts = [at - 1 for index, at, *_ in _recent_starts(reader, run.owner) if index > run.epoch]
+    starts = _recent_starts(reader, run.owner)
+    restarts = [at - run.clock_offset - 1 for index, at, *_ in starts if index > run.epoch]
     return (*run.losses, *map(Millis, restarts))[-LOSSES_KEPT:]
 
 
 def planned_losses(reader: Reader, run: Run) -> tuple[Millis, ...]:
     """Return the `owner_loss_times` whose owner stopped or left on purpose. They never count towards parking."""
     starts = _recent_starts(reader, run.owner)
-    restarts = [at - 1 for index, at, *planned in starts if planned and index > run.epoch]
+    restarts = [
+        at - run.clock_offset - 1 for index, at, *planned in starts if planned and index > run.epoch
+    ]
     return (*run.planned, *map(Millis, restarts))[-LOSSES_KEPT:]
 
 
@@ -57,7 +60,7 @@ def is_stopping(reader: Reader, node: NodeId) -> bool:
 
 
 def _recent_starts(reader: Reader, node: NodeId) -> list[list[Any]]:
-    """Return a member's recent starts as ``[index, time]``, with True appended after a planned stop."""
+    """Return a member's recent starts as ``[index, log time]``, with True appended after a planned stop."""
     data = reader.get(keyspace.starts_key(node))
     return [] if data is None else unpack_record(data)
 
@@ -79,7 +82,7 @@ def publish(context: CommandContext, command: commands.Publish) -> Result:
         return ["ok", "known"]
     former, stopping = members.get(command.node, ("",))[0], is_stopping(context.txn, command.node)
     if former != command.incarnation:
-        start = [context.index, context.now]
+        start = [context.index, context.log_time]
         if stopping or (command.stopped and command.stopped == former):
             start.append(True)
         starts = [*_recent_starts(context.txn, command.node), start][-LOSSES_KEPT:]
@@ -233,7 +236,7 @@ def _assign(
     assert run is not None, "an index refers to a missing run"
     loss_times, planned = owner_loss_times(context.txn, run), planned_losses(context.txn, run)
     if lost:
-        now = Millis(max(context.now, loss_times[-1] + 1)) if loss_times else context.now
+        now = Millis(max(context.time_of(run), loss_times[-1] + 1 if loss_times else 0))
         loss_times = (*loss_times, now)[-LOSSES_KEPT:]
         if on_purpose or is_stopping(context.txn, run.owner):
             planned = (*planned, now)

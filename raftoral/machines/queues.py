@@ -213,7 +213,7 @@ def _enqueue(
     if priority > 255 or any(context.txn.get(each + call) for each in (_WAITING, _HELD)):
         raise UsageError("a priority is a small number, and each call of a session has its own")
     lane = blake2b(key.encode(), digest_size=_LANE_BYTES).digest() if key else _NO_KEY
-    order = bytes([priority]) + keyspace.u64(since) + call
+    order = bytes([priority]) + keyspace.u64(since + context.offset) + call
     context.txn.put(_WAITING + call, _Ticket(queue, lane, order, reports_start).encode())
     context.txn.put(_prefix(b"w", queue) + lane + order, b"")
     existing = find(context.txn, queue) or Queue(queue)
@@ -246,7 +246,7 @@ def _count_start(context: CommandContext, queue: Queue) -> Queue:
     """Record for a queue's rate that a call has started by now; return the updated queue."""
     if queue.limits is not None and queue.limits.rate < NO_LIMIT:
         key = _start_time_key(queue, queue.begun % queue.limits.rate)
-        context.txn.put(key, keyspace.u64(context.now))
+        context.txn.put(key, keyspace.u64(context.log_time))
     return queue._replace(begun=queue.begun + 1)
 
 
@@ -295,7 +295,7 @@ def _grant(context: CommandContext, names: Iterable[str]) -> None:
     """Grant permits to the calls that wait in these queues, as far as the limits allow."""
     for name in dict.fromkeys(filter(None, names)):
         while (queue := find(context.txn, name)) and (
-            head := _next_call(context.txn, queue, context.now)
+            head := _next_call(context.txn, queue, context.log_time)
         ):
             order, lane = head
             limits = queue.limits

@@ -15,6 +15,7 @@ from raftoral.ids import NodeId
 from raftoral.machines import (
     children,
     encryption_keys,
+    group_time,
     keyspace,
     management,
     outbox,
@@ -43,6 +44,7 @@ _KEPT_PREFIXES: Final = (
     management.CODEC,
     *encryption_keys.KEPT_ON_RESTORE,
     _DEPARTED,
+    group_time.CLOCK,
 )
 """The keys that survive. API tokens do not: some may have been revoked after the state was saved."""
 

@@ -104,6 +104,7 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         ended_age=retention.age(context),
         encrypted=bool(history.sealed_in(given)),
         unstarted=True,
+        clock_offset=context.offset,
     )
     run = runs.append(context.txn, run, events, context.now)
     runs.put(context.txn, run, None)

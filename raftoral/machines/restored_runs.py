@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import pack_record, unpack_record
 from raftoral.ids import RunId
-from raftoral.machines import keyspace, outbox, runs
+from raftoral.machines import group_time, keyspace, outbox, runs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,7 +47,7 @@ def mark_starts(txn: Transaction, until: Millis) -> Iterator[None]:
     Yields like `mark_runs`.
     """
     stored = txn.get(_PERIOD)
-    since = runs.clock(txn) if stored is None else unpack_record(stored)[0]
+    since = group_time.now(txn) if stored is None else unpack_record(stored)[0]
     txn.put(_PERIOD, pack_record([since, until]))
     yield
     start = 0
@@ -70,6 +70,12 @@ def sources(reader: Reader) -> dict[str, int]:
     """Return the clusters that a group's state was restored from, oldest first, each with the time of that state."""
     stored = reader.get(_SOURCES)
     return {} if stored is None else dict(unpack_record(stored))
+
+
+def end_period(txn: Transaction, now: Millis) -> None:
+    """End the lost period by ``now``, to which the group's time has been set back."""
+    if (stored := txn.get(_PERIOD)) is not None:
+        txn.put(_PERIOD, pack_record([min(at, now) for at in unpack_record(stored)]))
 
 
 def may_have_fired(reader: Reader, at: Millis, *, buffered: bool) -> bool:

@@ -32,7 +32,7 @@ def age(context: CommandContext) -> Millis:
     """Return the group's current age in milliseconds."""
     stored = context.txn.get(keyspace.AGE) or bytes(16)
     last_age, at = keyspace.number_of(stored[:8]), keyspace.number_of(stored[8:])
-    return Millis(last_age + min(context.now - at, AGEING_MAX))
+    return Millis(last_age + min(context.log_time - at, AGEING_MAX))
 
 
 def has_expiring(reader: Reader) -> bool:
@@ -84,7 +84,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     """
     outbox.release_runs(context)
     now = age(context)
-    context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.now))
+    context.txn.put(keyspace.AGE, keyspace.u64(now) + keyspace.u64(context.log_time))
     budget = command.limit
     unfinished = context.txn.get(keyspace.PARTIAL_DELETE)
     if unfinished is not None:

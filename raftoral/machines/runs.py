@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftoral.codec import pack_record, trim_defaults, unpack, unpack_record, unpack_tuple
 from raftoral.errors import CorruptionError, UsageError
 from raftoral.ids import Epoch, Index, Millis, NodeId, Position, RunId, Version
-from raftoral.machines import audit, counters, keyspace
+from raftoral.machines import audit, counters, group_time, keyspace
 from raftoral.machines.commands import ID_RETENTION_MS, RETENTION_MS
 from raftoral.machines.keyspace import MEMBERS, SLOT_MAP, STAMP_BYTES
 from raftoral.replay import rules
@@ -188,6 +188,8 @@ class Run(NamedTuple):
     """By how much retries have multiplied the limits of its history."""
     idle_until: Millis = NEVER
     """If set, it needs nothing from its owner before this time; see `raftoral.machines.idle_runs`."""
+    clock_offset: int = 0
+    """The difference between the log time and the times in its history; see `raftoral.machines.group_time`."""
 
     @property
     def live(self) -> bool:
@@ -518,8 +520,20 @@ def expiring_histories(reader: Reader) -> Iterator[tuple[Millis, int, RunId]]:
 
 
 def clock(reader: Reader) -> Millis:
-    """Return the timestamp of the last applied entry; 0 before the first."""
-    return Millis(keyspace.number_of(reader.get(keyspace.CLOCK)))
+    """Return the log time of the last applied entry; 0 before the first."""
+    return group_time.log_time(reader)
+
+
+def clock_ahead(reader: Reader, run: Run) -> int:
+    """Return by how many milliseconds a run's time is ahead of the group's, which was set back since it started."""
+    return group_time.offset(reader) - run.clock_offset
+
+
+def end_time(reader: Reader, run: Run) -> Millis:
+    """Return when a run ended, in the run's time."""
+    if run.clock_offset or clock_ahead(reader, run):
+        return settled_at(reader, run, Position(run.length - 1))
+    return run.ended_at
 
 
 def members(reader: Reader) -> dict[NodeId, tuple[str, bool]]:

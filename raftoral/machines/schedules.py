@@ -16,7 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 from raftoral.codec import Sealed, normalize_packed, pack_record, unpack_record
 from raftoral.errors import CorruptionError, LimitExceeded, UsageError
 from raftoral.ids import Index, Millis, RunId
-from raftoral.machines import commands, keyspace, outbox, restored_runs, runs, scheduled_runs
+from raftoral.machines import (
+    commands,
+    fired_times,
+    keyspace,
+    outbox,
+    restored_runs,
+    runs,
+    scheduled_runs,
+)
 from raftoral.machines.children import Parent, parent_of
 from raftoral.machines.context import Refused, check_slot, unpack_canonical
 from raftoral.machines.deduplication import apply_once
@@ -173,6 +181,8 @@ def put(context: CommandContext, command: commands.PutSchedule) -> Result:
     _check_count(command.live)
     for run_id in command.live:
         _track(context, new, run_id)
+    if existing is not None and (existing.plan.when, existing.plan.zone) != (spec.when, spec.zone):
+        context.txn.delete(keyspace.fired_times_key(existing.id))
     _store(context, new, existing)
     return ["ok", "stored", new.revision]
 
@@ -215,6 +225,8 @@ def drop(context: CommandContext, command: commands.DropSchedule) -> Result:
         raise _revision_conflict(existing)
     context.txn.delete(keyspace.schedule_key(existing.id))
     context.txn.delete(keyspace.schedule_requests_key(existing.id))
+    context.txn.delete(keyspace.fired_times_key(existing.id))
+    context.txn.delete(keyspace.OUTDATED + existing.id.encode())
     keyspace.clear(context.txn, keyspace.scheduled_key(existing.id, ""))
     if existing.due is not None:
         context.txn.delete(keyspace.due_key(existing.due, existing.id))
@@ -283,13 +295,35 @@ def fire(context: CommandContext, command: commands.Fired) -> Result:
         raise UsageError(f"at most {MISSED_MAX:,} times are passed over at once")
     if command.missed:
         new = _count_skipped(new, command.missed)
-    elif _is_too_late(context, spec, command.at):
+    elif _is_too_late(context, spec, command.at) or (
+        command.recorded and not fired_times.record(context.txn, new.id, command.at, new.next_at)
+    ):
         new = _count_skipped(new)
     else:
         outbox.check_capacity(context.txn)
         new = _start_or_wait(context, new, command.at)
     _store(context, new, existing)
     return ["ok", new.current]
+
+
+def mark_outdated(context: CommandContext, now: Millis) -> None:
+    """Have the leader compute every schedule's next time again, because the group's time was set back to ``now``."""
+    for schedule in [each.id for each in by_id(context.txn)]:
+        context.txn.put(keyspace.OUTDATED + schedule.encode(), keyspace.u64(now))
+        context.events.append(ScheduleChanged(schedule))
+
+
+def reschedule(context: CommandContext, command: commands.Reschedule) -> Result:
+    """Replace the next time of an outdated schedule."""
+    existing = _get_schedule(context.txn, command.schedule)
+    key = keyspace.OUTDATED + existing.id.encode()
+    if command.revision != existing.revision or context.txn.get(key) != keyspace.u64(command.since):
+        raise Refused("stale", f"schedule {existing.id} has changed")
+    context.txn.delete(key)
+    next_at = _checked_next_time(existing.plan, command.next_at)
+    earliest = min(filter(None, (next_at, existing.next_at)), default=NEVER)
+    _store(context, replace(existing, next_at=earliest), existing)
+    return ["ok"]
 
 
 def on_run_live(context: CommandContext, command: commands.ScheduledLive) -> Result:
@@ -529,6 +563,13 @@ def by_id(reader: Reader, after: str = "") -> Iterator[Schedule]:
     start = keyspace.schedule_key(after) + b"\0" if after else b""
     for key, data in reader.scan(keyspace.SCHEDULES, start):
         yield _decode(key[len(keyspace.SCHEDULES) :].decode(), data)
+
+
+def outdated(reader: Reader) -> Iterator[tuple[Schedule, Millis]]:
+    """Yield the schedules that need a `Reschedule`, each with the time that the group was set back to."""
+    for key, since in reader.scan(keyspace.OUTDATED):
+        schedule = key.removeprefix(keyspace.OUTDATED).decode()
+        yield _get_schedule(reader, schedule), Millis(keyspace.number_of(since))
 
 
 def by_due(reader: Reader) -> Iterator[tuple[Millis, str]]:

@@ -44,7 +44,8 @@ def settle(context: CommandContext, command: commands.Settle) -> Result:
         and is_short(run.length + 1, run.size + len(command.events[0]))
     ):
         # Fast path: one activity result, with no stored attempts to clear, changes nothing but the history.
-        updated = runs.extend(context.txn, run, command.events, context.now)
+        at: Any = context.now + context.offset - run.clock_offset  # `time_of`, without the call.
+        updated = runs.extend(context.txn, run, command.events, at)
         context.events.append(Settled(updated, run.length, command.events))
         return ["ok", updated.length]
     last = events[-1] if events else None

@@ -196,6 +196,7 @@ def _new_run(
         encrypted=may_be_sealed(command.input)
         and bool(history.sealed_in(unpack_value(command.input))),
         restored=command.restored,
+        clock_offset=context.offset,
     )
 
 

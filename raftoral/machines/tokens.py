@@ -87,5 +87,13 @@ def revoke(txn: Transaction, command: Revoke) -> None:
         raise UsageError("no token has this id; `raftoral tokens` lists them")
 
 
+def set_back(txn: Transaction, now: int, by: int) -> None:
+    """Move the tokens that were created after ``now`` back by ``by`` milliseconds. The others have the right dates."""
+    for token in [each for each in tokens(txn) if each.created_at > now]:
+        _put(
+            txn, token._replace(created_at=token.created_at - by, expires_at=token.expires_at - by)
+        )
+
+
 def _put(txn: Transaction, token: Token) -> None:
     txn.put(_TOKENS + token.id.encode(), pack_record([*token]))

@@ -483,7 +483,9 @@ class RunOwner:
     def count_refusal(self, what: str, why: str) -> None:
         """Count that the group refused ``what`` for the reason ``why``. If that persists, the run has stalled."""
         self._refusals = stalls.count_refusal(self._refusals, why, self.run.length, self.now())
-        if not self.stall and self._refusals.is_stalled(runs.clock(self._env.reader)):
+        if not self.stall and self._refusals.is_stalled(
+            Millis(runs.clock(self._env.reader) - self.run.clock_offset)
+        ):
             self.stall = f"{stalls.REASON}the group keeps refusing {what}: {why}"
 
     def _discard_answer(self, path: str) -> None:
@@ -728,7 +730,7 @@ class RunOwner:
             # No other wait survives a cancellation. If the group refuses its timeout, that must not block the cleanup.
             return decisions.Later()
         if not isinstance(wait, (UpdateWait, SignalWait)):
-            return decisions.decide(wait, self)
+            return decisions.decide(wait, self, runs.clock_ahead(self._env.reader, self.run))
         # The handler and the conversion of the payload run workflow code.
         with self._env.guarded():
             return decisions.decide(wait, self)
@@ -760,7 +762,9 @@ class RunOwner:
                 if path not in self._permits:
                     self._permits[path] = False
                     since = runs.settled_at(self._env.reader, self.run, wait.since)
-                    actions.queue.append((wait, since))
+                    actions.queue.append(
+                        (wait, Millis(max(0, since - runs.clock_ahead(self._env.reader, self.run))))
+                    )
                     if until is not None:
                         actions.wake.append((path, until))
             case decisions.Stop(cut):
@@ -890,8 +894,8 @@ class RunOwner:
 
     # -------------------------------------------------------------- decisions.RunState
     def now(self) -> Millis:
-        """Return the group's clock."""
-        return self._env.now()
+        """Return the run's time; see `raftoral.machines.group_time`."""
+        return Millis(self._env.now() - self.run.clock_offset)
 
     def random_below(self, below: int) -> int:
         """Return a random number from 0 to ``below`` - 1."""

@@ -144,7 +144,7 @@ class RunState(Protocol):
     """The state of a run and its environment on which decisions are based."""
 
     def now(self) -> Millis:
-        """Return the group's clock."""
+        """Return the run's time; see `raftoral.machines.group_time`."""
         ...
 
     def random_below(self, below: int) -> int:
@@ -195,14 +195,17 @@ class RunState(Protocol):
         ...
 
 
-def decide(wait: Wait, state: RunState) -> Decision:
-    """Return the owner's next action for ``wait``."""
+def decide(wait: Wait, state: RunState, ahead: int = 0) -> Decision:
+    """Return the owner's next action for ``wait``.
+
+    The run's time is ``ahead`` of the dates that its code sees by that many milliseconds.
+    """
     match wait:
         case ComputeWait():
             return _decide_compute(wait, state)
         case TimerWait(path, effect, due):
             if due is None:
-                return _decide_timer(path, timer_due(effect, state.now()))
+                return _decide_timer(path, timer_due(effect, state.now(), ahead))
             return _settle_when_due(due, state, TimerFired(path))
         case SignalWait():
             return _decide_signal(wait, state)
@@ -210,7 +213,7 @@ def decide(wait: Wait, state: RunState) -> Decision:
             return _decide_update(wait, state)
         case ValueWait(path, note):
             reused = state.reused_answer(path, value_kind(note).encode())
-            return Settle(reused or _recorded_value(path, note, state))
+            return Settle(reused or _recorded_value(path, note, state, ahead))
         case TokenWait(path, callback):
             limit = callback.within
             due = Millis(0) if limit is None else due_after(limit, state.now())
@@ -503,10 +506,12 @@ def _run_handler(wait: UpdateWait, value: Value) -> tuple[bool, Value]:
     return True, response
 
 
-def _recorded_value(path: str, effect: Now | Random | Uuid, state: RunState) -> ValueRecorded:
+def _recorded_value(
+    path: str, effect: Now | Random | Uuid, state: RunState, ahead: int
+) -> ValueRecorded:
     match effect:
         case Now():
-            return ValueRecorded(path, "now", state.now())
+            return ValueRecorded(path, "now", state.now() - ahead)
         case Random(below):
             return ValueRecorded(path, "random", state.random_below(below))
         case Uuid():

@@ -48,7 +48,10 @@ def idle_until(run: Run, waits: Iterable[Wait]) -> Millis:
         return runs.NEVER  # A node that starts may have the code that it needs.
     if run.status == runs.PAUSED:
         return Millis(DUE_MAX)
-    return Millis(min(map(_next_time, waits), default=0))
+    until = min(map(_next_time, waits), default=0)
+    return Millis(
+        until and min(max(0, until + run.clock_offset), DUE_MAX)
+    )  # In log time, as for all runs.
 
 
 def _next_time(wait: Wait) -> int:

@@ -189,6 +189,14 @@ def roll_back(
     return True
 
 
+def set_back(txn: Transaction, now: int, by: int) -> None:
+    """Move the states that were set after ``now`` back by ``by`` milliseconds, so that a canary counts new runs."""
+    for key, data in [*txn.scan(b"s/")]:
+        if (current := Standing(*unpack_record(data))).at > now:
+            name, version = key[2:-5].decode(), int.from_bytes(key[-4:], "big")
+            _put_state(txn, name, version, current._replace(at=current.at - by))
+
+
 def _has_older(reader: Reader, name: str, version: int) -> bool:
     """Return whether a version older than ``version`` is active."""
     return any(each < version for each in shares(reader, name))

@@ -221,11 +221,16 @@ def value_kind(effect: Now | Random | Uuid) -> str:
             assert_never(effect)
 
 
-def timer_due(effect: Sleep | SleepUntil | ReceiveSignal[Any], now: Millis) -> Millis | None:
-    """Return when a wait that starts ``now`` ends; None for a signal without a timeout."""
+def timer_due(
+    effect: Sleep | SleepUntil | ReceiveSignal[Any], now: Millis, ahead: int = 0
+) -> Millis | None:
+    """Return when a wait that starts ``now`` ends; None for a signal without a timeout.
+
+    ``now`` and the result are on a clock that is ``ahead`` of the calendar by that many milliseconds.
+    """
     match effect:
         case SleepUntil(until):
-            return _clamp_due(millis_since_epoch(until))
+            return _clamp_due(millis_since_epoch(until) + ahead)
         case Sleep(span):
             return due_after(as_span(span), now)
         case ReceiveSignal():

@@ -17,6 +17,7 @@ from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.subscriptions import Subscriptions
 from raftoral.runtime.cluster.access import Access
 from raftoral.runtime.cluster.disk_rollback import RollbackDetector
+from raftoral.runtime.cluster.group_times import GroupTimes
 from raftoral.runtime.cluster.node_reports import NodeReports
 from raftoral.runtime.cluster.releases import Releases
 from raftoral.runtime.cluster.removal import Removal
@@ -92,12 +93,13 @@ class Services:
             timeout_s=config.request_timeout_s,
             election_s=config.election_timeout_s,
         )
+        self.times = GroupTimes(self.routing, host)
         self.subscriptions = Subscriptions(self.routing)
         edits = Edits(self.routing, loader, watchdog) if config.dev else None
         self.definitions = DefinitionService(self.routing, edits, _verifier(config.deploy_key))
         self.lookup = Lookup(self.routing, self.subscriptions, executors, loader)
         self.waited_runs = WaitedRuns(self.routing, executors)
-        self.listing = Listing(self.routing, self.lookup, lambda: host.stamp_now(MANAGEMENT))
+        self.listing = Listing(self.routing, self.lookup, self.times.now)
         self.counts = Counts(self.routing, self.lookup, self.listing, executors)
         self.versions = Versions(
             self.routing, self.listing, loader, self.lookup, self.definitions, executors
@@ -106,7 +108,7 @@ class Services:
         self.replays = Replays(self.lookup, self.histories, self.definitions, loader)
         self.queries = Queries(self.routing, self.lookup, self.definitions, loader, watchdog)
         self.releases = Releases(self.routing, host)
-        self.access = Access(self.routing, lambda: host.stamp_now(MANAGEMENT))
+        self.access = Access(self.routing, self.times.now)
         self.removal = Removal(self.routing)
         self.starts = Starts(self.routing, loader, self.definitions, config)
         self.requests = Requests(self.routing, self.starts, self.lookup, self.subscriptions, unique)
@@ -117,9 +119,7 @@ class Services:
             self.starts,
             RetryVersions(self.lookup, self.starts, watchdog),
         )
-        self.schedules = Schedules(
-            self.routing, self.starts, self.lookup, lambda: host.stamp_now(MANAGEMENT), unique
-        )
+        self.schedules = Schedules(self.routing, self.starts, self.lookup, self.times.now, unique)
         self.queues = Queues(self.routing, unique, {each.name for each in loader.queues()})
         self.permits = Permits(self.routing, unique, wall, config.takeover_after.total_seconds())
         self.backups = Backups(self.routing, host, unique)
@@ -127,7 +127,7 @@ class Services:
         self.node_reports = NodeReports(self.routing, host, condition)
         self.replica_checker = ReplicaChecker(self.routing, host)
         self._outboxes = Outboxes(self.routing, self.starts, self.lookup)
-        self._schedule_runner = ScheduleRunner(self.routing, host.stamp_now)
+        self._schedule_runner = ScheduleRunner(self.routing, self.times.now)
         self._queue_leader = QueueLeader(self.routing, self.permits, host.stamp_now)
         self._stalled_queues = StalledQueues(self.routing, self.lookup, host.stamp_now)
         self._stalled_parents = StalledParents(self.routing, self.lookup, executors)
@@ -176,6 +176,7 @@ class Services:
 
     def tick(self) -> None:
         """Run the periodic work of each service."""
+        self.times.tick()
         self.releases.tick()
         self.access.tick()
         self.subscriptions.tick()

@@ -52,6 +52,8 @@ EVERY: list[Command] = [
     commands.ScheduledLive("nightly", RunId("nightly@x")),
     commands.ReportEnd(RunId("s@1"), "s"),
     commands.NotBegun(7),
+    commands.SetTimeBack(Millis(1_000)),
+    commands.Reschedule("nightly", Index(3), Millis(1_000), Millis(2_000)),
     commands.RefuseStart(RunId("s@1"), "w", Version(0), b"", b"", "InvalidInput", "why", Millis(1)),
     commands.PutQueue("emails", 10, 100, 60_000, 1, True, "q-1"),
     commands.AskPermits(

@@ -23,9 +23,10 @@ from tests.transport.memory import MemoryNetwork, MemoryTransport
 class _Clock:
     def __init__(self, loop):
         self.monotonic = loop.time
+        self.ahead_ms = 0
 
     def wall(self):
-        return 1_800_000_000_000 + int(self.monotonic() * 1_000)
+        return 1_800_000_000_000 + int(self.monotonic() * 1_000) + self.ahead_ms
 
 
 class _Alone(MemoryTransport):
@@ -47,6 +48,7 @@ class VirtualNode(Calls):
 
     def __init__(self, engine, unique):
         self.engine = engine
+        self.clock = engine._environment.clock
         self._transport = LocalTransport(lambda: engine, lambda work: work)
         self._unique = unique
 

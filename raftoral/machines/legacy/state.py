@@ -12,7 +12,7 @@ from raftoral.codec import unpack_record
 from raftoral.errors import CorruptionError
 from raftoral.formats import MIGRATED_TO
 from raftoral.ids import Position, RunId
-from raftoral.machines import commands, keyspace, management, outbox, runs, schedules
+from raftoral.machines import commands, group_time, keyspace, management, outbox, runs, schedules
 from raftoral.machines.owners import NOBODY_YET
 from raftoral.replay import history, legacy
 
@@ -56,7 +56,7 @@ def convert_execution(old: Reader) -> Iterator[tuple[bytes, bytes]]:
         elif section == keyspace.SCHEDULES:
             schedule = schedules.Schedule("", *unpack_record(value))
             yield key, schedules.encode(schedule)
-        elif key == keyspace.CLOCK:
+        elif key == group_time.CLOCK:
             yield key, value
             yield keyspace.AGE, age_at(keyspace.number_of(value))
         elif section != keyspace.REMOVABLE and not is_zero_count(key, value):

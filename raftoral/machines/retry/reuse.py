@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.codec import normalize_packed, pack_record, unpack_record
-from raftoral.machines import keyspace
+from raftoral.machines import keyspace, runs
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
 from raftoral.replay.failures import outcome_unknown
 from raftoral.replay.history import (
@@ -229,7 +229,7 @@ def renew_keys(
     if interrupted is None:
         _put(context, run, DEFAULT_PATH, renewed)
         return
-    for path in _steps_between_attempts(interrupted, run.ended_at):
+    for path in _steps_between_attempts(interrupted, runs.end_time(context.txn, run)):
         _put(context, run, path, renewed)
     if not has_new_keys(context.txn, run):
         _put(context, run, DEFAULT_PATH, ReusableStep(b"", 0, run.keys))

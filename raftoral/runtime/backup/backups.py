@@ -31,8 +31,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from raftoral.errors import NotLeader, RaftoralError, Unavailable, UsageError
-from raftoral.ids import MANAGEMENT, GroupId, Index, NodeId, Term
-from raftoral.machines import management
+from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, NodeId, Term
+from raftoral.machines import group_time, management
 from raftoral.storage.backup import BackupWriter, GroupHeader, Head
 
 if TYPE_CHECKING:
@@ -126,7 +126,8 @@ class Backups:
             raise Unavailable("this node has not heard from its cluster yet; try again")
         refs = await self._export_all([MANAGEMENT, *routing.groups()])
         now, size = asyncio.get_running_loop().time, 0
-        head = Head(formed[0], self._host.stamp_now(MANAGEMENT), routing.node)
+        taken_at = Millis(self._host.stamp_now(MANAGEMENT) - group_time.offset(routing.topology))
+        head = Head(formed[0], taken_at, routing.node)
         backup = _Backup(refs, now())
         renewing = asyncio.create_task(self._keep_renewing(backup))
         try:

@@ -19,7 +19,7 @@ from raftoral.errors import UsageError
 from raftoral.groups.group import split_timestamp
 from raftoral.ids import MANAGEMENT, GroupId, Index, Millis, NodeId, Term
 from raftoral.kv import MemoryKeyValue, Overlay
-from raftoral.machines import listing, management
+from raftoral.machines import group_time, listing, management
 from raftoral.machines.context import CommandContext
 from raftoral.machines.execution import Execution
 from raftoral.machines.management import Management
@@ -150,7 +150,7 @@ class Recovery:
         holders = {each.node for each in identities if each is not None}
         voting = _count_voters(holders, voters)
         return BestCopy(
-            group, folder, machine.clock(state), runs, voting, len(voters), len(holders) - voting
+            group, folder, group_time.now(state), runs, voting, len(voters), len(holders) - voting
         )
 
     def _groups(self) -> Iterator[tuple[GroupHeader, Iterator[bytes]]]:
@@ -158,7 +158,8 @@ class Recovery:
         for group, state in self._states.items():
             place = self._places[group]
             if group != MANAGEMENT:
-                reconcile(CommandContext(state, place.index, Execution().clock(state)))
+                now, offset = group_time.now(state), group_time.offset(state)
+                reconcile(CommandContext(state, place.index, now, offset=offset))
             yield place, encode_chunks(state.scan(b""), 0)
 
 

@@ -80,6 +80,7 @@ class ForkService:
 
     def __post_init__(self) -> None:
         self.starts.routing.serve("run.copied", self._serve_copied)
+        self.starts.routing.serve("run.ahead", self._serve_clock_ahead)
 
     async def retry(
         self,
@@ -315,9 +316,26 @@ class ForkService:
             [*times],
             *self.starts.retention(definition),
             renews=self._is_thorough(),
+            ahead=await self._clock_ahead(source),
         )
         await routing.propose(routing.group_of(checked_id), command.encode())
         return checked_id
+
+    async def _clock_ahead(self, run: RunView) -> int:
+        """Return by how many milliseconds the times in a run's history are ahead of its group's time."""
+        routing, group = self.starts.routing, GroupId(run.group)
+        if not routing.supports("adopt.ahead"):
+            return 0
+        if routing.is_here(group):
+            return await self._serve_clock_ahead(run.id)
+        return cast("int", await routing.call_group(group, "run.ahead", [run.id]))
+
+    async def _serve_clock_ahead(self, run_id: str) -> int:
+        checked_id, routing = runs.check_known_id(run_id), self.starts.routing
+        group = routing.group_of(checked_id)
+        routing.check_here([group])
+        run = await self.lookup.find_latest(group, checked_id)
+        return runs.clock_ahead(routing.state(group), run)
 
     async def _exists(self, run_id: RunId) -> bool:
         try:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, ResultExpired, UnknownRun
 from raftoral.ids import Position
-from raftoral.machines import outbox, runs
+from raftoral.machines import group_time, outbox, runs
 from raftoral.replay.waits import ChildWait
 from raftoral.runtime.execution.stall_check import CHECK_EVERY_S, SIGHTINGS_MIN
 
@@ -82,7 +82,7 @@ class StalledParents:
             return None
         position = Position(min(replay.wait_location(wait.path)[1], run.length - 1))
         since = runs.settled_at(self._routing.state(group), run, position)
-        return wait if since + OVERDUE_MS <= executor.now() else None
+        return wait if since + OVERDUE_MS <= cached.core.now() else None
 
     async def _check(self, group: GroupId, run_id: RunId) -> None:
         """Report a parent as stalled if `SIGHTINGS_MIN` consecutive reads find that its child cannot end its wait."""
@@ -99,7 +99,7 @@ class StalledParents:
 
     async def _why_hopeless(self, group: GroupId, wait: ChildWait) -> str:
         """Return why no end of the child will arrive, or an empty string if it may."""
-        now = self._executors[group].now()
+        now = self._executors[group].now() - group_time.offset(self._routing.state(group))
         try:
             child = await self._lookup.show(wait.id)
         except (UnknownRun, ResultExpired):

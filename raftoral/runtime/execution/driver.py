@@ -186,7 +186,7 @@ class Driver:
         for wait, since in ready.queue:
             self._enqueue(cached, wait, since)
         for path, wake_at in ready.wake:
-            self._alarms.add(cached.id, path, wake_at)
+            self._alarms.add(cached.id, path, Millis(wake_at + cached.core.run.clock_offset))
         if ready.settle is not None:
             settle = self._with_rules(cached, ready.settle)
             settlement = (cached, settle, ready.round)
@@ -340,7 +340,8 @@ class Driver:
         """
         if (
             wait.not_before is None
-            or runs.clock(self._port.reader) >= wait.not_before - TAKEOVER_LAG_MS
+            or runs.clock(self._port.reader) - cached.core.run.clock_offset
+            >= wait.not_before - TAKEOVER_LAG_MS
         ):
             return True
         is_first = not self._awaiting_catch_up

@@ -189,4 +189,4 @@ def probe(port: Port, evicted: Container[RunId], run_id: RunId) -> tuple[int, bo
         return run.idle_until, True
     last = runs.last_event(port.reader, run)
     event = decode(last) if is_kind(last, TimerStarted) else None
-    return event.due if isinstance(event, TimerStarted) else 0, False
+    return event.due + run.clock_offset if isinstance(event, TimerStarted) else 0, False

@@ -328,7 +328,7 @@ class Executor:
         return "" if place is None or wait.claimed_at is not None else place.queue
 
     def now(self) -> Millis:
-        """Return the group's clock."""
+        """Return the group's log time; see `raftoral.machines.group_time`."""
         return self._port.now()
 
     def problem(self, run_id: RunId) -> str:
@@ -769,7 +769,7 @@ class _NodeEnvironment:
         return self._port.reader
 
     def now(self) -> Millis:
-        """Return the group's clock."""
+        """Return the group's log time; see `raftoral.machines.group_time`."""
         return self._port.now()
 
     def is_limited(self, wait: ComputeWait) -> bool:

@@ -12,12 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import RaftoralError, Unavailable
 from raftoral.ids import GroupId, Millis
 from raftoral.machines import schedules
-from raftoral.machines.commands import Fired, Many
+from raftoral.machines.commands import Fired, Many, Reschedule
 from raftoral.runtime.schedules.calendars import Calendar
 from raftoral.values import instant_of
 
@@ -106,7 +107,7 @@ class _GroupScheduleLoop:
 
     async def _fire(self) -> float | None:
         """Propose the due times. Return the seconds to sleep, or None to sleep until a schedule changes."""
-        if commands := self._due_commands():
+        if commands := self._reschedule_commands() or self._due_commands():
             self._routing.check_room(self._group)
             result = await self._routing.propose(self._group, Many(commands).encode())
             accepted = all(each[0] == "ok" for each in result[1])
@@ -118,6 +119,19 @@ class _GroupScheduleLoop:
                 return min(POLL_S, (due - now) / 1_000)
             pause = POLL_S
         return pause
+
+    def _reschedule_commands(self) -> list[bytes]:
+        """Return the commands that compute next times again, after the group's time was set back."""
+        commands = []
+        for schedule, since in islice(
+            schedules.outdated(self._routing.state(self._group)), BATCH_MAX
+        ):
+            spec, next_at = schedule.plan, schedule.next_at
+            with suppress(RaftoralError):  # `_commands_for` logs a calendar that cannot be parsed.
+                after = Millis(max(since, spec.start_at - 1))
+                next_at = Calendar(spec.when, spec.zone).after(after) or next_at
+            commands.append(Reschedule(schedule.id, schedule.revision, since, next_at).encode())
+        return commands
 
     def _due_commands(self) -> list[bytes]:
         """Return the commands for the times that are due, at most `BATCH_MAX`."""
@@ -150,8 +164,9 @@ class _GroupScheduleLoop:
             return [_skip_command(schedule, calendar, due, first).encode()]
         times = [due, *calendar.between(Millis(due + 1), now, limit - 1)]
         after = [*times[1:], calendar.after(times[-1]) or Millis(0)]
+        recorded = self._routing.supports("fired.recorded")
         return [
-            Fired(schedule.id, schedule.revision, at, next_at).encode()
+            Fired(schedule.id, schedule.revision, at, next_at, recorded=recorded).encode()
             for at, next_at in zip(times, after, strict=True)
         ]
 

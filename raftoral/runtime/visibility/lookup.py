@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftoral.codec import unpack
 from raftoral.errors import CodecFailed, NoMajority, ResultExpired, Unavailable, UnknownRun
-from raftoral.ids import GroupId
+from raftoral.ids import GroupId, Millis
 from raftoral.machines import (
     audit,
     counters,
@@ -63,7 +63,7 @@ from raftoral.runtime.visibility.missing_activities import MissingActivities
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Mapping
 
-    from raftoral.ids import Millis, RunId
+    from raftoral.ids import RunId
     from raftoral.registry.loader import Loader
     from raftoral.replay.rules import Rules
     from raftoral.replay.waits import ComputeWait
@@ -405,13 +405,18 @@ class Lookup:
                 unattended=unattended,
             )
             steps.append(replace(step, **attempted[path]) if path in attempted else step)
+        if ahead := runs.clock_ahead(state, run):  # Callers compare these times with their clocks.
+            return [
+                replace(each, since=each.since - ahead, due=each.due and each.due - ahead)
+                for each in steps
+            ]
         return steps
 
     def _attempts(self, group: GroupId, run: runs.Run) -> list[AttemptView]:
         """Return the steps of a run that are being attempted, whichever node owns it."""
         executor = self._executors[group]
         attempted = executor.attempted_steps(run.id) if run.live else []
-        now = executor.now()
+        now = Millis(executor.now() - run.clock_offset)
         is_running = run.status == runs.RUNNING
         return [
             _attempt(wait, since if is_running else now, now, executor.queue_of(wait))

@@ -1,0 +1,64 @@
+"""Reads the groups' times, compares them with the nodes' wall clocks, and sets them back.
+
+See `raftoral.machines.group_time` for the time scales.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from raftoral.errors import UsageError
+from raftoral.formats import first_format, upgrade_required_message
+from raftoral.ids import MANAGEMENT, GroupId, Millis
+from raftoral.machines import group_time
+from raftoral.machines.commands import SetTimeBack
+
+if TYPE_CHECKING:
+    from raftoral.groups.host import Host
+    from raftoral.runtime.base.routing import Routing
+
+
+class GroupTimes:
+    """The times of the groups on one node. Call all methods on the node's loop."""
+
+    def __init__(self, routing: Routing, host: Host) -> None:
+        self._routing = routing
+        self._host = host
+        self._synced_round = -1
+
+    def now(self, group: GroupId = MANAGEMENT) -> Millis:
+        """Return this node's estimate of a local group's time."""
+        return Millis(self._host.stamp_now(group) - group_time.offset(self._routing.state(group)))
+
+    def ahead(self) -> dict[GroupId, int]:
+        """Return the local groups that are far ahead of the wall clocks, each with the milliseconds."""
+        wall = self._host.peer_clocks.wall()
+        ahead = {group: self.now(group) - wall for group in self._host.groups}
+        return {group: by for group, by in ahead.items() if by > group_time.AHEAD_MAX_MS}
+
+    def tick(self) -> None:
+        """Give each group's clock the stored offset, so that the group's time follows the wall clocks."""
+        if self._synced_round != self._host.rounds:
+            self._synced_round = self._host.rounds
+            for group in self._host.groups.values():
+                group.clock.offset = group_time.offset(group.state)
+
+    async def set_back(self) -> int:
+        """Set every group that is far ahead back to the wall clocks; return the most milliseconds, or 0."""
+        if not self._routing.supports(SetTimeBack.tag):
+            raise UsageError(upgrade_required_message(first_format(SetTimeBack.tag)))
+        for node, by in self._host.clock_offsets().items():
+            if abs(by) > group_time.AHEAD_MAX_MS:
+                raise UsageError(
+                    f"the clocks of node {self._host.node} and node {node} differ by {abs(by) // 1_000:,} s; "
+                    "correct the wrong one first"
+                )
+        # Group 0 goes first, because new schedules get their first time from its clock.
+        first = await self._set_back(MANAGEMENT)
+        return max(first, *await asyncio.gather(*map(self._set_back, self._routing.groups())))
+
+    async def _set_back(self, group: GroupId) -> int:
+        command = SetTimeBack(self._host.peer_clocks.wall())
+        _, by = await self._routing.propose(group, command.encode())
+        return int(by)

@@ -1,0 +1,64 @@
+"""Every time that a state machine stores is on a scale that survives `SetTimeBack`."""
+
+import ast
+import re
+from pathlib import Path
+
+import raftoral
+
+PACKAGE = Path(raftoral.__file__).parent
+
+DATES = {
+    "machines.execution._apply_atomically": "passes it on",
+    "machines.settling.settle": "converts it to the run's time",
+    "machines.starting.start": "a new run's time is the group's",
+    "machines.starting._new_run": "a new run's time is the group's",
+    "machines.refused_starts.record": "a new run's time is the group's",
+    "machines.generations.continue_as_new": "a new history's time is the group's",
+    "machines.generations.fork": "only shown",
+    "machines.appends.mark_ended": "only shown; `runs.end_time` is for comparisons",
+    "machines.audit.record_action": "only shown",
+    "machines.mail.set_aside": "only shown",
+    "machines.queued_runs.request_permit": "the queue converts it to its own log time",
+    "machines.schedules.fire": "next times are computed again",
+    "machines.schedules._start_or_wait": "next times are computed again",
+    "machines.schedules._is_too_late": "next times are computed again",
+}
+"""The functions that read ``context.now``, each with the reason why it does no harm that this time can go back."""
+
+LOG_TIMES = {
+    "owner.core.count_refusal": "converts it to the run's time",
+    "runtime.execution.driver._is_up_to_date": "converts it to the run's time",
+    "runtime.visibility.lookup._attempts": "converts it to the run's time",
+    "runtime.control.stalled_parents._why_hopeless": "converts it to the group's time",
+    "runtime.cluster.group_times.now": "converts it to the group's time",
+    "runtime.backup.backups.stream": "converts it to the group's time",
+    "runtime.control.receipts._serve_receipt": "compared only with `restored_runs.sources`",
+    "machines.restored_runs.add_source": "compared only with receipts",
+    "runtime.group_port.now": "for the executor's alarms, and for `RunOwner.now`",
+    "runtime.wiring.__init__": "for the rates of queues",
+}
+"""The functions that read the log time, each with the reason why it does no harm that this is not a date."""
+
+
+def readers_of(pattern):
+    """Return the library's functions with an attribute that matches ``pattern``, except those for migrated logs."""
+    return {
+        ".".join([*path.relative_to(PACKAGE).with_suffix("").parts, function.name])
+        for path in PACKAGE.rglob("*.py")
+        if "legacy" not in path.parts and re.search(pattern, text := path.read_text())
+        for function in ast.walk(ast.parse(text))
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        for each in ast.walk(function)
+        if isinstance(each, ast.Attribute) and re.search(f"(?:{pattern})$", ast.unparse(each))
+    }
+
+
+def test_every_use_of_the_time_is_classified():
+    """See `raftoral.machines.group_time`.
+
+    For an interval, use ``context.time_of(run)`` if it belongs to a run, and else ``context.log_time``. For a date,
+    list the function in `DATES`. If the date controls what happens next, also correct it when the time is set back.
+    """
+    assert readers_of(r"context\.now") == {*DATES}
+    assert readers_of(r"runs\.clock\b|stamp_now|executor\S*\.now") == {*LOG_TIMES}
