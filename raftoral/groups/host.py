@@ -150,11 +150,13 @@ class Host:
         """Whether this node's wall clock is wrong, which prevents it from leading."""
         self.slow_syncs = 0
         """How many syncs took longer than half an election timeout."""
+        self.slow_sync_seconds = 0.0
+        """How long those syncs took in total."""
         self._store = store
         self._transport = transport
         self._clock = clock
         self._random_below = random_below
-        self._slow_sync_seconds = config.election_seconds / 2
+        self._slow_sync_above = config.election_seconds / 2
         self._started_at = clock.monotonic()
         self._nonce = b"".join(random_below(256).to_bytes(1, "big") for _ in range(8))
         """Random bytes that distinguish this process's reads and snapshot transfers from an earlier process's."""
@@ -592,8 +594,9 @@ class Host:
         Handovers are rate-limited: if every disk is slow, leaders that step aside immediately would commit nothing.
         """
         self._store.sync_logs()
-        if self._store.sync_seconds > self._slow_sync_seconds:
+        if self._store.sync_seconds > self._slow_sync_above:
             self.slow_syncs += 1
+            self.slow_sync_seconds += self._store.sync_seconds
             log.warning("a sync took %.0f ms", self._store.sync_seconds * 1_000)
             for gid, group in self.groups.items():
                 self._try_hand_over(gid, group)

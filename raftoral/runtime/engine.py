@@ -58,6 +58,7 @@ from raftoral.runtime.monitoring.state import (
     all_groups,
     cluster_view,
     current_warnings,
+    local_warnings,
     node_views,
     serve_groups,
     serve_lag,
@@ -65,6 +66,7 @@ from raftoral.runtime.monitoring.state import (
     waiting_for,
     with_shares,
 )
+from raftoral.runtime.monitoring.symptoms import REPORT_EVERY_S, SymptomExchange
 from raftoral.runtime.views import WarningView
 from raftoral.runtime.wiring import Services
 from raftoral.security.keys import KeyRing
@@ -104,6 +106,7 @@ class Engine:
 
     host: Host
     services: Services
+    symptoms: SymptomExchange
     _seeds: Seeds
     _keys: Keys
 
@@ -350,12 +353,14 @@ class Engine:
         self.services.routing.serve("group.lag", partial(serve_lag, self))
         self.services.routing.serve("group.voters", partial(serve_voters, self))
         self.services.routing.serve("node.busy", partial(serve_busy, self))
-        self.host.on_peer_lost = self.services.peer_lost
+        self.symptoms = SymptomExchange(self)
+        self.host.on_peer_lost = self._on_peer_lost
         self.host.on_leadership = self._on_leadership
         self.host.members_of = self._members_of
         for group in store.groups():
             if group != MANAGEMENT:
                 self.open_group(group)
+        self.services.times.on_start()
         peers = membership.peers or {
             each.id: each.address for each in management.nodes(self.host.groups[MANAGEMENT].state)
         }
@@ -370,6 +375,7 @@ class Engine:
         self._run_every(MANAGE_EVERY_S, self._manager.tick)
         self._run_every(EXECUTORS_EVERY_S, self._tick_executors)
         self._background.append(asyncio.get_running_loop().create_task(self._keys.keep_reporting()))
+        self._run_every(REPORT_EVERY_S, lambda: self.symptoms.update(local_warnings(self)))
         self._run_every(WARN_EVERY_S, self._log_warnings)
         if self._tls is not None:
             self._load_revoked_certificates()
@@ -517,6 +523,10 @@ class Engine:
             return
         self.executors[group].applied(events)
         self.services.applied(group, events)
+
+    def _on_peer_lost(self, node: NodeId) -> None:
+        self.services.peer_lost(node)
+        self.symptoms.peer_lost(node)
 
     def _on_leadership(self, group: GroupId, is_leader: bool) -> None:
         self.counters.elections += is_leader
@@ -686,6 +696,8 @@ class Engine:
             await self.services.permits.drain()
             await self.services.ended_run_reporter.drain()
             self.services.close()
+        if hasattr(self, "symptoms"):
+            self.symptoms.close()
         if hasattr(self, "host"):
             self.host.stop()
         await self.transport.close()

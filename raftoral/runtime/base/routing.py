@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from raftoral import errors
 from raftoral.errors import (
     InvalidInput,
-    NodeStopped,
     NoMajority,
     ProposalUnknown,
     RaftoralError,
@@ -30,6 +29,7 @@ from raftoral.machines.commands import By
 from raftoral.machines.placement import preferred_owner, slot_of
 from raftoral.replay.history import sealed_in
 from raftoral.runtime.base.encryption import PRIVATE_CALLS, Encryption
+from raftoral.runtime.base.failing_requests import FailingRequests
 from raftoral.runtime.peer_records import with_argument_check
 
 if TYPE_CHECKING:
@@ -68,6 +68,7 @@ class Routing:
         self._shares_at = -1
         """The applied index of group 0 for which the shares were computed."""
         self.encryption = Encryption(self)
+        self.failing = FailingRequests()
         self.check_room: Callable[[GroupId], None] = lambda _group: None
         """Raises `DiskFull` if a group accepts no new work. Set by `NodeReports`."""
 
@@ -168,7 +169,16 @@ class Routing:
 
     async def barrier(self, group: GroupId) -> None:
         """Wait until this node's replica of a group has applied everything committed so far."""
-        await self._host.read_barrier(group, timeout=self.timeout_s)
+        try:
+            await self._host.read_barrier(group, timeout=self.timeout_s)
+        except Unavailable as error:
+            self._record_failure(group, "reads", error)
+            raise
+        if self.failing.streaks:
+            self.failing.streaks.pop((group, "reads"), None)
+
+    def _record_failure(self, group: GroupId, kind: str, error: RaftoralError) -> None:
+        self.failing.add(group, kind, str(error), asyncio.get_running_loop().time())
 
     # -------------------------------------------------------------- commands
     async def propose(self, group: GroupId, command: bytes) -> Result:
@@ -182,13 +192,17 @@ class Routing:
             try:
                 remaining = max(0.1, deadline - loop.time())
                 result = await self._host.propose(group, command, timeout=remaining)
-            except (NodeStopped, NoMajority):
-                raise
-            except ProposalUnknown:
-                if loop.time() >= deadline:
+            except Unavailable as error:
+                may_repeat = isinstance(error, ProposalUnknown) and not isinstance(
+                    error, NoMajority
+                )
+                if not may_repeat or loop.time() >= deadline:
+                    self._record_failure(group, "writes", error)
                     raise
                 await asyncio.sleep(RETRY_DELAY_S)
                 continue
+            if self.failing.streaks:
+                self.failing.streaks.pop((group, "writes"), None)
             if result[0] == "ok":
                 return result
             if result[1] != "wrong_group" or loop.time() >= deadline:
@@ -214,9 +228,13 @@ class Routing:
         )
         for member in self.reachable_members(group):
             try:
-                return await self.call(member, method, body, extra_s=extra_s)
+                response = await self.call(member, method, body, extra_s=extra_s)
             except Unavailable as error:
                 last_error = error
+            else:
+                self.failing.streaks.pop((group, "reads"), None)
+                return response
+        self._record_failure(group, "reads", last_error)
         raise last_error
 
     async def gather_groups(

@@ -6,7 +6,8 @@ See `raftoral.machines.group_time` for the time scales.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+import logging
+from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral.formats import first_format, upgrade_required_message
@@ -17,6 +18,10 @@ from raftoral.machines.commands import SetTimeBack
 if TYPE_CHECKING:
     from raftoral.groups.host import Host
     from raftoral.runtime.base.routing import Routing
+
+log = logging.getLogger("raftoral.node")
+
+GAP_DAYS: Final = 7
 
 
 class GroupTimes:
@@ -36,6 +41,16 @@ class GroupTimes:
         wall = self._host.peer_clocks.wall()
         ahead = {group: self.now(group) - wall for group in self._host.groups}
         return {group: by for group, by in ahead.items() if by > group_time.AHEAD_MAX_MS}
+
+    def on_start(self) -> None:
+        """Warn if this node's clock is far beyond the last entry that it has stored."""
+        last = max(group_time.now(each.state) for each in self._host.groups.values())
+        if last and (days := (self._host.peer_clocks.wall() - last) // 86_400_000) >= GAP_DAYS:
+            log.warning(
+                "the clock of this node is %d days past its last log entry. If the clock is wrong, correct it, "
+                "and then see `raftoral doctor`",
+                days,
+            )
 
     def tick(self) -> None:
         """Give each group's clock the stored offset, so that the group's time follows the wall clocks."""

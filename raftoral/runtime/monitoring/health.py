@@ -15,6 +15,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines import encryption_keys
+from raftoral.runtime.explanations import duration_text
 from raftoral.runtime.views import WarningView
 from raftoral.storage.disk_space import DiskSpace, Level, format_size
 from raftoral.values import instant_of, millis_of
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from raftoral.ids import Millis, NodeId
+    from raftoral.runtime.monitoring.symptoms import Symptoms
     from raftoral.runtime.views import GroupView, NodeView
 
 EXPIRES_SOON: Final = timedelta(days=30)
@@ -34,7 +36,7 @@ class ClusterSnapshot(NamedTuple):
 
     ``waiting`` says why the node cannot serve requests, and ``upgrade`` what remains to finish an upgrade.
     ``key_reports`` says which encryption keys each node has, and ``active_keys`` lists all keys that were ever active.
-    ``replicas`` is the configured number of voters per group.
+    ``replicas`` is the configured number of voters per group. ``symptoms`` holds what each node has observed itself.
     """
 
     nodes: list[NodeView]
@@ -45,6 +47,7 @@ class ClusterSnapshot(NamedTuple):
     key_reports: Mapping[NodeId, encryption_keys.Report] = MappingProxyType({})
     active_keys: Sequence[bytes] = ()
     replicas: int = 3
+    symptoms: Mapping[NodeId, Symptoms] = MappingProxyType({})
 
 
 def warnings_of(cluster: ClusterSnapshot) -> list[WarningView]:
@@ -76,8 +79,11 @@ def _check_majorities(cluster: ClusterSnapshot) -> Iterator[WarningView]:
 
 
 def _check_unresponsive_nodes(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    cut_off = {
+        node for link in _cut_links(cluster) for node in link
+    }  # These respond to other nodes.
     for node in cluster.nodes:
-        if not node.alive and not node.leaving and not node.stopped:
+        if not node.alive and not node.leaving and not node.stopped and node.id not in cut_off:
             yield WarningView(
                 "node_silent",
                 "warning",
@@ -109,7 +115,9 @@ def _check_fault_tolerance(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             "no_spare",
             "warning",
             f"if one more node fails, {_groups(at_risk)} will have no majority",
-            f"Restart {_names(unresponsive)}, or remove it and add a new node"
+            "Repair the links between the nodes"
+            if _cut_links(cluster)
+            else f"Restart {_names(unresponsive)}, or remove it and add a new node"
             if unresponsive
             else "Each group needs three nodes with a data folder. If there are three, `raftoral groups "
             "--why` shows the pending moves",
@@ -157,6 +165,106 @@ def _spare(cluster: ClusterSnapshot, group: GroupView) -> int:
 def _unresponsive(cluster: ClusterSnapshot, members: Iterable[int]) -> list[NodeView]:
     ids = set(members)
     return [each for each in cluster.nodes if each.id in ids and not each.alive]
+
+
+# ------------------------------------------------------------------ what the nodes report
+def _reports(cluster: ClusterSnapshot) -> list[tuple[NodeView, Symptoms]]:
+    by_node = {int(node): symptoms for node, symptoms in cluster.symptoms.items()}
+    return [(node, by_node[node.id]) for node in cluster.nodes if node.id in by_node]
+
+
+def _cut_links(cluster: ClusterSnapshot) -> list[tuple[int, int]]:
+    """Return the pairs of nodes without a connection, of which each is known to be running."""
+    reports, known = _reports(cluster), {node.id for node in cluster.nodes if not node.leaving}
+    return sorted(
+        {
+            (min(node.id, peer), max(node.id, peer))
+            for node, symptoms in reports
+            for peer in known.intersection(symptoms.unreachable)
+            if any(
+                node.id in seen.unreachable if witness.id == peer else peer in seen.steady
+                for witness, seen in reports
+                if witness is not node
+            )
+        }
+    )
+
+
+def _check_links(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    nodes = {each.id: each for each in cluster.nodes}
+    if links := [(nodes[one], nodes[other]) for one, other in _cut_links(cluster)]:
+        pairs = "; ".join(f"{_name(one)} and {_name(other)}" for one, other in links[:5])
+        more = f"; and {len(links) - 5} more pairs" if len(links) > 5 else ""
+        yield WarningView(
+            "link_cut",
+            "error",
+            f"running nodes cannot connect to each other: {pairs}{more}",
+            f"Check the network and the firewalls between {links[0][0].address} and {links[0][1].address}, "
+            "in both directions. The nodes reconnect automatically",
+        )
+
+
+def _check_requests(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    """Warn of other nodes that are not ready, and of nodes whose requests fail or are refused."""
+    for node, symptoms in _reports(cluster):
+        if symptoms.waiting and not node.this:
+            text = f"{_name(node)} cannot serve requests: {symptoms.waiting}"
+            hint = "Run `raftoral doctor` on that node, and check its log"
+            yield WarningView("node_waiting", "error", text, hint, node=node.id)
+        if symptoms.failing:
+            yield WarningView(
+                "requests_failing",
+                "error",
+                f"on {_name(node)}, {symptoms.failing}",
+                "The usual causes are slow or lossy links between the nodes, slow disks, and a lack of CPU time",
+                node=node.id,
+            )
+        if symptoms.refusals:
+            yield WarningView(
+                "connections_refused",
+                "warning",
+                f"{_name(node)} has refused {symptoms.refusals:,} HTTP connections or waits within a minute",
+                "Clients try again. Spread them over the nodes, or raise the node's limit of open files to 4,096",
+                node=node.id,
+            )
+        if symptoms.own and not node.this:
+            text = f"{_name(node)} has warnings that only it can show: {', '.join(symptoms.own)}"
+            yield WarningView(
+                "node_warns", "warning", text, "Run `raftoral doctor` on that node", node=node.id
+            )
+
+
+def _check_syncs(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    for node, symptoms in _reports(cluster):
+        if symptoms.slow_sync_s:
+            yield WarningView(
+                "disk_slow",
+                "warning",
+                f"the disk of {_name(node)} is slow: slow syncs have blocked the node for {symptoms.slow_sync_s} s "
+                "within a minute",
+                "Check what else uses that disk, and its I/O limits; or move the data folder to a faster one",
+                node=node.id,
+            )
+
+
+def _check_times(cluster: ClusterSnapshot) -> Iterator[WarningView]:
+    """Warn of groups whose time is far ahead of the clocks. This node's own replicas are the most recent source."""
+    local = {each.id for each in cluster.groups if each.member}
+    minutes = {
+        group: by
+        for node, symptoms in _reports(cluster)
+        for group, by in symptoms.ahead
+        if node.this or group not in local
+    }
+    if ahead := [each for each in cluster.groups if each.id in minutes]:
+        yield WarningView(
+            "time_ahead",
+            "error",
+            f"the time of {_groups(ahead)} is {duration_text(max(minutes.values()) * 60_000)} ahead of the nodes' "
+            "clocks, so timers run at half speed and schedules do not fire when they should",
+            f"This node's clock shows {instant_of(cluster.now):%Y-%m-%d %H:%M} UTC. If that is right, run "
+            "`raftoral set-time-back`; otherwise correct the clocks",
+        )
 
 
 # ------------------------------------------------------------------ machines
@@ -328,12 +436,16 @@ def _check_queues(cluster: ClusterSnapshot) -> Iterator[WarningView]:
 
 
 _RULES: Final = (
+    _check_links,
     _check_majorities,
+    _check_requests,
     _check_unresponsive_nodes,
     _check_fault_tolerance,
     _check_replicas,
     _check_disks,
+    _check_syncs,
     _check_clocks,
+    _check_times,
     _check_certificates,
     _check_releases,
     _check_keys,

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.backpressure import Lane
     from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.cluster.group_times import GroupTimes
     from raftoral.runtime.cluster.node_reports import Condition, NodeReports
     from raftoral.runtime.cluster.releases import Releases
     from raftoral.runtime.config import NodeConfig
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.execution.counters import Counters
     from raftoral.runtime.execution.executor import Executor
     from raftoral.runtime.monitoring.replica_check import ReplicaChecker
+    from raftoral.runtime.monitoring.symptoms import SymptomExchange
     from raftoral.runtime.queues.queues import Queues
     from raftoral.runtime.views import WarningView
     from raftoral.runtime.visibility.counts import Counts
@@ -28,6 +30,7 @@ class ObservedServices(Protocol):
     """The services that monitoring reads."""
 
     routing: Routing
+    times: GroupTimes
     node_reports: NodeReports
     releases: Releases
     replica_checker: ReplicaChecker
@@ -53,6 +56,7 @@ class Observed(Protocol):
     counters: Counters
     lanes: dict[str, Lane]
     warnings: list[WarningView]
+    symptoms: SymptomExchange
     is_running: bool
     phase: str
 

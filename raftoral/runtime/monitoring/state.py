@@ -295,6 +295,7 @@ def _snapshot(
         replicas=management.replicas(topology),
         key_reports=reports,
         active_keys=encryption_keys.active_ids(topology),
+        symptoms=engine.symptoms.known(),
     )
 
 
@@ -303,7 +304,7 @@ def current_warnings(engine: Observed) -> list[WarningView]:
     return warnings_of(_snapshot(engine, Groups(_local_views(engine), Counter())))
 
 
-def _local_warnings(engine: Observed) -> list[WarningView]:
+def local_warnings(engine: Observed) -> list[WarningView]:
     """Return the warnings that only this node has: those from startup, and those about runs stuck here."""
     stuck = [
         WarningView("run_stuck", "warning", f"run {run} is stuck on this node: {problem}", run=run)
@@ -336,7 +337,7 @@ async def all_warnings(engine: Observed, timeout_s: float) -> list[WarningView]:
 def _warnings(engine: Observed, cluster: ClusterSnapshot) -> list[WarningView]:
     return [
         *warnings_of(cluster),
-        *_local_warnings(engine),
+        *local_warnings(engine),
         *_unused_setting(engine, cluster.replicas),
     ]
 

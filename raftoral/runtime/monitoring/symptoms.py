@@ -1,0 +1,164 @@
+"""Exchanges what only one node can see, so that `raftoral doctor` gives the same verdict at every node.
+
+Each node sends its `Symptoms` to its peers when they change, and when a peer connects. Symptoms are reported only
+once they have lasted, so that a restart or an election causes no warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import RaftoralError, UsageError
+from raftoral.ids import MANAGEMENT, NodeId
+from raftoral.machines import management
+from raftoral.runtime.peer_records import read_response
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.runtime.monitoring.observed import Observed
+    from raftoral.runtime.views import WarningView
+    from raftoral.values import Value
+
+REPORT_EVERY_S: Final = 2.0
+LASTING_S: Final = 5.0
+"""How long a node must be unready, or a link down or up, before that counts."""
+RECENT_S: Final = 60.0
+"""The period over which slow syncs and refused connections are reported."""
+SLOW_DISK_S: Final = 3.0
+"""A disk is slow if slow syncs have taken this long within `RECENT_S`."""
+
+
+@dataclass(frozen=True)
+class Symptoms:
+    """What one node observes.
+
+    - ``waiting``: why it cannot serve requests.
+    - ``failing``: which of its requests keep failing although it is ready.
+    - ``unreachable``: the peers that it has had no connection with for `LASTING_S`.
+    - ``steady``: the peers that it has been connected with for all of that time.
+    - ``slow_sync_s``: the seconds that its slow syncs have recently taken, if its disk is slow.
+    - ``refusals``: the HTTP connections and waits that it has recently refused.
+    - ``ahead``: ``[group, minutes]`` for each of its groups whose time is far ahead of the clocks.
+    - ``own``: the codes of the warnings that only this node shows, since their texts may quote values.
+    """
+
+    waiting: str = ""
+    failing: str = ""
+    unreachable: list[int] = field(default_factory=list)
+    steady: list[int] = field(default_factory=list)
+    slow_sync_s: int = 0
+    refusals: int = 0
+    ahead: list[list[int]] = field(default_factory=list)
+    own: list[str] = field(default_factory=list)
+
+
+class SymptomExchange:
+    """The symptoms of this node and of its peers. Call all methods on the node's loop."""
+
+    def __init__(self, engine: Observed) -> None:
+        self._engine = engine
+        self._clock = asyncio.get_running_loop().time
+        self._own = Symptoms()
+        self._received: dict[NodeId, Symptoms] = {}
+        self._lost: dict[NodeId, tuple[float, Symptoms]] = {}
+        """For each disconnected peer, when that happened and its last symptoms."""
+        self._sent: dict[NodeId, Symptoms] = {}
+        self._links: dict[NodeId, tuple[bool, float]] = {}
+        """For each peer, whether it is connected and since when."""
+        self._ready_at = self._clock()
+        self._totals: list[tuple[float, float, int]] = [(self._clock(), 0.0, 0)]
+        """Recent samples: the time, the total seconds of slow syncs, and the total refusals."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        engine.services.routing.serve_peer("node.symptoms", self._serve)
+
+    def known(self) -> dict[NodeId, Symptoms]:
+        """Return the symptoms of this node and of the peers that have reported theirs."""
+        # A slow disk makes a node lose its connections, so that symptom outlives them.
+        lost = {
+            node: Symptoms(slow_sync_s=last.slow_sync_s)
+            for node, (at, last) in self._lost.items()
+            if last.slow_sync_s and self._clock() - at < RECENT_S
+        }
+        return lost | self._received | {self._engine.node: self._refreshed()}
+
+    def _refreshed(self) -> Symptoms:
+        """Return this node's symptoms, with those that are cheap to measure up to date."""
+        services, connected = self._engine.services, self._engine.transport.connected()
+        return replace(
+            self._own,
+            failing=services.routing.failing.describe(self._clock()),
+            unreachable=[node for node in self._own.unreachable if node not in connected],
+            ahead=[[group, by // 60_000] for group, by in services.times.ahead().items()],
+        )
+
+    def update(self, own_warnings: Sequence[WarningView]) -> None:
+        """Measure this node's symptoms, and send them to the peers that lack them. Call this every `REPORT_EVERY_S`."""
+        engine, now = self._engine, self._clock()
+        waiting = engine.waiting if engine.is_running else ""
+        if waiting:
+            engine.services.routing.failing.streaks.clear()  # Their cause is known.
+        else:
+            self._ready_at = now
+        self._update_links(now)
+        slow_s, refusals = self._recent_totals(now)
+        links = self._links.items()
+        self._own = Symptoms(
+            waiting=waiting if now - self._ready_at >= LASTING_S else "",
+            unreachable=[node for node, (up, at) in links if not up and now - at >= LASTING_S],
+            steady=[node for node, (up, at) in links if up and now - at >= LASTING_S],
+            slow_sync_s=math.floor(slow_s) if slow_s >= SLOW_DISK_S else 0,
+            refusals=refusals,
+            own=sorted({each.code for each in own_warnings if each.severity != "note"}),
+        )
+        symptoms = self._refreshed()
+        for node in engine.transport.connected():
+            if self._sent.get(node) != symptoms:
+                self._sent[node] = symptoms
+                task = asyncio.get_running_loop().create_task(self._send(node, symptoms))
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+
+    def _update_links(self, now: float) -> None:
+        engine, connected = self._engine, {*self._engine.transport.connected()}
+        before, self._links = self._links, {}
+        for node in management.nodes(engine.host.groups[MANAGEMENT].state):
+            if node.id != engine.node:
+                is_up, last = node.id in connected, before.get(node.id)
+                self._links[node.id] = last if last and last[0] == is_up else (is_up, now)
+
+    def _recent_totals(self, now: float) -> tuple[float, int]:
+        """Return the seconds of slow syncs and the number of refusals within `RECENT_S`."""
+        slow_s, refusals = self._engine.host.slow_sync_seconds, self._engine.counters.refusals
+        self._totals.append((now, slow_s, refusals))
+        while self._totals[1][0] < now - RECENT_S:
+            del self._totals[0]
+        return slow_s - self._totals[0][1], refusals - self._totals[0][2]
+
+    def peer_lost(self, node: NodeId) -> None:
+        """Forget what a peer has sent and received, since it may have restarted."""
+        self._sent.pop(node, None)
+        if (last := self._received.pop(node, None)) is not None:
+            self._lost[node] = self._clock(), last
+        if node in self._links:
+            self._links[node] = False, self._clock()
+
+    def close(self) -> None:
+        """Cancel the reports in flight."""
+        for task in self._tasks:
+            task.cancel()
+
+    async def _send(self, node: NodeId, symptoms: Symptoms) -> None:
+        try:
+            await self._engine.services.routing.call(node, "node.symptoms", [{**vars(symptoms)}])
+        except UsageError:
+            pass  # The peer runs an older release, which lacks this call.
+        except RaftoralError:
+            self._sent.pop(node, None)
+
+    async def _serve(self, node: NodeId, symptoms: dict[str, Any]) -> Value:
+        self._received[node] = read_response(Symptoms, symptoms)
+        return None
