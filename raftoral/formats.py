@@ -141,6 +141,7 @@ FEATURES: Final = {
     "fork_origins": 4,  # The peer method `run.copied`.
     "receipts": 4,  # The peer methods of `raftoral.runtime.control.receipts`.
     "screening": 4,  # The last argument of the peer methods `run.check` and `run.input`.
+    "fences": 4,  # Transactional steps bar late commits: `raftoral.replay.transactional`.
     "rwf:after until": 2,
     "rwf:compute ... limit": 2,
     "rwf:on newest": 2,

@@ -14,9 +14,10 @@ import functools
 import os
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast, overload
 
-from raftoral.api.roles import Startup, choose_startup
+from raftoral.api.roles import Startup, choose_startup, is_setting_up_tests, options_for_tests
 from raftoral.api.workers import SharedNode
 from raftoral.errors import NodeStopped, UsageError
 from raftoral.runtime import node as member
@@ -122,6 +123,8 @@ class BlockingNode(BlockingCalls):
 
     __doc__ = with_arguments(__doc__, Node)
     node: Node
+    _isolates_itself = True
+    """Whether a start by a Django project whose tests are starting moves the node away from the project's cluster."""
 
     @_with_signature_of(Node.__init__)
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -154,6 +157,12 @@ class BlockingNode(BlockingCalls):
                 raise UsageError("this node is already started")
             # In a Django project, some processes start lazily or act only as clients.
             mode = choose_startup()
+            if self._isolates_itself and self.node.role != "server" and is_setting_up_tests():
+                alone = options_for_tests(self.config.http)
+                alone["data"] += "/setup"  # The folder itself is that of `raftoral.django.node`.
+                self.node.config = replace(
+                    self.config, join=(), expect=None, advertise="", grpc="", **alone
+                )
             if mode.client:
                 self.node.role = "client"
             elif self.node.role is not None:

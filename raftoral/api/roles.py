@@ -1,19 +1,28 @@
 """Decide which processes of a Django project execute runs, if the node is started in `django.setup()`.
 
 Every process of the project runs that code: not only servers, but also `manage.py migrate`, the `runserver`
-reloader and activity worker processes. This module never imports Django itself.
+reloader, activity worker processes and tests. This module never imports Django itself.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
+import shutil
 import sys
+import tempfile
 import threading
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 _HELPER_MODULES: Final = ("raftoral.runtime.execution.worker", "raftoral_repl.serving")
 """The main modules of the processes that a node starts."""
+
+SHARED: Final = ("join", "expect", "advertise", "grpc")
+"""The options with which a test's node would reach the project's cluster, or take its ports."""
+
+_test_folders: dict[int, str] = {}
+"""The data folder for tests, by process id: parallel tests are forked."""
 
 
 class Startup(NamedTuple):
@@ -44,6 +53,42 @@ def choose_startup() -> Startup:
         )
     # A custom command may be a worker that never calls its node, so only Django's own commands defer the start.
     return Startup(deferred=_is_builtin_command(command), command=command)
+
+
+def is_setting_up_tests() -> bool:
+    """Return whether `django.setup()` is running for the project's tests."""
+    apps = getattr(sys.modules.get("django.apps"), "apps", None)
+    return apps is not None and apps.loading and not apps.ready and is_testing()
+
+
+def is_testing() -> bool:
+    """Return whether this process runs a project's tests, with Django's runner or pytest-django."""
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    if hasattr(state, "saved_data"):
+        return True
+    # Both import the project before they set the environment for tests up.
+    if "pytest_django.plugin" in sys.modules and "DJANGO_SETTINGS_MODULE" in os.environ:
+        return True
+    return sys.argv[1:2] == ["test"] and _command_line() is not None
+
+
+def options_for_tests(http: object) -> dict[str, Any]:
+    """Return the folder and the addresses that replace the project's in this process. ``http`` is the project's."""
+    if os.getpid() not in _test_folders:
+        _test_folders[os.getpid()] = tempfile.mkdtemp(prefix="raftoral-test-")
+        atexit.register(_remove_test_folder)
+    anywhere = "127.0.0.1:0"
+    return {"data": _test_folders[os.getpid()], "listen": anywhere, "http": http and anywhere}
+
+
+def is_test_folder(data: str) -> bool:
+    """Return whether `options_for_tests` has chosen this folder."""
+    return data in _test_folders.values()
+
+
+def _remove_test_folder() -> None:
+    if (folder := _test_folders.pop(os.getpid(), None)) is not None:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _command_line() -> list[str] | None:

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from raftoral.django.nodes import node, with_lifespan
-    from raftoral.django.starts import Start, record_starts, start_on_commit
+    from raftoral.django.starts import (
+        Start,
+        record_starts,
+        signal_in_transaction,
+        start_in_transaction,
+        start_on_commit,
+    )
     from raftoral.django.transactions import purge, transactional
     from raftoral.registry.app import Registry
 
@@ -21,6 +27,8 @@ __all__ = [
     "node",
     "purge",
     "record_starts",
+    "signal_in_transaction",
+    "start_in_transaction",
     "start_on_commit",
     "transactional",
     "with_lifespan",
@@ -31,6 +39,8 @@ _MODULES: Final = {
     "node": "nodes",
     "purge": "transactions",
     "record_starts": "starts",
+    "signal_in_transaction": "starts",
+    "start_in_transaction": "starts",
     "start_on_commit": "starts",
     "transactional": "transactions",
     "with_lifespan": "nodes",

@@ -4,7 +4,7 @@ from django.apps import AppConfig
 
 
 class RaftoralConfig(AppConfig):
-    """Provides the table for transactional activities, and the management commands."""
+    """Provides the tables for transactional activities and the outbox, and the management commands."""
 
     name = "raftoral.django"
     label = "raftoral"

@@ -8,6 +8,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from raftoral.api import roles
 from raftoral.api.embedded import BlockingNode, Node
 from raftoral.api.workers import POLL_INTERVAL_S
 from raftoral.django import project, recording
@@ -16,6 +17,7 @@ from raftoral.registry.python import as_input
 from raftoral.replay.context import attempt_context
 from raftoral.runtime.blocking import BlockingRun
 from raftoral.runtime.runs import Run
+from raftoral.storage.folder import is_claimed_here
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -49,9 +51,11 @@ class _ReloadingNode(Node):
 class ProjectNode(BlockingNode):
     """A `BlockingNode` that reads the project's settings and registry on first use."""
 
+    _isolates_itself = False  # `project.options` does.
+
     def __init__(self) -> None:
         self._configuring = threading.RLock()
-        self._is_server = False
+        self._is_server = self._is_stopping = False
 
     def __getattr__(self, name: str) -> Any:
         """Finish initialization when an attribute is first accessed."""
@@ -78,6 +82,7 @@ class ProjectNode(BlockingNode):
     def _become_server(self) -> Self:
         """Restart with the project's configured role, so that this process may execute runs."""
         self.stop()
+        self._follow_tests()
         self.node.role = project.read_setting().get("role")
         if self.node.config.data is None:
             log.warning('RAFTORAL has no "data" folder, so runs are lost when this process ends')
@@ -88,9 +93,21 @@ class ProjectNode(BlockingNode):
             self.stop()
             raise
 
+    def _follow_tests(self) -> None:
+        """Use the folder that is in force now. Tests change it, and may start after this object was configured."""
+        if roles.is_testing():
+            config = Node(**project.options()).config
+            if config.data != self.node.config.data:
+                self.stop()
+                self.node.config = config
+
     def stop(self) -> None:
         """Stop the node. Afterwards this process acts as a client."""
-        super().stop()
+        self._is_stopping = True
+        try:
+            super().stop()
+        finally:
+            self._is_stopping = False
         self.node.role, self._is_server, self._deferred = "client", False, True
 
     def start_run(self, workflow: Any, input: Any = None, **options: Any) -> BlockingRun[Any]:
@@ -101,13 +118,28 @@ class ProjectNode(BlockingNode):
         recorded.starts.append(start)
         return BlockingRun(self, Run(self.node, start.id))
 
-    def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
-        if not self._is_server and self.node.config.data is None:
-            work.close()
+    def _check_reaches_server(self) -> None:
+        """Raise `Unavailable` if this client has no server that it may call."""
+        self._follow_tests()
+        data = self.node.config.data
+        if data is None:
             raise Unavailable(
                 'this process has not called `node.start()`, and RAFTORAL has no "data" folder through which it '
                 "could reach a server"
             )
+        if roles.is_test_folder(data) and not is_claimed_here(data):
+            raise Unavailable(
+                "a test does not call the project's server, which uses the real database. Record its starts with "
+                '`record_starts()`, give it a node of its own with `node.start()`, or set "allow_in_tests" in RAFTORAL'
+            )
+
+    def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
+        try:
+            if not (self._is_server or self._is_stopping):
+                self._check_reaches_server()
+        except BaseException:
+            work.close()
+            raise
         if _is_in_async_activity():
             work.close()
             raise UsageError(

@@ -4,44 +4,113 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from difflib import get_close_matches
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 import django
 from django.apps import apps
-from django.conf import settings
+from django.conf import Settings, UserSettingsHolder, settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, router
 from django.utils.module_loading import module_has_submodule
 
 import raftoral
+from raftoral.api import roles
 from raftoral.registry.app import Registry
 from raftoral.replay.effects import Activity, Queue, Workflow
+from raftoral.storage.folder import is_claimed_here
+
+if TYPE_CHECKING:
+    from raftoral.replay.transactional import Attachment
+
+_APP_KEYS: Final = ("outbox", "purge_after", "allow_in_tests")
+"""The keys of the setting that are no arguments of the node."""
 
 
-def read_setting() -> dict[str, Any]:
-    """Return the ``RAFTORAL`` setting with lowercase keys. Raises `ImproperlyConfigured` for an unknown key."""
-    from raftoral.runtime.node import Node
-
-    setting = getattr(settings, "RAFTORAL", {})
+def _setting(source: Any = settings) -> dict[str, Any]:
+    """Return the ``RAFTORAL`` setting with lowercase keys."""
+    setting = getattr(source, "RAFTORAL", {})
     if not isinstance(setting, Mapping):
         raise ImproperlyConfigured(
             f'RAFTORAL must be a dict such as {{"data": BASE_DIR / "data"}}, not {type(setting).__name__}'
         )
-    known = [name for name in inspect.signature(Node).parameters if name != "registry"]
-    options = {str(key).lower(): value for key, value in setting.items()}
+    return {str(key).lower(): value for key, value in setting.items()}
+
+
+def read_setting() -> dict[str, Any]:
+    """Return the node's arguments in the setting. Raises `ImproperlyConfigured` for an unknown key."""
+    from raftoral.runtime.node import Node
+
+    known = [
+        name for name in (*inspect.signature(Node).parameters, *_APP_KEYS) if name != "registry"
+    ]
+    options = _setting()
     for key in options.keys() - known:
         suggestion = "".join(
             f"; did you mean {each!r}?" for each in get_close_matches(key, known, 1)
         )
         raise ImproperlyConfigured(f"RAFTORAL has the unknown key {key!r}{suggestion}")
-    return options
+    return {key: value for key, value in options.items() if key not in _APP_KEYS}
 
 
 def options() -> dict[str, Any]:
     """Return the node's arguments. The setting overrides the environment, which overrides the config file."""
-    return raftoral.settings(**read_setting())
+    given = raftoral.settings(**read_setting())
+    if not is_isolated(given.get("data")):
+        return given
+    kept = {key: value for key, value in given.items() if key not in (*roles.SHARED, "config")}
+    return {**kept, **roles.options_for_tests(given.get("http"))}
+
+
+def is_isolated(data: Any) -> bool:
+    """Return whether this is a test that must keep away from the configured folder ``data`` and its cluster.
+
+    It need not if it has chosen that folder with `override_settings`, or has started a node there itself.
+    """
+    if not roles.is_testing() or _setting().get("allow_in_tests"):
+        return False
+    project: Any = settings._wrapped  # noqa: SLF001
+    while isinstance(getattr(project, "default_settings", None), Settings | UserSettingsHolder):
+        project = project.default_settings
+    if _setting().get("data") not in (None, _setting(project).get("data")):
+        return False
+    return data is None or not is_claimed_here(data)
+
+
+def outbox_aliases() -> Sequence[str]:
+    """Return the databases whose outbox is delivered."""
+    value = _setting().get("outbox", False)
+    aliases = [DEFAULT_DB_ALIAS] * value if isinstance(value, bool) else value
+    if not isinstance(aliases, list | tuple) or any(
+        each not in settings.DATABASES for each in aliases
+    ):
+        raise ImproperlyConfigured(
+            f'"outbox" in RAFTORAL is True, or a list of aliases in DATABASES; not {value!r:.60}'
+        )
+    return aliases
+
+
+def _attachments() -> list[Attachment]:
+    """Return the work that the setting asks nodes to do for each database."""
+    outboxes, purge_after = outbox_aliases(), _setting().get("purge_after")
+    if not outboxes and purge_after is None:
+        return []
+    from raftoral.django.database import Database
+    from raftoral.transactions.relay import Service
+
+    return [
+        Service(
+            functools.partial(Database, alias, keeps_connection=True),
+            has_outbox=alias in outboxes,
+            purge_after=purge_after,
+            disconnect=Database(alias).disconnect,
+        )
+        for alias in settings.DATABASES
+        if alias in outboxes
+        or (purge_after is not None and router.allow_migrate(alias, "raftoral"))
+    ]
 
 
 @functools.cache
@@ -64,6 +133,7 @@ def registry() -> Registry:
         activities=of(Activity),
         queues=of(Queue),
         interceptors=[each for other in of(Registry) for each in other.interceptors],
+        databases=[*_attachments(), *(each for other in of(Registry) for each in other.databases)],
     )
 
 

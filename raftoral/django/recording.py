@@ -13,6 +13,7 @@ from raftoral.errors import UsageError
 from raftoral.machines.runs import check_run_id
 from raftoral.registry.python import caller_input, python_arguments
 from raftoral.replay.effects import Workflow
+from raftoral.transactions.outbox import check_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,15 +53,11 @@ def validate_start(workflow: Any, input: Any, id: str | None, version: int | Non
     plain: Any = EXACT_VALUES.encode(raw_input) if code is None else caller_input(code, raw_input)
     pack(plain, floats=True)
     run_id = f"{name}-{os.urandom(12).hex()}" if id is None else id
-    return Start(name, plain if code is None else python_arguments(code, plain), _run_id(run_id))
-
-
-def _run_id(value: object) -> str:
-    if not isinstance(value, str):
-        raise UsageError(
-            f'a run id must be a string such as f"order-{{order.pk}}", not {value!r:.60}'
-        )
-    return check_run_id(value)
+    return Start(
+        name,
+        plain if code is None else python_arguments(code, plain),
+        check_run_id(check_text(run_id)),
+    )
 
 
 def registered(name: object, version: int | None) -> Workflow[Any, Any] | None:

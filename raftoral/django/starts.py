@@ -1,4 +1,4 @@
-"""Starts a run when the current transaction commits, and records starts in tests."""
+"""Starts and signals runs if the current transaction commits, and records starts in tests."""
 
 from __future__ import annotations
 
@@ -6,17 +6,64 @@ from contextlib import contextmanager
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
-from django.db import transaction
+from django.db import DEFAULT_DB_ALIAS, transaction
 
-from raftoral.django import recording
+from raftoral.django import project, recording
+from raftoral.django.database import Database
 from raftoral.django.recording import Recording, Start
+from raftoral.errors import UsageError
+from raftoral.transactions import outbox
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral.replay.effects import Workflow
 
-__all__ = ["Start", "record_starts", "start_on_commit"]
+__all__ = [
+    "Start",
+    "record_starts",
+    "signal_in_transaction",
+    "start_in_transaction",
+    "start_on_commit",
+]
+
+
+def start_in_transaction(
+    workflow: str | Workflow[Any, Any],
+    input: Any = None,
+    *,
+    id: str | None = None,
+    using: str | None = None,
+) -> str:
+    """Start a run if the current transaction on the database ``using`` commits, and return its id.
+
+    The start is a row of that transaction, which the cluster delivers, so neither a crash nor an outage loses it.
+    ``input`` is the same as for `Node.start_run`, and is validated now. Needs ``"outbox"`` in ``RAFTORAL``.
+    """
+    database = _with_outbox(using)
+    if (recorded := recording.current_recording()) is not None:
+        start = recording.validate_start(workflow, input, id)
+        _record(recorded, start, using)
+        return start.id
+    known = recording.registered(workflow, None) if isinstance(workflow, str) else None
+    message = outbox.start_message(workflow, input, id, known)
+    outbox.insert(database, message)
+    return message.run_id
+
+
+def signal_in_transaction(
+    run_id: str, signal: str, payload: Any = None, *, using: str | None = None
+) -> None:
+    """Send a signal if the current transaction commits, after the run's earlier rows; see `start_in_transaction`."""
+    outbox.insert(_with_outbox(using), outbox.signal_message(run_id, signal, payload))
+
+
+def _with_outbox(using: str | None) -> Database:
+    alias = using or DEFAULT_DB_ALIAS
+    if alias not in project.outbox_aliases():
+        value = "True" if alias == DEFAULT_DB_ALIAS else f'["{alias}"]'
+        raise UsageError(f'nothing would deliver this: set "outbox": {value} in RAFTORAL')
+    return Database(alias)
 
 
 def start_on_commit(
@@ -30,7 +77,7 @@ def start_on_commit(
 
     ``input`` is the same as for `Node.start_run`. It is validated and copied now, so an invalid input raises
     inside the transaction. Outside a transaction, the run starts immediately. A crash right after the commit
-    loses the start, so derive ``id`` from a primary key to make it safe to repeat.
+    loses the start, which `start_in_transaction` avoids.
     """
     start = recording.validate_start(workflow, input, id)
     if (recorded := recording.current_recording()) is not None:
@@ -69,8 +116,8 @@ def _record(recorded: Recording, start: Start, using: str | None) -> None:
 def record_starts() -> Iterator[list[Start]]:
     """Record the starts of runs in a list instead of sending them to a node. For tests.
 
-    This covers `start_on_commit`, `node.start` and `node.start_run`. At the end of the block, starts whose
-    transaction was rolled back are removed.
+    This covers `start_in_transaction`, `start_on_commit`, `node.start` and `node.start_run`. At the end of the block,
+    starts whose transaction was rolled back are removed.
     """
     recorded = Recording()
     recording.active.append(recorded)

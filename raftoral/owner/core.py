@@ -34,7 +34,7 @@ from raftoral.ids import Millis, NodeId, Position
 from raftoral.machines import callbacks, queued_runs, restored_runs, runs
 from raftoral.machines.commands import MarkCallback, SetAside, Settle
 from raftoral.machines.retry import reuse
-from raftoral.owner import capacity, decisions, idleness, interruptions, mailboxes, stalls
+from raftoral.owner import capacity, decisions, fences, idleness, interruptions, mailboxes, stalls
 from raftoral.owner.in_flight import InFlight
 from raftoral.owner.losses import OwnerLosses
 from raftoral.owner.protocol import (
@@ -144,8 +144,11 @@ class RunOwner:
         "_claimed",
         "_env",
         "_events_max",
+        "_evicted_in",
         "_fired",
+        "_held_back",
         "_in_flight",
+        "_is_fenced",
         "_losses",
         "_marked",
         "_me",
@@ -167,6 +170,7 @@ class RunOwner:
         "held",
         "leaving",
         "missing",
+        "probes",
         "replay",
         "run",
         "slow",
@@ -182,12 +186,21 @@ class RunOwner:
         *,
         events_max: int = EVENTS_MAX,
         refusal: Callable[[ComputeWait], str] = lambda _wait: "",
+        is_fenced: Callable[[ComputeWait], bool] = lambda _wait: False,
     ) -> None:
         """``events_max`` limits the size of one settlement. Tests use it to settle one event at a time.
 
         ``refusal`` returns the reason why this process cannot attempt a step, or an empty string if it can.
+        ``is_fenced`` returns whether a step's database must be probed before it fails (`raftoral.owner.fences`).
         """
         self._refusal = refusal
+        self._is_fenced = is_fenced
+        self._held_back: dict[str, ActivityEnded] = {}
+        """The failures that wait for a probe, which counts as their step's attempt."""
+        self.probes: list[tuple[ComputeWait, ActivityEnded | None]] = []
+        """The probes that the driver has yet to start; see `take_probes`."""
+        self._evicted_in = 0
+        """The last epoch in which the transactions of former owners were looked for."""
         self.run = run
         self.replay: Replay | None = None
         self.decrypted: Decrypted | None = None
@@ -263,7 +276,10 @@ class RunOwner:
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
                     self._permits.pop(path, None)
-                    self._add_answer(path, self._attempt_event(wait, item))
+                    if self._held_back or isinstance(item.outcome, BaseException):
+                        self._on_failed_or_probed(wait, item)
+                    else:
+                        self._add_answer(path, self._attempt_event(wait, item))
             case HeartbeatReported(path, details):
                 if path in self._attempts:
                     self._add_answer(path + HEARTBEAT_SUFFIX, encode(HeartbeatNoted(path, details)))
@@ -271,6 +287,7 @@ class RunOwner:
                 if path in self._attempts:
                     self._on_part_done(self._attempts[path], part, value)
             case AttemptHeld(path, begun):
+                self._held_back.pop(path, None)
                 wait = self._attempts.pop(path, None)
                 if wait is not None:
                     self._marked[path] = None
@@ -316,11 +333,12 @@ class RunOwner:
         self._permits.pop(path, None)
         wait = self._attempts.pop(path)
         is_once = wait.effect.options.once
-        if wait.cancelling or (is_once and not wait.rules.names_interruptions):
+        if path in self._held_back:
+            self._on_failed_or_probed(wait, AttemptEnded(path, interruptions.final_failure(cause)))
+        elif wait.cancelling or (is_once and not wait.rules.names_interruptions):
             self._marked[path] = None  # It ends without a result.
         elif is_once:
-            ended = AttemptEnded(path, interruptions.final_failure(cause))
-            self._add_answer(path, self._attempt_event(wait, ended))
+            self._on_failed_or_probed(wait, AttemptEnded(path, interruptions.final_failure(cause)))
         else:
             failed = interruptions.event(self._env.reader, self.run, wait, cause, self.now())
             event = capacity.omit_if_full(self.replay, self._answers.values(), wait, failed)
@@ -340,6 +358,44 @@ class RunOwner:
             self._add_answer(
                 path, encode(decisions.not_started_event(wait, refusal.reason, self.now()))
             )
+
+    def _on_failed_or_probed(self, wait: ComputeWait, ended: AttemptEnded) -> None:
+        """Answer a wait after a failed attempt or a probe, unless the failure must wait for a probe."""
+        held = self._held_back.pop(wait.path, None)
+        if isinstance(ended.outcome, BaseException) and (
+            event := fences.final_event(wait, held, ended.outcome)
+        ):
+            self._add_answer_event(wait, event)
+            return
+        data = self._attempt_event(wait, ended)
+        if held or not (self._is_fenced(wait) and self._hold_back(wait, decode(data))):
+            self._add_answer(wait.path, data)
+
+    def _hold_back(self, wait: ComputeWait, event: Event) -> bool:
+        """Request a probe if ``event`` would record a fenced step as failed; return whether it would."""
+        if not isinstance(event, ActivityEnded) or event.ok or wait.effect.options.outcome_of:
+            return False
+        if self.reused_answer(wait.path, wait.call) is not None:
+            return False
+        self._permits.pop(wait.path, None)
+        self._attempts[wait.path], self._held_back[wait.path] = wait, event
+        self.probes.append((wait, event))
+        return True
+
+    def take_probes(self) -> list[tuple[ComputeWait, ActivityEnded | None]]:
+        """Return the probes to start after `ready`, each with the failure that waits for it.
+
+        Such a probe replaces the step's attempt or permit, and is reported as `AttemptEnded`. A probe without a failure
+        ends the transaction of a former owner, and is not reported.
+        """
+        probes, self.probes = self.probes, []
+        return [each for each in probes if not each[1] or each[0].path in self._held_back]
+
+    def _evict_former_owners(self, replay: Replay) -> None:
+        """Request a probe for each fenced step, once after a takeover, even if the step must wait."""
+        self._evicted_in = self.run.epoch
+        waits = (wait for wait in replay.waits.values() if isinstance(wait, ComputeWait))
+        self.probes += [(wait, None) for wait in waits if self._is_fenced(wait)]
 
     def _attempt_event(self, wait: ComputeWait, ended: AttemptEnded) -> bytes:
         """Encode the event for a finished attempt, substituting a failure if the outcome cannot be stored."""
@@ -506,6 +562,7 @@ class RunOwner:
         self._claimed.clear()
         self._unrunnable.clear()
         self._attempts.clear()
+        self._held_back.clear()
         self._permits.clear()
         self._discard_in_flight()
         self._proposed_park = None
@@ -545,6 +602,8 @@ class RunOwner:
             return Ready(park=bug)
         if replay is None:
             return NOTHING
+        if not is_healthy and self._evicted_in != self.run.epoch and self._losses.times:
+            self._evict_former_owners(replay)
         if bug or self.run.status != runs.RUNNING:
             # Settle the work in flight, start nothing new, and release unused permits.
             settle = self._build_settlement(replay)
@@ -714,7 +773,7 @@ class RunOwner:
                     del self._unsent[path], self._answers[path]
                 if self._release(path):
                     drop.append(path)
-            elif path not in self._answers:
+            elif path not in self._answers and path not in self._held_back:
                 unanswered.append(wait)
         return unanswered
 
@@ -752,6 +811,12 @@ class RunOwner:
                     actions.wake.append((path, decision.until))
             case decisions.Settle(_, takes=True) | decisions.SetAside():
                 self._takers[path] = None
+            case decisions.Settle(event) if (
+                isinstance(wait, ComputeWait)
+                and self._is_fenced(wait)
+                and self._hold_back(wait, event)
+            ):
+                pass
             case decisions.Settle(event):
                 self._add_answer_event(wait, event)
                 if isinstance(event, ActivityEnded) and self._release(path):
@@ -782,6 +847,7 @@ class RunOwner:
     def _release(self, path: str) -> bool:
         """Remove a step's attempt and permit. Return whether it had either."""
         self._resumed.pop(path, None)
+        self._held_back.pop(path, None)
         attempt, permit = self._attempts.pop(path, None), self._permits.pop(path, None)
         return attempt is not None or permit is not None
 

@@ -18,6 +18,7 @@ from raftoral.registry.mail import Mailboxes
 from raftoral.registry.unresolved import unresolved
 from raftoral.replay.effects import Activity, Queue, Workflow, activity, workflow
 from raftoral.replay.effects.activities import as_bound
+from raftoral.replay.transactional import MARK, Mark
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from raftoral.lint.modules import Project
     from raftoral.registry.interceptors import Interceptor
     from raftoral.replay.effects.activities import Invocation
+    from raftoral.replay.transactional import Attachment
 
 log = logging.getLogger("raftoral.registry")
 
@@ -50,7 +52,8 @@ class Registry:
 
     Pass them as ``Registry(workflows=[order], activities=[charge, ship])``, or use the decorators
     ``@registry.activity("payments.charge")`` and ``@registry.workflow("order", version=1)``. ``queues`` declares
-    additional queues that no activity declares; ``interceptors`` are plugins.
+    additional queues that no activity declares; ``interceptors`` are plugins. ``databases`` lists
+    `raftoral.sqlalchemy.Transactions` with an outbox or a purge, if no activity belongs to them.
 
     Registering a name twice raises `UsageError`. Registering a workflow whose code is not deterministic raises
     `DefinitionRefused` with the offending lines (see `raftoral lint`). To suppress a false positive, comment the
@@ -65,7 +68,14 @@ class Registry:
         queues: Iterable[Queue] = (),
         interceptors: Iterable[Interceptor] = (),
         lint: bool = True,
+        databases: Iterable[Attachment] = (),
     ) -> None:
+        self.databases = list(databases)
+        for each in self.databases:
+            if not callable(getattr(each, "serve", None)):
+                raise UsageError(
+                    f"`databases` takes `Transactions` objects, not {type(each).__name__}"
+                )
         self.interceptors = list(interceptors)
         self._lint = lint
         self._project: Project | None = None
@@ -157,6 +167,12 @@ class Registry:
         # `place` is the activity's queue, which its decorator may also declare.
         if one.place is not None and one.place.declared is not None:
             self.add_queue(one.place.declared)
+
+    def attachments(self) -> list[Attachment]:
+        """Return the ``databases``, and those of the transactional activities."""
+        marks = (getattr(each.function, MARK, None) for each in self.activities.values())
+        implied = (mark.attachment for mark in marks if isinstance(mark, Mark))
+        return [*dict.fromkeys(each for each in (*self.databases, *implied) if each is not None)]
 
     def implementation(self, call: Invocation) -> tuple[Callable[..., Any] | None, bool]:
         """Return the function that implements a call (None if missing), and whether it runs in a subprocess."""

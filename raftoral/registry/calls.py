@@ -73,6 +73,8 @@ def _without_signature(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def refusal(activity: str, path: str, reason: str) -> str:
     """Return the reason to report for a run that cannot continue until a fix is deployed."""
+    if "raftoral resume" in reason:
+        return f"activity {activity} (step `{path}`) {reason}"
     return f"activity {activity} (step `{path}`) {reason}; the run resumes when a node restarts with the fix"
 
 

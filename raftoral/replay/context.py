@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from raftoral.ids import Epoch, RunId
+    from raftoral.replay.transactional import StepInfo
     from raftoral.values import Value
 
 DETAILS_BYTES_MAX: Final = 16 * 1024
@@ -50,8 +51,22 @@ PROGRESS: Final = "raftoral.progress"
 class ResultAccess(Protocol):
     """The services that an activity needs to store a copy of its result outside the history."""
 
-    incarnation: str
-    """Distinguishes the run from earlier and later ones with the same id."""
+    @property
+    def info(self) -> StepInfo:
+        """The facts about the step."""
+
+    def age(self) -> float:
+        """Return the seconds since the owner started the attempt."""
+
+    def is_abandoned(self) -> bool:
+        """Return whether the owner no longer waits for the attempt's outcome."""
+
+    def confirm(self) -> Future[bytes]:
+        """Catch up with the run's group; return a non-empty value if no other attempt of the step may commit.
+
+        A transaction of the step that another connection had open before this call is then abandoned. Raises
+        `Unavailable` if the group does not respond within a few seconds.
+        """
 
     def is_awaited(self) -> bool:
         """Return whether the step of a cancelled attempt is still open, so that another attempt may follow."""

@@ -20,6 +20,7 @@ from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED, outcome_of
 from raftoral.replay.retry_delay import RETRY_AFTER, requested_delay
 from raftoral.replay.rules import CURRENT, EARLIER, Rules
 from raftoral.replay.tracebacks import message_of, traceback_of
+from raftoral.replay.transactional import BARRED, NOT_COMMITTED, Barred
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -60,9 +61,19 @@ def outcome_unknown(failure: Value) -> bool:
     """Return whether a step that ended with this stored failure may still have taken effect."""
     match failure:
         case [str(name), _, dict(details), *_]:
-            return name in _MAYBE_DONE or details.get("outcome") == "unknown"
+            outcome = details.get("outcome")
+            return outcome == "unknown" or (name in _MAYBE_DONE and outcome != NOT_COMMITTED)
         case _:
             return False
+
+
+def as_not_committed(failure: Any) -> Failure:
+    """Return a failure of a transactional step that is known to have had no effect."""
+    name, message, details, *rest = failure
+    if not outcome_unknown(failure):
+        return [*failure]
+    own = {key: value for key, value in details.items() if key != "outcome"}
+    return [name, message, {**own, "outcome": NOT_COMMITTED} if name in _MAYBE_DONE else own, *rest]
 
 
 def keep_outcome_unknown(failure: Failure, *, always: bool = False) -> Failure:
@@ -149,13 +160,19 @@ def attempt_failure(
     That is whether the outcome is unknown, the delay that it requests, the classes, the traceback and, with
     ``located``, the innermost line of the application's own code.
     """
+    if isinstance(error, Barred):
+        return [BARRED, "", {"failure": error.failure}]
     failure: Any = failure_of(error, declared, rules)
+    if failure[2].get("outcome") == NOT_COMMITTED:
+        del failure[2]["outcome"]  # The mark belongs to another run, which the activity awaited.
     outcome = outcome_of(error)
     implied = _MAYBE_DONE if outcome == UNKNOWN else _NOT_REACHED
     if outcome != FAILED and failure[0] not in implied:
         failure[2]["outcome"] = outcome
     if delay := requested_delay(error):
         failure[2][RETRY_AFTER] = delay
+    if vars(error).get("outcome") == NOT_COMMITTED:
+        failure = as_not_committed(failure)
     frames = own_frames(error, entry_package(error)) if located else []
     where = _sanitize(str(frames[-1]), WHERE_MAX) if frames else ""
     return _with_origin(failure, where, _class_names(error), traceback_of(error))

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
     from raftoral.registry.interceptors import Interceptor
     from raftoral.replay.effects import Span
+    from raftoral.runtime.control.receipts import Receipts
     from raftoral.runtime.operations.base import Transport
     from raftoral.runtime.runs import Run
     from raftoral.runtime.views import DefinitionView, TokenView
@@ -189,6 +190,8 @@ class Node(Calls):
         self._start: futures.Future[None] | None = None
         self._closing = asyncio.Lock()
         self._claim: Claim | None = None
+        self._attached: list[asyncio.Task[None]] = []
+        """The tasks that deliver outboxes and purge tables in the application's databases."""
         self._http_address = ""
         self._failure: BaseException | None = None
         """The error that stopped the last engine, until this process can serve calls again."""
@@ -264,6 +267,10 @@ class Node(Calls):
         self._engine = await self._bridge.call(self._create_engine(application, self._http_address))
         self._start = run_on_loop(self._engine.start(), self._loop)
         await asyncio.wrap_future(self._start)
+        self._attached = [
+            asyncio.create_task(each.serve(Local(self, workers=True)), name="raftoral-database")
+            for each in self.registry.attachments()
+        ]
         self._failure = None
 
     def _supervise(self) -> None:
@@ -364,6 +371,10 @@ class Node(Calls):
 
     async def _close(self) -> None:
         """Stop the servers, the engine and the node's thread, without waiting for activities."""
+        attached, self._attached = self._attached, []
+        for task in attached:
+            task.cancel()
+        await asyncio.gather(*attached, return_exceptions=True)
         await self._stop_serving()
         engine, self._engine = self._engine, None
         if engine is not None:
@@ -540,6 +551,10 @@ class Local(Calls):
 
     def _interceptors(self) -> Sequence[Interceptor]:
         return self._node.registry.interceptors
+
+    async def with_receipts(self, work: Callable[[Receipts], Coroutine[Any, Any, T]]) -> T:
+        """Run ``work`` on the node's loop, with the service for applications' outboxes."""
+        return await self._node._with_engine(lambda engine: work(engine.services.receipts))  # noqa: SLF001
 
     async def check_token(self, digest: str) -> TokenView:
         """See `Calls.check_token`."""

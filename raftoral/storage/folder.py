@@ -124,13 +124,21 @@ class Claim:
             self._file = None
 
 
-def last_command(path: str) -> str:
-    """Return the ``command`` of the folder's latest `Claim`, even a released one, or an empty string."""
+def _last_holder(path: str) -> str:
     try:
-        holder = (Path(path) / "lock").read_text("utf-8", "replace").partition("\n")[0]
+        return (Path(path) / "lock").read_text("utf-8", "replace").partition("\n")[0]
     except OSError:
         return ""
-    return holder.partition(" ")[2][1:-1]
+
+
+def last_command(path: str) -> str:
+    """Return the ``command`` of the folder's latest `Claim`, even a released one, or an empty string."""
+    return _last_holder(path).partition(" ")[2][1:-1]
+
+
+def is_claimed_here(path: str) -> bool:
+    """Return whether this process has made the folder's latest `Claim`."""
+    return _last_holder(path).partition(" ")[0] == str(os.getpid())
 
 
 def claimed_at(path: str) -> int:

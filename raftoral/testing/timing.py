@@ -13,6 +13,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
+from raftoral.runtime.execution import django_support
 from raftoral.testing.mocks import Takes
 from raftoral.values import millis_of
 
@@ -44,7 +45,7 @@ def with_timeouts(
             try:
                 outcome = function(*args, **kwargs)
                 if inspect.iscoroutine(outcome):
-                    outcome = asyncio.run(watchdog.run_cancellable(outcome))
+                    outcome = django_support.run_coroutine(watchdog.run_cancellable(outcome))
             except (Exception, asyncio.CancelledError):
                 if not watchdog.has_expired():
                     raise

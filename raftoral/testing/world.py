@@ -13,12 +13,9 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import inspect
-import os
 from collections import deque
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
-from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
@@ -72,7 +69,7 @@ from raftoral.owner.protocol import (
 from raftoral.registry import calls
 from raftoral.registry.app import Registry
 from raftoral.registry.loader import Loader
-from raftoral.replay.context import Pulse, attempt_context, for_next_attempt
+from raftoral.replay.context import Pulse, for_next_attempt
 from raftoral.replay.describe import last_key
 from raftoral.replay.effects import Span, Workflow, as_span
 from raftoral.replay.failures import (
@@ -86,13 +83,14 @@ from raftoral.replay.history import Event, RunEnded, RunStarted, decode
 from raftoral.replay.interpreter import Replay
 from raftoral.replay.packing import pack_result
 from raftoral.replay.rules import CURRENT
+from raftoral.replay.transactional import Barred
 from raftoral.replay.waiting import awaited_of, waits_in_source
 from raftoral.replay.waits import ComputeWait, describe_waiting
 from raftoral.runtime.base.routing import refusal_of
-from raftoral.runtime.execution.results import PlainResults
 from raftoral.runtime.history.rhx import build_history_view, with_children
 from raftoral.testing.mocks import Takes, attempt_timeouts, to_mock_function
 from raftoral.testing.queueing import AttemptQueue, QueuedAttempt
+from raftoral.testing.tables import Tables
 from raftoral.testing.timing import with_timeouts
 from raftoral.values import millis_of
 
@@ -201,8 +199,7 @@ class World:
         self._machine = Execution()
         self._store = MemoryKeyValue()
         self._index = 0
-        self._token = os.urandom(8).hex()
-        """Keeps transaction keys unique: ids and times repeat across worlds, which may share a real database."""
+        self._tables = Tables()
         self._live: dict[RunId, LiveRun] = {}
         self._pending: list[events.Event] = []
         """State machine notifications that `_handle_events` has yet to process."""
@@ -485,7 +482,15 @@ class World:
                 refused = SettlementRefused(ready.settle, ready.round, result[1], result[2])
                 live.core.step(refused)
         self._settled_parts += ready.parts
-        return ready != NOTHING
+        probes = live.core.take_probes()
+        for wait, held in probes:
+            if held is not None:
+                self._drop_attempt(live, wait.path)
+                context = live.core.context(wait, Pulse())
+                outcome = self._tables.probe(live.core.run, wait, context, held.value)
+                probe = Attempt(wait.effect, wait.attempt, self.clock, self.clock, outcome, context)
+                live.core.step(self._outcome(live, wait.path, probe))
+        return ready != NOTHING or bool(probes)
 
     # -------------------------------------------------------------- activities
     def _drop_attempt(self, live: LiveRun, path: str) -> None:
@@ -507,7 +512,6 @@ class World:
         if self._rejoins and wait.effect.options.outcome_of is None:
             wait.unsure = outcome_unknown(wait.failure)  # This attempt replaces the lost one.
         pulse = Pulse(last_heartbeat=wait.last_heartbeat)
-        pulse.results = PlainResults(f"{self._token}/{run.started_at}")
         last_heartbeat = pulse.details
         context = live.core.context(wait, pulse)
         context.memory.settle = partial(self._settle_part, live, wait.path, context.memory)
@@ -515,8 +519,8 @@ class World:
         self.attempts_made.append((wait.effect.call.activity, wait.effect.call.args))
         self.on_call(wait.effect.call)
         try:
-            outcome = self._call(wait, context)
-        except (Exception, SystemExit, Cancelled, asyncio.CancelledError) as error:
+            outcome = self._call(live, wait, context)
+        except (Exception, SystemExit, Barred, Cancelled, asyncio.CancelledError) as error:
             outcome = error
         except _Crash:
             if self._pending_crash is None:
@@ -560,7 +564,7 @@ class World:
         memory.refusal = live.core.capacity_error()
         return future
 
-    def _call(self, wait: ComputeWait, context: ActivityContext) -> Any:
+    def _call(self, live: LiveRun, wait: ComputeWait, context: ActivityContext) -> Any:
         """Call an activity or its mock with copied arguments, and run a coroutine to completion."""
         call = wait.effect.call
         real = self.registry.implementation(call)[0]
@@ -572,12 +576,7 @@ class World:
             args, kwargs = convert_arguments(
                 real if real and function is timed else function, args, kwargs
             )
-        variables = copy_context()
-        variables.run(attempt_context.set, context)
-        result = variables.run(function, *args, **kwargs)
-        if inspect.iscoroutine(result):
-            return variables.run(asyncio.run, result)
-        return result
+        return self._tables.call(live.core.run, wait, context, (function, real), args, kwargs)
 
     def _choose(self, name: str, real: Callable[..., Any] | None) -> Callable[..., Any]:
         """Return the mock of the activity ``name``, or else its real function."""
@@ -708,7 +707,11 @@ class World:
         self._close(run.id)
         events = runs.history(self._store, run.id)
         body = self.begin(self._definition(run.name, run.version))
-        live = self._live[run.id] = LiveRun(RunOwner(_NODE, run, self, events_max=1))
+        live = self._live[run.id] = LiveRun(
+            RunOwner(
+                _NODE, run, self, events_max=1, is_fenced=partial(self._tables.is_fenced, run.id)
+            )
+        )
         live.core.begin(Replay(run.id, body, observe=self._observe, known=events), events)
 
     def _close(self, run_id: RunId) -> None:

@@ -1,7 +1,8 @@
 """What every kind of transactional activity guarantees. A test module imports this, and defines `backend`.
 
 A backend has `write`, a transactional function of an item, which inserts the item into the table `items` and then
-returns `behave(item)`; `query(sql)`; `purge(node, older_than)`; and `statements()`, a context that lists SQL.
+returns `behave(item)`; `query(sql)`; `purge(node, older_than)`; `statements()`, a context that lists SQL;
+`downgrade()` and `upgrade()`, which change the table to that of release 0.4 and back; and `vendor`.
 """
 
 import inspect
@@ -72,10 +73,19 @@ def forever(item: str, turn: int) -> Flow[None]:
     yield from ReceiveSignal("end", str)
 
 
+@workflow("several", version=1)
+def several(count: int) -> Flow[None]:
+    """Write an item in each of so many steps."""
+    for number in range(count):
+        yield from Compute(f"write{number}", "write", "several")
+
+
 def registry_of(backend):
     """Return the workflows above, with the backend's activity."""
     activities = [activity("write")(backend.write)]
-    return Registry(workflows=[order, forever], activities=activities, interceptors=[Faults()])
+    return Registry(
+        workflows=[order, forever, several], activities=activities, interceptors=[Faults()]
+    )
 
 
 def node_of(backend, **options):
@@ -86,6 +96,14 @@ def node_of(backend, **options):
 def rows(backend, item):
     """Return how often an item was written."""
     return backend.query(f"select count(*) from items where item = '{item}'")[0][0]
+
+
+def bars(backend, run_id):
+    """Return how many steps of a run are barred."""
+    barred = "result is null and failure is not null"
+    return backend.query(
+        f"select count(*) from raftoral_results where run_id = '{run_id}' and {barred}"
+    )[0][0]
 
 
 @pytest.fixture(scope="module")
@@ -109,13 +127,11 @@ def failure(node, item, **options):
 
 
 def test_a_repeated_attempt_returns_the_stored_result(backend, node):
-    """The activity is not called again, also when the whole run is retried."""
+    """The activity is not called again. Without another attempt, the table is asked before the step fails."""
     assert node.run(order, "a", 2, id="lost-a") == "a 1"
     assert (started["lost-a"], calls["a"], rows(backend, "a")) == (2, 1, 1)
-    failure(node, "lost-b")
-    node.retry("lost-b")
-    assert node.wait("lost-b").result == "lost-b 1"
-    assert rows(backend, "lost-b") == 1
+    assert node.run(order, "b", id="lost-b") == "b 1"
+    assert (calls["b"], rows(backend, "b")) == (1, 1)
 
 
 def test_overlapping_attempts_write_once(backend, node):
@@ -157,11 +173,11 @@ def test_an_attempt_does_not_commit_after_its_step_has_failed(backend, node):
     ],
 )
 def test_a_failure_rolls_everything_back(backend, node, item, behaviour, name):
-    """Neither the item nor the key stays."""
+    """Only a bar stays."""
     behaviours[item] = behaviour
     assert failure(node, item).name == name
     assert rows(backend, item) == 0
-    assert not backend.query(f"select 1 from raftoral_results where run_id = '{item}'")
+    assert bars(backend, item) == 1
 
 
 def test_a_result_that_the_language_rejects_is_rolled_back(backend, node):
@@ -180,10 +196,9 @@ def test_a_run_id_that_is_used_again_writes_again(backend, node):
     assert node.run(order, "again", id="again") == "again 1"
     with node_of(backend) as other:
         assert other.run(order, "again", id="again") == "again 2"
-    failure(node, "lost-c")
-    assert (
-        node.start_run(order, ["lost-c"], id="lost-c", policy="retry_failed").result() == "lost-c 2"
-    )
+    behaviours["c"] = lambda: 1 / (calls["c"] - 1) and "c 2"
+    failure(node, "c")
+    assert node.start_run(order, ["c"], id="c", policy="retry_failed").result() == "c 2"
     real = {"write": backend.write}
     assert [run(order, "world", mocks=real).result for _ in "ab"] == ["world 1", "world 2"]
 
@@ -215,29 +230,58 @@ def test_a_missing_table_is_named(backend, node):
 
 
 def test_a_step_costs_two_more_statements(backend, node):
-    """Beside the activity's own insert."""
+    """Beside the activity's own insert. MariaDB needs two more, for its lock."""
     with backend.statements() as statements:
         node.run(order, "counted")
     words = [each.split()[0].upper() for each in statements]
-    assert [each for each in words if each not in ("BEGIN", "COMMIT")] == [
-        "INSERT",
-        "INSERT",
-        "UPDATE",
-    ]
+    expected = ["INSERT", "INSERT", "UPDATE"]
+    if backend.vendor == "mysql":
+        # Django sets each new connection up with statements of its own.
+        words, expected = words[-5:], ["SELECT", *expected, "DO"]
+    assert [each for each in words if each not in ("BEGIN", "COMMIT")] == expected
 
 
 def test_a_purge_keeps_what_a_run_may_need(backend, node, monkeypatch):
     """Rows of completed and unknown runs go, and those of generations that are over."""
-    monkeypatch.setattr("raftoral.transactions.PURGE_BATCH", 2)
+    monkeypatch.setattr("raftoral.transactions.purging.BATCH", 2)
     backend.query("delete from raftoral_results")
     node.run(order, "done")
-    failure(node, "lost-d")
+    behaviours["d"] = lambda: 1 / (calls["d"] - 1) and "d 2"
+    failure(node, "d")
     node.start(forever, "turn", 0, id="forever")
     until(lambda: rows(backend, "turn") == 2)
     run(order, "unknown", mocks={"write": backend.write})
     assert backend.purge(node, "1h") == 0
     assert backend.purge(node, "0s") == 3
     kept = backend.query("select run_id, generation from raftoral_results order by run_id")
-    assert [tuple(row) for row in kept] == [("forever", 1), ("lost-d", 0)]
-    node.retry("lost-d")
-    assert node.wait("lost-d").result == "lost-d 1"
+    assert [tuple(row) for row in kept] == [("d", 0), ("forever", 1)]
+    node.retry("d")
+    assert node.wait("d").result == "d 2"
+    assert (rows(backend, "d"), bars(backend, "d")) == (1, 0)
+
+
+def test_a_purge_looks_each_run_up_once(backend, node, monkeypatch):
+    """Its rows are spread over the whole table."""
+    monkeypatch.setattr("raftoral.transactions.purging.BATCH", 1)
+    backend.query("delete from raftoral_results")
+    node.run(several, 4, id="several")
+    shown, show = [], node.show
+    monkeypatch.setattr(node, "show", lambda run_id: shown.append(run_id) or show(run_id))
+    assert (backend.purge(node, "0s"), shown) == (4, ["several"])
+
+
+def test_the_table_of_the_last_release_works_as_before(backend, node, monkeypatch):
+    """Its rows are found before and after the migration, which takes effect without a restart."""
+    monkeypatch.setattr("raftoral.transactions.steps._old_until", {})
+    backend.downgrade()
+    try:
+        assert node.run(order, "old", 2, id="lost-old") == "old 1"
+        behaviours["fails"] = lambda: 1 / 0
+        assert failure(node, "fails").details == {}
+        assert failure(node, "lost-older").name == "ConnectionResetError"
+    finally:
+        backend.upgrade()
+    node.retry("lost-older")
+    assert node.wait("lost-older").result == "lost-older 1"
+    node.retry("fails")
+    assert (node.wait("fails").status, bars(backend, "fails")) == ("failed", 1)

@@ -8,6 +8,7 @@ import threading
 from contextlib import contextmanager
 
 import django
+import pymysql
 import pytest
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -31,11 +32,13 @@ from raftoral import (
 )
 from raftoral.api import roles, workers
 from raftoral.django import nodes, project, recording
+from raftoral.runtime.execution import django_support, threads
 from raftoral.testing import run
 from tests.frameworks import contract
 from tests.frameworks.contract import *  # noqa: F403
 from tests.frameworks.contract import _fresh  # noqa: F401
 
+pymysql.install_as_MySQLdb()
 settings.configure(
     INSTALLED_APPS=["raftoral.django"],
     DATABASES={"default": json.loads(os.environ["DATABASE"])},
@@ -46,6 +49,8 @@ call_command("migrate", verbosity=0)
 
 class Backend:
     """See `contract`."""
+
+    vendor = connection.vendor
 
     def __init__(self, is_async):
         def write(item):
@@ -65,7 +70,15 @@ class Backend:
         """Execute a statement."""
         with connection.cursor() as cursor:
             cursor.execute(sql)
-            return cursor.fetchall() if cursor.description else None
+            return [*cursor.fetchall()] if cursor.description else None
+
+    def downgrade(self):
+        """Go back to the first migration."""
+        call_command("migrate", "raftoral", "0001", verbosity=0)
+
+    def upgrade(self):
+        """Migrate."""
+        call_command("migrate", verbosity=0)
 
     def purge(self, node, older_than):
         """Purge."""
@@ -134,6 +147,61 @@ def test_no_attempt_leaves_a_connection_open(kind):
         status = node.wait(node.start(contract.order, "x").id).status
     assert status == ("failed" if kind == "failing" else "completed")
     assert [each.connection for each in opened] == [None]
+
+
+def test_a_burst_with_persistent_connections_keeps_few_and_not_for_long(monkeypatch):
+    """Each thread would otherwise keep its own."""
+    monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", None)
+    monkeypatch.setattr(django_support, "KEEPING_THREADS_MAX", 2)
+    monkeypatch.setattr(threads, "IDLE_S", 60.0)
+    opened, together = [], threading.Barrier(6)
+
+    def plain(_item):
+        opened.append(connections["default"])
+        connection.ensure_connection()
+        together.wait(60)
+        return ""
+
+    def count_open():
+        return sum(each.connection is not None for each in opened)
+
+    with serving(plain) as node:
+
+        def burst():
+            for each in [node.start(contract.order, "x") for _ in range(together.parties)]:
+                each.result()
+
+        burst()
+        assert count_open() == 2
+        monkeypatch.setattr(threads, "IDLE_S", 0.01)
+        burst()
+        contract.until(lambda: count_open() == 0)
+
+
+def test_a_step_is_refused_without_autocommit(monkeypatch):
+    """An atomic block would be a savepoint, which nobody commits."""
+    backend = Backend(is_async=False)
+    monkeypatch.setitem(connection.settings_dict, "AUTOCOMMIT", False)
+    with serving(backend.write) as node:
+        assert "has AUTOCOMMIT off" in contract.failure(node, "manual").message
+    assert not contract.calls
+
+
+def test_a_sync_step_sets_its_level_and_keeps_its_bar_from_an_outer_block():
+    """A decorator's atomic block rolls back when the probe raises."""
+    backend = Backend(is_async=False)
+
+    @app.transactional(isolation="serializable")
+    def level(_item):
+        is_postgres = connection.vendor == "postgresql"
+        return backend.query("show transaction_isolation")[0][0] if is_postgres else "serializable"
+
+    with serving(level) as node:
+        assert node.run(contract.order, "x") == "serializable"
+    contract.behaviours["outer"] = lambda: 1 / 0
+    with serving(transaction.atomic(backend.write)) as node:
+        contract.failure(node, "outer")
+    assert contract.bars(backend, "outer") == 1
 
 
 def test_a_simulated_run_leaves_the_tests_transaction_alone():

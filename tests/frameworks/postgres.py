@@ -17,17 +17,22 @@ from tests.bench.processes import free_port
 from tests.waiting import until
 
 
+def unprivileged(folder):
+    """Return the options of `Popen` for a server in this folder. It refuses to run as root, so then it is `nobody`."""
+    if os.geteuid() != 0:
+        return {"cwd": folder}
+    user = pwd.getpwnam("nobody")
+    os.chown(folder, user.pw_uid, user.pw_gid)
+    return {"cwd": folder, "user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+
+
 class Postgres:
-    """One server. PostgreSQL refuses to run as root, so then it runs as `nobody`."""
+    """One server."""
 
     def __init__(self, programs, folder):
         self.port = free_port()
         self._programs, self._folder, self._numbers = programs, folder, count()
-        self._as = {"cwd": folder}
-        if os.geteuid() == 0:
-            user = pwd.getpwnam("nobody")
-            os.chown(folder, user.pw_uid, user.pw_gid)
-            self._as |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+        self._as = unprivileged(folder)
         options = ["-U", "test", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync"]
         subprocess.run([programs / "initdb", *options, "data"], check=True, **self._as)
 

@@ -37,6 +37,18 @@ def test_on_postgres(postgres):
     run_cases(database, "sync or burst or simulated")
 
 
+def test_on_mariadb(mariadb):
+    """The plain functions."""
+    database = {"ENGINE": "django.db.backends.mysql", "NAME": mariadb.new_database()}
+    database |= {
+        "HOST": "127.0.0.1",
+        "PORT": mariadb.port,
+        "USER": "test",
+        "OPTIONS": {"ssl_disabled": True},
+    }
+    run_cases(database, "(sync or simulated) and not async")
+
+
 def test_a_node_does_not_import_django():
     """Also when it runs an activity."""
     code = """if True:

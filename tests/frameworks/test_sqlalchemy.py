@@ -4,24 +4,29 @@ import asyncio
 import inspect
 import subprocess
 import sys
+import threading
 from contextlib import contextmanager
 from contextvars import Context
 
 import pytest
 import sqlalchemy as sa
+import sqlmodel
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from raftoral import UsageError, WorkflowFailed, activity, remember
+from raftoral import Compute, Flow, UsageError, WorkflowFailed, activity, remember, workflow
 from raftoral.replay.context import ActivityContext, attempt_context
 from raftoral.replay.rules import EARLIER
+from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.execution.results import PlainResults
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
 from raftoral.testing import run
+from raftoral.transactions.rows import NEW_COLUMNS, as_mariadb_uuid, key_of
 from tests.frameworks import contract
 from tests.frameworks.contract import *  # noqa: F403
 from tests.frameworks.contract import _fresh  # noqa: F401
+from tests.frameworks.urls import new_url
 
 pytestmark = pytest.mark.xdist_group("frameworks")
 
@@ -31,14 +36,15 @@ INSERT = sa.text("insert into items (item) values (:item)")
 class Backend:
     """See `contract`."""
 
-    def __init__(self, url, *, session=True, is_async=False):
+    def __init__(self, url, *, session=True, is_async=False, driver="psycopg", **options):
         self.plain = self.engine = source = sa.create_engine(url, poolclass=sa.NullPool)
+        self.vendor = self.plain.dialect.name
         if is_async:
-            url = url.replace("sqlite:", "sqlite+aiosqlite:")
+            url = url.replace("sqlite:", "sqlite+aiosqlite:").replace("psycopg", driver)
             source = create_async_engine(url, poolclass=sa.NullPool)
             self.engine = source.sync_engine
         self.sessions = (async_sessionmaker if is_async else orm.sessionmaker)(source)
-        self.sql = Transactions(self.sessions if session else source)
+        self.sql = Transactions(self.sessions if session else source, **options)
         self._finish = asyncio.run if is_async else lambda result: result
         self._finish(self.sql.create_table())
         self._finish(self.sql.create_table())
@@ -60,6 +66,15 @@ class Backend:
             result = connection.execute(sa.text(sql))
             return result.all() if result.returns_rows else None
 
+    def downgrade(self):
+        """Drop the new columns."""
+        for column in NEW_COLUMNS:
+            self.query(f"alter table raftoral_results drop column {column}")
+
+    def upgrade(self):
+        """Migrate."""
+        self._finish(self.sql.create_table())
+
     def purge(self, node, older_than):
         """Purge."""
         return self._finish(self.sql.purge(node, older_than=older_than))
@@ -77,21 +92,24 @@ class Backend:
         sa.event.remove(self.engine, "before_cursor_execute", note)
 
 
-def postgres_url(postgres):
-    """Return the URL of a new database."""
-    return f"postgresql+psycopg://test@127.0.0.1:{postgres.port}/{postgres.new_database()}"
-
-
 @pytest.fixture(
     scope="module",
-    params=["sqlite-session", "sqlite-async", "postgres", "postgres-async-session"],
+    params=[
+        "sqlite-session",
+        "sqlite-async",
+        "postgres",
+        "postgres-async-session",
+        "postgres-asyncpg",
+        "mariadb",
+    ],
 )
-def backend(request, tmp_path_factory):
+def backend(request):
     """Return each kind of source."""
-    url = f"sqlite:///{tmp_path_factory.mktemp('sql')}/db"
-    if "postgres" in request.param:
-        url = postgres_url(request.getfixturevalue("postgres"))
-    return Backend(url, session="session" in request.param, is_async="async" in request.param)
+    url = new_url(request, request.param)
+    driver = "asyncpg" if "asyncpg" in request.param else "psycopg"
+    return Backend(
+        url, session="session" in request.param, is_async="async" in request.param, driver=driver
+    )
 
 
 @pytest.fixture
@@ -134,7 +152,7 @@ def test_an_activity_cannot_end_its_transaction(tmp_path, session, end, swallows
         connection.execute(INSERT, {"item": "other"})
     engine.dispose()
     assert local.query("select item from items") == [("other",)]
-    assert not local.query("select 1 from raftoral_results")
+    assert not local.query("select 1 from raftoral_results where result is not null")
 
 
 def test_functions_compose(local):
@@ -157,7 +175,7 @@ def test_functions_compose(local):
     assert named.result == "c 1d 1"
     assert local.write("direct") == "direct 1"
     assert sorted(local.query("select item from items")) == [("a",), ("c",), ("d",), ("direct",)]
-    assert len(local.query("select 1 from raftoral_results")) == 3
+    assert len(local.query("select 1 from raftoral_results where result is not null")) == 3
 
 
 def test_the_orm_is_flushed_and_its_hooks_see_the_commit(local):
@@ -190,9 +208,9 @@ def test_the_orm_is_flushed_and_its_hooks_see_the_commit(local):
 
 @pytest.mark.parametrize("committed", [False, True])
 @pytest.mark.parametrize("reachable", [False, True])
-def test_a_commit_whose_response_is_lost(postgres, monkeypatch, committed, reachable):
+def test_a_commit_whose_response_is_lost(request, monkeypatch, committed, reachable):
     """The attempt finds out what happened, or else says that the outcome is unknown."""
-    backend = Backend(postgres_url(postgres))
+    backend = Backend(new_url(request, "postgres"))
 
     def break_off(connection):
         monkeypatch.undo()
@@ -217,7 +235,7 @@ def test_a_commit_whose_response_is_lost(postgres, monkeypatch, committed, reach
 def test_a_result_is_checked_by_the_rules_of_its_run(local):
     """A run of the previous release cannot store an undeclared float, so its SQL must not commit."""
     context = ActivityContext("old", 0, "write", 1, 1, rules=EARLIER)
-    context.pulse.results = PlainResults("1")
+    context.pulse.results = PlainResults(StepInfo("1"))
     contract.behaviours["x"] = lambda: 0.5
     variables = Context()
     variables.run(attempt_context.set, context)
@@ -248,6 +266,167 @@ def test_mistakes_are_named(local):
     autocommit = local.plain.execution_options(isolation_level="AUTOCOMMIT")
     with pytest.raises(UsageError, match="without AUTOCOMMIT"):
         Transactions(autocommit).transactional(lambda connection: None)()
+
+
+def test_keys_are_those_of_the_last_release(mariadb):
+    """For MariaDB, exactly those are changed that it would refuse."""
+    context = ActivityContext("order-1", 0, "payment", 1, 1)
+    assert key_of(context, "1767225600000") == "3744d66dc27b96bcbd8ab53d5bfd4c05"
+    keys = [
+        f"{'1' * 12}{six:02x}11{eight:02x}{'1' * 14}"
+        for six in (0x10, 0x7F, 0x80, 0xFF)
+        for eight in range(256)
+    ]
+    casts = ", ".join(
+        f"cast('{key}' as uuid), cast('{as_mariadb_uuid(key)}' as uuid)" for key in keys
+    )
+    (values,) = mariadb.query(f"select {casts}")
+    assert all(values[1::2])
+    assert [bool(each) for each in values[::2]] == [key == as_mariadb_uuid(key) for key in keys]
+
+
+class Account(sqlmodel.SQLModel, table=True):
+    """A row that an activity returns."""
+
+    __table_args__ = {"extend_existing": True}
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    balance: int
+
+
+def test_what_is_recorded_is_what_was_committed(local):
+    """The database computes parts of the row, and a hook changes it after the commit."""
+    Account.__table__.create(local.plain)
+    returned = []
+
+    @local.sql.transactional
+    def open_account(session) -> list[Account]:
+        session.add(account := Account(balance=100))
+        session.flush()
+        account.balance = Account.balance - 30
+        returned.append([account])
+        return returned[-1]
+
+    @workflow("open", version=1)
+    def opening() -> Flow[list[tuple[int, int]]]:
+        return [(each.id, each.balance) for each in (yield from Compute("open", open_account))]
+
+    assert run(opening, real=True).result == [(1, 70)]
+    sa.event.listen(local.sessions, "after_commit", lambda _: returned[-1].clear())
+    assert run(opening, real=True).result == [(2, 70)]
+
+
+@pytest.mark.parametrize("difference", ["nothing", "search_path", "translation", "other option"])
+def test_functions_join_only_if_their_engines_agree(request, difference):
+    """With two schemas each has its transaction and its row. With one table and two settings, neither can."""
+    first = Backend(new_url(request, "postgres"), session=False)
+    first.query("create schema other create table items (item text)")
+    options = {"search_path": "-csearch_path=other", "other option": "-capp.tenant=2"}
+    engine = sa.create_engine(
+        first.plain.url,
+        poolclass=sa.NullPool,
+        connect_args={"options": options[difference]} if difference in options else {},
+    )
+    if difference == "translation":
+        engine = first.plain.execution_options(schema_translate_map={None: "other"})
+    second = Transactions(engine)
+    second.create_table()
+    items = sa.Table("items", sa.MetaData(), sa.Column("item", sa.Text))
+
+    @second.transactional
+    def inner(connection):
+        connection.execute(items.insert().values(item="inner"))
+
+    outcome = step(first.sql.transactional(lambda _connection, _item: inner()))
+    if difference == "other option":
+        assert "Use one engine" in error_of(outcome).message
+    counts = [len(first.query(f"select 1 from {each}.items")) for each in ("public", "other")]
+    assert counts == {"nothing": [1, 0], "other option": [0, 0]}.get(difference, [0, 1])
+
+
+@workflow("once", version=1)
+def once(item: str) -> Flow[str]:
+    """Write one item in one attempt at most."""
+    return (yield from Compute("write", "write", item).at_most_once())
+
+
+def test_serialization_failures_are_retried_within_bounds(request, monkeypatch):
+    """Not in an `at_most_once` step. The level holds for one step, which keeps its own lock timeout."""
+    monkeypatch.setattr("raftoral.transactions.steps.LONGEST_DELAY_S", 0)
+    backend = Backend(new_url(request, "postgres"), session=False)
+    backend.query("insert into items values ('')")
+    conflicts = []
+
+    @backend.sql.transactional(isolation="serializable")
+    def write(connection, item):
+        if conflicts and conflicts.pop():
+            backend.query("update items set item = item")
+        connection.execute(sa.text("update items set item = item || :item"), {"item": item})
+        return connection.scalar(
+            sa.text(
+                "select current_setting('transaction_isolation') || current_setting('lock_timeout')"
+            )
+        )
+
+    conflicts[:] = [True] * 19
+    assert step(write).result == "serializable0"
+    conflicts[:] = [True] * 21
+    assert "could not serialize" in error_of(step(write)).message
+    assert conflicts == [True]
+    assert "could not serialize" in error_of(run(once, "y", mocks={"write": write})).message
+    assert backend.query("select item from items") == [("x",)]
+    with pytest.raises(UsageError, match="cannot join"):
+        backend.sql.transactional(lambda _: write("z"))()
+
+
+def test_serializable_steps_do_not_conflict_over_their_rows(request):
+    """Each has inserted its row before any writes its result, and none may be repeated."""
+    backend, together = Backend(new_url(request, "postgres"), session=False), threading.Barrier(4)
+    backend.query("analyze raftoral_results")
+
+    def write(connection, item):
+        connection.execute(INSERT, {"item": item})
+        together.wait(60)
+        return item
+
+    backend.write = backend.sql.transactional(isolation="serializable")(write)
+    with contract.node_of(backend) as node:
+        runs = [node.start(contract.order, "x") for _ in range(together.parties)]
+        assert [each.result() for each in runs] == ["x"] * together.parties
+
+
+@pytest.mark.parametrize("kind", ["postgres", "mariadb"])
+def test_a_deadlock_is_retried(request, kind):
+    """Two steps change two rows in opposite orders."""
+    backend, together = Backend(new_url(request, kind), session=False), threading.Barrier(2)
+    backend.query("create table sums (id integer primary key, total integer)")
+    backend.query("insert into sums values (1, 0), (2, 0)")
+
+    def write(connection, item):
+        for row in item:
+            connection.execute(sa.text(f"update sums set total = total + 1 where id = {row}"))
+            if row == item[0] and contract.behave(item).endswith(" 1"):
+                together.wait(60)
+        return item
+
+    backend.write = backend.sql.transactional(write)
+    with contract.node_of(backend) as node:
+        runs = [node.start(contract.order, item) for item in ("12", "21")]
+        assert [each.result() for each in runs] == ["12", "21"]
+    assert backend.query("select total from sums") == [(2,), (2,)]
+
+
+def test_an_async_session_starts_a_run(request):
+    """The node finds the database in its registry, and delivers on the application's loop."""
+    backend = Backend(new_url(request, "postgres"), is_async=True, driver="asyncpg", outbox=True)
+
+    async def start():
+        async with backend.sessions.begin() as session:
+            return await backend.sql.start(session, contract.order, ["x"])
+
+    run_id = asyncio.run(start())
+    with contract.node_of(backend) as node:
+        contract.until(node.list)
+        assert node.wait(run_id).result == "x 1"
 
 
 APP = """

@@ -27,6 +27,7 @@ from raftoral.replay.effects.queues import PRIORITY, place_in
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from raftoral.errors import WorkflowFailed
     from raftoral.replay.effects.activities import ErrorFilter
     from raftoral.replay.effects.queues import Place, Queue
 
@@ -59,7 +60,7 @@ class Options:
     - ``token`` overrides the activity's idempotency key.
     - ``undo`` is the compensation inside a `Saga`: a call, or a function from the step's result to a `Compute`.
     - ``outcome_of`` is the path of a step with an unknown outcome, and its number of attempts so far. This effect
-      repeats that step until the outcome is known.
+      repeats that step until the outcome is known. ``in_doubt`` is the failure that it ended with.
     - ``place`` is the queue in which each attempt waits for a permit. None selects the activity's own queue.
     """
 
@@ -72,6 +73,7 @@ class Options:
     undo: Invocation | Callable[[Any], Compute[Any]] | None = None
     outcome_of: tuple[str, int] | None = None
     place: Place | None = None
+    in_doubt: WorkflowFailed | None = None
 
 
 _NO_OPTIONS: Final = Options()

@@ -19,6 +19,7 @@ from raftoral.replay.effects.base import Effect, Flow
 from raftoral.replay.effects.compute import ONCE, Compute, compensation_for, needs_result
 from raftoral.replay.effects.scopes import current_scopes
 from raftoral.replay.failures import failure_of
+from raftoral.replay.transactional import ASKABLE
 from raftoral.values import INT_MAX
 
 if TYPE_CHECKING:
@@ -91,7 +92,8 @@ class InDoubt:
         """Repeat the step with the same idempotency key. Return its compensation if it took effect.
 
         ``path`` is the path of the original step, and ``key`` names the repetition. Returns None if the step had no
-        effect, and raises ``OutcomeUnknown`` if it cannot be repeated.
+        effect, and raises ``OutcomeUnknown`` if it cannot be repeated. The repetition of a transactional step only
+        consults its table.
         """
         options, undo = self.step.options, self.step.options.undo
         assert undo is not None, "a step without a compensation is not in doubt"
@@ -100,7 +102,8 @@ class InDoubt:
         may_repeat = not options.once or options.policy.repeats(
             self.failure.name, 1, self.failure.classes
         )
-        if not may_repeat or self.failure.name == "BadResult":
+        is_askable = self.failure.details.get(ASKABLE) is True
+        if not is_askable and (not may_repeat or self.failure.name == "BadResult"):
             reason = (
                 "it may be attempted once only"
                 if not may_repeat
@@ -108,7 +111,11 @@ class InDoubt:
             )
             raise WorkflowFailed(UNKNOWN, f"outcome unknown ({self.failure}), and {reason}")
         repeat_options = replace(
-            options, deadline=None, undo=None, outcome_of=(path, self.failure.attempts)
+            options,
+            deadline=None,
+            undo=None,
+            outcome_of=(path, self.failure.attempts),
+            in_doubt=self.failure,
         )
         try:
             result = yield from Compute.of(key, self.step.call, repeat_options)

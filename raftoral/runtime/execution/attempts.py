@@ -37,6 +37,7 @@ from raftoral.replay.context import ActivityContext, attempt_context, for_next_a
 from raftoral.replay.failures import as_error, attempt_failure
 from raftoral.replay.packing import stored_result
 from raftoral.replay.text import visible
+from raftoral.replay.transactional import BARRED
 from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.counters import Counters
@@ -102,6 +103,7 @@ class Attempt:
         "done",
         "effect",
         "ends_at_part",
+        "is_probe",
         "job",
         "on_exit",
         "on_start",
@@ -144,6 +146,8 @@ class Attempt:
         """Whether the attempt is being ended after a part. Only a success then counts as its outcome."""
         self.pending_parts: dict[str, Future[None]] = {}
         """The parts that are waiting for their results to be settled."""
+        self.is_probe = False
+        """Whether this call only consults the table of a transactional step, and is no attempt of the step."""
         self.stopping = False
         self.begun_at: float | None = None
         self.call: Callable[[], Any] | None = None
@@ -212,6 +216,7 @@ class Attempts:
     ) -> None:
         """Must be called on the node's loop, like all other methods."""
         self._registry = registry
+        self.implementation = registry.implementation
         self.loop = asyncio.get_running_loop()
         self._app_queue = LoopQueue(application, self._start_or_cancel_all)
         self._outcomes = LoopQueue(self.loop, self._end_all)
@@ -242,6 +247,8 @@ class Attempts:
         on_exit: Callable[[], None] | None = None,
         started: RunStarted | None = None,
         on_start: Callable[[], None] | None = None,
+        *,
+        is_probe: bool = False,
     ) -> Attempt:
         """Start an attempt. Unless it is cancelled, ``done`` is called once, in a later loop iteration.
 
@@ -254,6 +261,7 @@ class Attempts:
         event, which supplies the workflow and generation for log records and interceptors.
         """
         attempt = Attempt(self, effect, context, done, token, on_exit, on_start)
+        attempt.is_probe = is_probe
         workflow, generation = (started.name, started.generation) if started else ("", 0)
         activity = effect.call.activity
         fields = context.run_id, workflow, generation, context.path, activity, context.attempt
@@ -292,7 +300,9 @@ class Attempts:
                 self._outcomes.send((attempt, None))
         else:
             run = attempt.variables.run
-            attempt.thread = self._threads.submit(call.activity, run, self._run_in_thread, attempt)
+            # Probes have their own threads, since all others may be waiting for the transaction that they end.
+            pool = f"{call.activity}/probe" if attempt.is_probe else call.activity
+            attempt.thread = self._threads.submit(pool, run, self._run_in_thread, attempt)
 
     # -------------------------------------------------------------- in a process
     def _start_in_process(self, attempt: Attempt, function: Callable[..., Any]) -> None:
@@ -311,6 +321,9 @@ class Attempts:
             self._outcomes.send((attempt, Outcome(ok, value, error)))
 
         def refused(reason: str) -> None:
+            if attempt.is_probe:
+                done(False, ["NotStarted", reason, {"outcome": "unknown"}])
+                return
             attempt.refusal = StepRefused(
                 context.path, refusal(call.activity, context.path, reason)
             )
@@ -460,6 +473,8 @@ class Attempts:
         """Log, count and return a failure. Return None if the activity did not cause it."""
         if self._is_stopping or attempt.ends_at_part:
             return None  # It probably failed because this node is stopping.
+        if attempt.is_probe or as_error(failed.value).name == BARRED:
+            return failed
         if is_caused_by_exit(failed.error):
             attempt.refusal = _exit_refusal(attempt, failed)
             return None

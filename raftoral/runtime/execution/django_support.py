@@ -6,15 +6,19 @@ module never imports Django in a process that does not use it.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import logging
 import os
 import sys
+import threading
 from typing import TYPE_CHECKING, Any, Final
 
+from raftoral.runtime.execution import threads
+
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Coroutine
 
 log = logging.getLogger("raftoral.activities")
 
@@ -23,6 +27,12 @@ _DATABASES: Final = "_RAFTORAL_DJANGO_DATABASES"
 
 It holds the database names, because a test runner changes them.
 """
+
+KEEPING_THREADS_MAX: Final = 16
+"""How many threads may keep their connections between attempts, if ``CONN_MAX_AGE`` allows that."""
+
+_keeping: set[threading.Thread] = set()
+_keeping_lock = threading.Lock()
 
 
 def in_use() -> bool:
@@ -51,10 +61,43 @@ def with_request_cleanup(call: Callable[[], Any]) -> Callable[[], Any]:
             result = call()
         finally:
             _clean_up()
+            _limit_kept_connections()
         # A synchronous wrapper around a coroutine function does its work only when the result is awaited.
         return on_loop(lambda: result) if inspect.isawaitable(result) else result
 
     return on_loop if inspect.iscoroutinefunction(call) else in_thread
+
+
+def _limit_kept_connections() -> None:
+    """Close this thread's persistent connections: now if many threads keep theirs, and otherwise once it is idle."""
+    db, thread = sys.modules.get("django.db"), threading.current_thread()
+    is_open = db is not None and any(
+        each.connection is not None for each in db.connections.all(initialized_only=True)
+    )
+    if not is_open or not threads.when_idle(_give_connections_back):
+        return
+    with _keeping_lock:
+        if len(_keeping) < KEEPING_THREADS_MAX:
+            _keeping.add(thread)
+    if thread not in _keeping:
+        _clean_up(thread_ends=True)
+
+
+def _give_connections_back() -> None:
+    _clean_up(thread_ends=True)
+    _keeping.discard(threading.current_thread())
+
+
+def run_coroutine(work: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine to completion. Its calls of Django's ORM use this thread, and so its transaction."""
+    if not in_use():
+        return asyncio.run(work)
+    from asgiref.sync import async_to_sync
+
+    async def wait() -> Any:
+        return await work
+
+    return async_to_sync(wait, force_new_loop=True)()
 
 
 def _clean_up(*, thread_ends: bool = False) -> None:

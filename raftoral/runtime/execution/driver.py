@@ -46,6 +46,7 @@ from raftoral.replay.context import Pulse
 from raftoral.replay.failures import as_error, failure_of
 from raftoral.replay.history import ActivityEnded, is_kind
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
+from raftoral.runtime.execution.fences import Fences
 from raftoral.runtime.execution.results import NodeResults
 from raftoral.runtime.execution.watchdog import StepTooLong, Watchdog
 
@@ -153,6 +154,7 @@ class Driver:
         self._port = port
         self._loader = loader
         self._attempts = attempts
+        self.fences = Fences(port, loader, attempts)
         self._watchdog = watchdog
         self._alarms = alarms
         self._on_progress = on_progress
@@ -167,10 +169,13 @@ class Driver:
     def close(self) -> None:
         """Ignore the responses that arrive from now on, because this node has left the group."""
         self._closed = True
+        self.fences.close()
 
     def act(self, cached: CachedRun) -> None:
         """Perform the run's next actions, if this node is its owner."""
         ready = self._ready(cached)
+        if cached.core.probes:
+            self.fences.start_due(cached, self._on_attempts_ended)
         if ready is NOTHING:
             return
         for path, part, refusal in ready.parts:
@@ -314,7 +319,9 @@ class Driver:
             self._retry_soon(cached, path)
             return
         pulse = Pulse(self._attempts.clock, wait.last_heartbeat)
-        pulse.results = NodeResults(cached, wait, self._loader, self._attempts)
+        pulse.results = NodeResults(cached, wait, self.fences, pulse.beaten_at)
+        if not self.fences.may_bar:
+            self.fences.refresh()
         context = cached.core.context(wait, pulse)
         if not self._port.supports("event:part"):
             context.memory.refusal = Unavailable(

@@ -345,7 +345,14 @@ class Executor:
         assert run is not None, "an index names a run that is not there"
         del self.evicted[run_id]
         events_max = ENCRYPTED_EVENTS_MAX if run.encrypted else EVENTS_MAX
-        core = RunOwner(self._node, run, self._env, events_max=events_max, refusal=self._refusal)
+        core = RunOwner(
+            self._node,
+            run,
+            self._env,
+            events_max=events_max,
+            refusal=self._refusal,
+            is_fenced=self._driver.fences.applies,
+        )
         cached = self.cached[run_id] = CachedRun(run_id, core)
         self._eviction.restore_permits(cached, self._driver)
         if run.encrypted:
@@ -461,6 +468,8 @@ class Executor:
             self.cached.pop(run.id, None)
             self.evicted.pop(run.id, None)
             if cached is not None:
+                if run.status == runs.TERMINATED:
+                    self._driver.fences.on_terminated(cached, run)
                 self._replayer.close(cached)
             self._eviction.release_permits(run.id)
             return

@@ -2,32 +2,36 @@
 
 ``seal`` converts a serialized result to the form to store, with a one-byte prefix that says whether it is
 encrypted, and ``open`` reverses that. ``function`` is the qualified name of the function that returned the result.
-``incarnation`` distinguishes a run from earlier and later runs with the same id.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from concurrent.futures import Future
+from copy import copy
 from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.codec import pack, unpack_trusted
 from raftoral.errors import CodecFailed
 from raftoral.machines import lineage
-from raftoral.replay.failures import as_error, failure_of
+from raftoral.replay.failures import as_error, failure_of, to_stored_failure
+from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import pack_result
+from raftoral.replay.transactional import ASK, StepInfo
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftoral.registry.loader import Loader
     from raftoral.replay.context import ResultAccess
     from raftoral.replay.waits import ComputeWait
-    from raftoral.runtime.execution.attempts import Attempts
     from raftoral.runtime.execution.driver import CachedRun
+    from raftoral.runtime.execution.fences import Fences
+    from raftoral.values import Value
 
 _PLAIN: Final = b"p"
 _SEALED: Final = b"s"
+_SALT: Final = "raftoral: the salt of digests in a table"
 
 
 def completed_future(data: bytes) -> Future[bytes]:
@@ -37,13 +41,50 @@ def completed_future(data: bytes) -> Future[bytes]:
     return future
 
 
+def step_info(wait: ComputeWait, probe: str, failure: Value, transactional: bool) -> StepInfo:
+    """Return the facts about a step that do not depend on its run. A saga's repetition of it is a probe too."""
+    options = wait.effect.options
+    if transactional and not probe and options.in_doubt is not None:
+        probe, failure = ASK, to_stored_failure(options.in_doubt)
+    return StepInfo(
+        "",
+        activity=wait.effect.call.activity,
+        call=wait.call,
+        once=options.once,
+        unsure=wait.unsure,
+        transactional=transactional,
+        probe=probe,
+        failure=pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX),
+    )
+
+
 class PlainResults:
-    """`ResultAccess` for a run that is not encrypted."""
+    """`ResultAccess` for a run that is not encrypted, and whose attempts never overlap."""
 
-    __slots__ = ("__weakref__", "incarnation")
+    __slots__ = ("__weakref__", "_info", "is_used")
 
-    def __init__(self, incarnation: str) -> None:
-        self.incarnation = incarnation
+    def __init__(self, info: StepInfo) -> None:
+        self._info = info
+        self.is_used = False
+        """Whether the attempt has called a transactional function."""
+
+    @property
+    def info(self) -> StepInfo:
+        """The facts about the step."""
+        self.is_used = True
+        return self._info
+
+    def age(self) -> float:
+        """Return 0: no other owner can have taken over."""
+        return 0.0
+
+    def is_abandoned(self) -> bool:
+        """Return False: the caller waits for every attempt."""
+        return False
+
+    def confirm(self) -> Future[bytes]:
+        """Confirm that this is the only attempt."""
+        return completed_future(b"1")
 
     def is_awaited(self) -> bool:
         """Return True: this class does not track whether the step is still open."""
@@ -63,33 +104,72 @@ class PlainResults:
 class NodeResults(PlainResults):
     """`ResultAccess` on the node that owns the run. Created on the node's loop, and usable from any thread."""
 
-    __slots__ = ("_attempts", "_cached", "_loader", "_loop", "_vault", "_wait")
+    __slots__ = ("_failure", "_fences", "_started_at", "_vault", "cached", "probe", "run", "wait")
 
     def __init__(
-        self, cached: CachedRun, wait: ComputeWait, loader: Loader, attempts: Attempts
+        self,
+        cached: CachedRun,
+        wait: ComputeWait,
+        fences: Fences,
+        started_at: float,
+        probe: str = "",
+        failure: Value = None,
     ) -> None:
-        self.incarnation = lineage.of_run(cached.core.run)
-        self._cached, self._wait, self._loader, self._vault = cached, wait, loader, cached.vault
-        self._attempts, self._loop = attempts, attempts.loop
+        """``started_at`` is on the clock of attempts. A ``probe`` of that kind records ``failure``."""
+        self.cached, self.wait, self.run, self._vault = cached, wait, cached.core.run, cached.vault
+        self._fences, self._started_at = fences, started_at
+        self.probe, self._failure = probe, failure
+
+    def copy(self, probe: str) -> NodeResults:
+        """Return the access for another probe of the same step."""
+        other = copy(self)
+        other.probe = probe
+        return other
+
+    @property
+    def info(self) -> StepInfo:
+        """The facts about the step. They are computed on demand, since most activities need none."""
+        fences = self._fences
+        salt = b"" if self._vault is None else self._vault.sealer.bare(pack([_SALT, self.run.id]))
+        info = step_info(self.wait, self.probe, self._failure, fences.is_transactional(self.wait))
+        return info._replace(
+            lineage=lineage.of_run(self.run),
+            generation=self.run.generation,
+            salt=salt,
+            may_bar=fences.may_bar,
+        )
+
+    def age(self) -> float:
+        """Return the seconds since the owner started the attempt."""
+        return self._fences.attempts.clock() - self._started_at
+
+    def is_abandoned(self) -> bool:
+        """Return whether the owner no longer waits for the attempt's outcome."""
+        current = self.cached.attempts.get(self.wait.path)
+        return current is None or current.context.pulse.results is not self
+
+    def confirm(self) -> Future[bytes]:
+        """See `ResultAccess.confirm`."""
+        return self._fences.confirm(self)
 
     def is_awaited(self) -> bool:
         """Return whether the run's replay is still waiting for this step."""
-        replay = self._cached.core.replay
-        wait = None if replay is None else replay.waits.get(self._wait.path)
-        return getattr(wait, "effect", None) is self._wait.effect
+        replay = self.cached.core.replay
+        wait = None if replay is None else replay.waits.get(self.wait.path)
+        return getattr(wait, "effect", None) is self.wait.effect
 
     def seal(self, data: bytes, function: str) -> Future[bytes]:
         """Return a packed result in the form to store: encrypted if the run is.
 
         For an activity that was called by name, first check the result against the workflow's declared type.
         """
-        effect, definition = self._wait.effect, self._cached.definition
+        effect, definition = self.wait.effect, self.cached.definition
         if effect.call.function is None and definition is not None:
             # A call by name is checked against the workflow's declaration, not the function's.
             name = effect.call.activity
-            if getattr(self._attempts.function_of(name), "__qualname__", None) == function:
-                value = pack_result(effect, unpack_trusted(data), self._wait.rules)
-                self._loader.checked_result(definition, name, value)
+            if getattr(self._fences.attempts.function_of(name), "__qualname__", None) == function:
+                value = pack_result(effect, unpack_trusted(data), self.wait.rules)
+                self._fences.loader.checked_result(definition, name, value)
         if self._vault is None:
             return super().seal(data, function)
         sealer = self._vault.sealer
@@ -98,23 +178,36 @@ class NodeResults(PlainResults):
             encrypted = await sealer.seal(data)
             return _SEALED + pack(encrypted, bytes_max=2 * len(encrypted.data) + 1024)
 
-        return asyncio.run_coroutine_threadsafe(sealed(), self._loop)
+        return asyncio.run_coroutine_threadsafe(sealed(), self._fences.attempts.loop)
 
     def open(self, stored: bytes) -> Future[bytes]:
         """Return the packed result from its stored form, decrypting it if necessary."""
         if self._vault is None or not stored.startswith(_SEALED):
             return super().open(stored)
         opening = self._vault.sealer.open(unpack_trusted(stored[1:]))
-        return asyncio.run_coroutine_threadsafe(opening, self._loop)
+        return asyncio.run_coroutine_threadsafe(opening, self._fences.attempts.loop)
 
 
 class RemoteResults:
     """`ResultAccess` in a worker process. Forwards one request at a time to the node; see `respond`."""
 
-    def __init__(self, incarnation: str, send: Callable[..., None]) -> None:
-        self.incarnation = incarnation
+    def __init__(self, info: StepInfo, send: Callable[..., None]) -> None:
+        self.info = info
         self._send = send
+        self._started_at = time.monotonic()
         self._response: Future[bytes] = Future()
+
+    def age(self) -> float:
+        """Return the seconds since this process received the attempt."""
+        return time.monotonic() - self._started_at
+
+    def is_abandoned(self) -> bool:
+        """Return False: the process of an abandoned attempt is killed."""
+        return False
+
+    def confirm(self) -> Future[bytes]:
+        """Ask the node whether this is the only attempt that may commit."""
+        return self._request(b"", None)
 
     def is_awaited(self) -> bool:
         """Return False: a process whose attempt is cancelled is about to be killed."""
@@ -142,12 +235,15 @@ class RemoteResults:
 
 
 async def respond(results: ResultAccess, data: bytes, function: str | None) -> tuple[bool, bytes]:
-    """Handle a request from `RemoteResults` on the node: `open` if ``function`` is None, otherwise `seal`.
+    """Handle a request from `RemoteResults`: `seal` with a ``function``, else `open`, or `confirm` if empty.
 
     Returns (True, the converted result) or (False, the packed failure).
     """
     try:
-        future = results.open(data) if function is None else results.seal(data, function)
+        if function is not None:
+            future = results.seal(data, function)
+        else:
+            future = results.open(data) if data else results.confirm()
         return True, await asyncio.wrap_future(future)
     except Exception as error:
         failure: Any = failure_of(error)

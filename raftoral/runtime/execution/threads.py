@@ -26,6 +26,19 @@ LOOP_THREADS_MAX: Final = 32
 NODE_THREAD: Final = "raftoral-node"
 """The name of the thread that runs a node's loop."""
 
+IDLE_S: Final = 2.0
+"""How long a thread of a pool waits for its next job before it counts as idle; see `when_idle`."""
+
+_this_thread = threading.local()
+
+
+def when_idle(callback: Callable[[], None]) -> bool:
+    """Call ``callback`` once when this thread is idle or ends; return False if it belongs to no `DaemonPool`."""
+    if not hasattr(_this_thread, "on_idle"):
+        return False
+    _this_thread.on_idle = callback
+    return True
+
 
 class DaemonPool(ThreadPoolExecutor):
     """An executor that keeps working while the interpreter exits, and never delays the exit.
@@ -70,15 +83,21 @@ class DaemonPool(ThreadPoolExecutor):
 
     def _work(self, jobs: list[Callable[[], None]]) -> None:
         """Run a thread's first job, then queued jobs until the pool is closed and the queue is empty."""
+        _this_thread.on_idle = None
         while jobs:
             jobs.pop()()
             with self._changed:
+                on_idle = _this_thread.on_idle
                 self._idle += 1
                 while not self._jobs and not self._closed:
-                    self._changed.wait()
+                    if not self._changed.wait(IDLE_S if on_idle else None):
+                        break
                 self._idle -= 1
                 if self._jobs:
                     jobs.append(self._jobs.popleft()[1])
+                elif on_idle:
+                    _this_thread.on_idle = None
+                    jobs.append(on_idle)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls. Each thread exits when the queue is empty."""

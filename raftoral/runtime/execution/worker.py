@@ -31,6 +31,7 @@ from raftoral.replay.history import EVENT_BYTES_MAX
 from raftoral.replay.packing import result_bytes
 from raftoral.replay.rules import Rules, for_language, rules_of
 from raftoral.replay.text import visible
+from raftoral.replay.transactional import StepInfo
 from raftoral.runtime.execution import django_support
 from raftoral.runtime.execution.process_group import exit_with_group
 from raftoral.runtime.execution.results import RemoteResults
@@ -100,10 +101,10 @@ class Worker:
             if self._results is not None:
                 self._results.receive(*fields)
         else:
-            incarnation, *job = fields
+            info, *job = fields
             self._pulse = RemotePulse(self._send)
-            if incarnation is not None:
-                self._pulse.results = self._results = RemoteResults(incarnation, self._request)
+            if info is not None:
+                self._pulse.results = self._results = RemoteResults(StepInfo(*info), self._request)
             self._work.put(partial(self._run_job, self._pulse, *job))
 
     def _request(self, data: bytes, function: str | None) -> None:
@@ -191,6 +192,9 @@ class Worker:
             return
         except BaseException as error:
             self._send_traceback(error)
+            if context.memory.unreadable and pulse.results and not pulse.results.info.once:
+                self._send(encode_frame("refused", visible(context.memory.unreadable)[:1000]))
+                return
             failure: Any = attempt_failure(error, dict(errors), rules)
             ok, data = False, pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
         finally:

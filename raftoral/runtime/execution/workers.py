@@ -122,7 +122,7 @@ def request_of(
     results = context.pulse.results
     return encode_frame(
         "run",
-        None if results is None else results.incarnation,
+        None if results is None else [*results.info],
         [*location_of(function)],
         [call.activity, [[name, [*each]] for name, each in (call.errors or {}).items()], typed],
         pack(plain, floats=True, names=("args", "kwargs")),

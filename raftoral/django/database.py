@@ -1,0 +1,254 @@
+"""Implements `raftoral.transactions.database.Database` for one of Django's database aliases."""
+
+from __future__ import annotations
+
+import functools
+import re
+import threading
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from django.apps import apps
+from django.db import DEFAULT_DB_ALIAS, Error, IntegrityError, connections, transaction
+
+from raftoral.errors import Cancelled, UsageError
+from raftoral.replay.context import attempt_context
+from raftoral.transactions.database import (
+    MYSQL,
+    NODE_WAIT_S,
+    OUTBOX,
+    RESULTS,
+    SQLITE,
+    Duplicate,
+    Response,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Hashable, Iterator
+    from concurrent.futures import Future
+
+T = TypeVar("T")
+
+TRANSACTIONS_MAX: Final = 16
+"""The default limit on concurrent transactions of steps, per process and database."""
+
+OWN_CONNECTIONS_MAX: Final = 4
+"""How many more connections a process opens to read rows and write bars."""
+
+_TABLES: Final = {"results": RESULTS, "outbox": OUTBOX}
+
+_turns: dict[tuple[str, str], threading.Semaphore] = {}
+"""Django opens a connection per thread, so a burst of runs could exceed the database server's connection limit."""
+
+
+class Database:
+    """One call's access to the database ``alias``, through the connection of the calling thread.
+
+    ``is_outermost`` is set once this object has opened the activity's transaction, rather than joining another one.
+    """
+
+    is_threaded = True
+
+    def __init__(self, alias: str, *, keeps_connection: bool = False) -> None:
+        """Without ``keeps_connection``, `own_transaction` closes a connection that it had to open."""
+        self._alias = alias
+        self._keeps_connection = keeps_connection
+        self.is_outermost = False
+        self._afterwards: list[tuple[str, dict[str, Any]]] = []
+        self._held: list[threading.Semaphore] = []
+        """The turn of the activity's transaction, until either thread releases it."""
+
+    @property
+    def _connection(self) -> Any:
+        return connections[self._alias]
+
+    @property
+    def name(self) -> Hashable:
+        return "django", self._alias
+
+    @property
+    def vendor(self) -> str:
+        return str(self._connection.vendor)
+
+    @property
+    def checks_uuids(self) -> bool:
+        return self.vendor == MYSQL and self._connection.features.has_native_uuid_field
+
+    @property
+    def is_savepoint(self) -> bool:
+        return bool(self._connection.in_atomic_block)
+
+    @property
+    def migration(self) -> str:
+        other = "" if self._alias == DEFAULT_DB_ALIAS else f" --database {self._alias}"
+        return f"run `manage.py migrate{other}`"
+
+    def is_same(self, other: Any) -> bool:
+        return bool(self.name == other.name)
+
+    def clone(self) -> Database:
+        return Database(self._alias)
+
+    # -------------------------------------------------------------- transactions
+    @contextmanager
+    def transaction(self, isolation: str | None) -> Iterator[None]:
+        self.is_outermost = True
+        context, is_savepoint = attempt_context.get(None), self.is_savepoint
+        blocks = self._connection.atomic_blocks
+        is_in_test = _is_simulated() or (blocks and all(each._from_testcase for each in blocks))  # noqa: SLF001
+        if is_savepoint and not is_in_test and (isolation or (context and context.part)):
+            raise UsageError(
+                "inside an atomic block, a transactional function has only a savepoint, so it can neither set "
+                "`isolation` nor be remembered; call it outside that block"
+            )
+        try:
+            if context is not None:
+                self._held.append(self._take_turn("steps", self._limit()))
+                self._refuse_manual_commits()
+            with self._atomic():
+                if isolation is not None and not is_savepoint and self.vendor != SQLITE:
+                    self.execute(f"SET TRANSACTION ISOLATION LEVEL {isolation.upper()}")
+                yield
+        finally:
+            self.release_turn()
+
+    def _refuse_manual_commits(self) -> None:
+        """Raise `UsageError` if no atomic block would commit."""
+        connection = self._connection
+        if not (
+            connection.commit_on_exit if connection.in_atomic_block else connection.get_autocommit()
+        ):
+            raise UsageError(
+                f'the database "{self._alias}" has AUTOCOMMIT off, so an atomic block commits nothing; '
+                "transactional activities need an alias with Django's default setting"
+            )
+
+    @contextmanager
+    def own_transaction(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            context = attempt_context.get(None)
+            if self.is_savepoint and context is not None and not _is_simulated():
+                # The application's block may roll back, and must not take a bar with it.
+                stack.callback(connections.__setitem__, self._alias, self._connection)
+                connections[self._alias] = connections.create_connection(self._alias)
+            stack.enter_context(self._connected())
+            with self._atomic():
+                yield
+            if not self.is_savepoint and not self._connection.get_autocommit():
+                self._connection.commit()
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        """Limit the connections that are opened beside those of activities, and close them."""
+        connection = self._connection
+        if connection.connection is not None or self._keeps_connection:
+            yield
+            return
+        turn = self._take_turn("own", OWN_CONNECTIONS_MAX)
+        try:
+            yield
+        finally:
+            turn.release()
+            connection.close()
+
+    @contextmanager
+    def _atomic(self) -> Iterator[None]:
+        try:
+            with transaction.atomic(self._alias):
+                yield
+        finally:
+            statements, self._afterwards = self._afterwards, []
+            try:
+                for sql, parameters in statements:
+                    self.execute(sql, **parameters)
+            except Error:
+                if not self.is_savepoint:
+                    self._connection.close()
+
+    def _limit(self) -> int:
+        default = 1 if self.vendor == SQLITE else TRANSACTIONS_MAX
+        limit = self._connection.settings_dict.get("RAFTORAL_TRANSACTIONS", default)
+        if not isinstance(limit, int) or limit < 1:
+            raise UsageError(f"RAFTORAL_TRANSACTIONS must be a positive integer, not {limit!r:.40}")
+        return limit
+
+    def _take_turn(self, kind: str, limit: int) -> threading.Semaphore:
+        """Wait for a turn, and return what releases it. An attempt stops waiting when it has ended."""
+        turns = _turns.setdefault((self._alias, kind), threading.Semaphore(limit))
+        context = attempt_context.get(None)
+        while not turns.acquire(timeout=1):
+            if context is not None and context.cancelled:
+                raise Cancelled("this attempt ended before its transaction started")
+        return turns
+
+    def release_turn(self) -> None:
+        with suppress(IndexError):
+            self._held.pop().release()
+
+    def disconnect(self) -> None:
+        """Close the calling thread's connection."""
+        with suppress(Error):
+            self._connection.close()
+
+    # -------------------------------------------------------------- statements
+    def execute(self, sql: str, /, **parameters: Any) -> Response:
+        if not apps.is_installed("raftoral.django"):
+            raise UsageError(
+                f'transactional activities need the table {RESULTS}: add "raftoral.django" to INSTALLED_APPS, '
+                "and run `manage.py migrate`"
+            )
+        connection = self._connection
+        template, names = _positional(sql)
+        tables = {which: self.table(which) for which in _TABLES}
+        text = template.format(key=connection.ops.quote_name("key"), **tables)
+        with connection.cursor() as cursor:
+            try:
+                cursor.execute(text, [parameters[name] for name in names])
+            except IntegrityError:
+                raise Duplicate from None
+            return (
+                Response(cursor.fetchall(), 0)
+                if cursor.description
+                else Response((), cursor.rowcount)
+            )
+
+    def afterwards(self, sql: str, /, **parameters: Any) -> None:
+        self._afterwards.append((sql, parameters))
+
+    def flush(self, result: object) -> bool:
+        """Return whether the atomic block can still commit. Django has no pending changes."""
+        return not transaction.get_rollback(self._alias)
+
+    def plain_name(self, which: str) -> str:
+        return _TABLES[which]
+
+    def table(self, which: str) -> str:
+        return str(self._connection.ops.quote_name(_TABLES[which]))
+
+    def columns(self, which: str) -> Collection[str]:
+        with self._connected(), self._connection.cursor() as cursor:
+            introspection = self._connection.introspection
+            if _TABLES[which] not in introspection.table_names(cursor):
+                return ()
+            return [
+                each.name for each in introspection.get_table_description(cursor, _TABLES[which])
+            ]
+
+    def wait(self, future: Future[T]) -> T:
+        return future.result(NODE_WAIT_S)
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+
+@functools.lru_cache(256)
+def _positional(sql: str) -> tuple[str, list[str]]:
+    """Return a statement with Django's placeholders, and the names of its parameters in their order."""
+    return re.sub(r":(\w+)", "%s", sql), re.findall(r":(\w+)", sql)
+
+
+def _is_simulated() -> bool:
+    context = attempt_context.get(None)
+    results = None if context is None else context.pulse.results
+    return results is not None and results.info.simulated

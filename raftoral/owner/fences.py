@@ -1,0 +1,59 @@
+"""Decides how a transactional step ends, from the response of its database; see `raftoral.replay.transactional`.
+
+The owner holds back the failure that would end such a step, and records what the probe finds instead.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftoral.errors import WorkflowFailed
+from raftoral.replay.effects.sagas import OUTCOME, UNDO
+from raftoral.replay.failures import (
+    as_error,
+    keep_outcome_unknown,
+    outcome_unknown,
+    to_stored_failure,
+)
+from raftoral.replay.history import ActivityEnded
+from raftoral.replay.transactional import ASKABLE, BARRED
+
+if TYPE_CHECKING:
+    from raftoral.replay.history import Failure
+    from raftoral.replay.waits import ComputeWait
+
+
+def final_event(
+    wait: ComputeWait, held: ActivityEnded | None, error: BaseException
+) -> ActivityEnded | None:
+    """Return the event that ends a step after a probe or an attempt raised ``error``; None if its policy decides.
+
+    ``held`` is the event that waited for the probe, and None after an attempt.
+    """
+    failure: Any
+    if isinstance(error, WorkflowFailed) and error.name == BARRED:
+        failure = error.details.get("failure")
+        if wait.effect.options.outcome_of is not None:
+            step = wait.path.removeprefix(UNDO).removesuffix(OUTCOME)
+            failure = ["NotCommitted", f"the transaction of `{step}` did not commit", {}]
+        elif not wait.rules.explains_failures:
+            failure = to_stored_failure(as_error(failure), explained=False)
+    elif held is None or not is_unanswered(error):
+        return held
+    else:
+        failure = as_unknown(wait, held.value)
+    return ActivityEnded(wait.path, wait.call, False, failure, wait.attempt, wait.cleanup)
+
+
+def is_unanswered(error: BaseException) -> bool:
+    """Return whether a probe failed because the table did not respond, rather than because there is none to ask."""
+    failure = to_stored_failure(error)
+    return failure[0] != "BadResult" and outcome_unknown(failure)
+
+
+def as_unknown(wait: ComputeWait, failure: Any) -> Failure:
+    """Return a failure with an unknown outcome, which a saga resolves even if it may not repeat the step."""
+    unknown: Any = keep_outcome_unknown(failure, always=True)
+    if wait.effect.options.once or failure[0] == "BadResult":
+        unknown[2][ASKABLE] = True
+    return list(unknown)

@@ -1,0 +1,98 @@
+"""What the engine and `raftoral.transactions` tell each other about a transactional step.
+
+The step has one row in the application's database. A *bar* is a row that records the step's failure, and so keeps any
+attempt from committing. A *probe* is a call of the activity that consults the row, and executes none of the
+activity's SQL. It is an ordinary call, so that it reaches the same database from the same thread, loop or process.
+docs/design/transactions.md has the reasons.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.replay.history import Failure
+
+MARK: Final = "__raftoral_transactional__"
+"""The attribute of a transactional function that holds its `Mark`. `functools.wraps` copies it."""
+
+SETTLE: Final = "settle"
+"""A probe before a failure is recorded: return the committed result, or write a bar."""
+
+ASK: Final = "ask"
+"""A saga's probe of a step that was recorded with an unknown outcome: return the committed result, or write a bar."""
+
+BAR: Final = "bar"
+"""A probe after a step has ended without the table's response: record that end in the row."""
+
+EVICT: Final = "evict"
+"""A probe after a takeover: end a transaction that a former owner has left open."""
+
+BARRED: Final = "raftoral.Barred"
+"""The name of the failure that carries a `Barred` to the owner. It is never recorded."""
+
+NOT_COMMITTED: Final = "not_committed"
+"""The ``outcome`` of a failure whose name, such as ``Timeout``, would otherwise leave its outcome unknown."""
+
+ASKABLE: Final = "transactional"
+"""The key in a failure's details which says that a saga can resolve its outcome without repeating the step."""
+
+
+class Attachment(Protocol):
+    """Work on an application's database that runs while this process is the node."""
+
+    async def serve(self, node: Any) -> None:
+        """Work until cancelled. ``node`` is a `raftoral.runtime.node.Local`."""
+
+
+class Mark(NamedTuple):
+    """A function that `transactional` returned, and the work that its database needs from a node."""
+
+    function: Callable[..., Any]
+    attachment: Attachment | None = None
+
+
+def is_transactional(function: Callable[..., Any] | None, *, once: bool) -> bool:
+    """Return whether an activity is a transactional function, and may be probed.
+
+    A probe runs the decorators above ``transactional`` again, which a step that is attempted ``once`` must not do.
+    """
+    mark = getattr(function, MARK, None)
+    if not isinstance(mark, Mark):
+        return False
+    return not once or mark.function is getattr(function, "__func__", function)
+
+
+class StepInfo(NamedTuple):
+    """What a transactional function knows about its step, besides the `ActivityContext`."""
+
+    lineage: str
+    """Distinguishes the run from earlier and later ones with the same id."""
+    generation: int = 0
+    """The run's generation. Unlike the one in the step's key, it grows with each retry."""
+    activity: str = ""
+    call: bytes = b""
+    salt: bytes = b""
+    """A secret for digests of an encrypted run's values."""
+    once: bool = False
+    unsure: bool = False
+    """Whether an earlier attempt may still have an open transaction."""
+    transactional: bool = False
+    """Whether the activity itself is the transactional function, rather than a plain one that calls it."""
+    may_bar: bool = False
+    """Whether all nodes understand bars."""
+    simulated: bool = False
+    """Whether this is a test world, which runs inside the test's own transaction."""
+    probe: str = ""
+    failure: bytes = b""
+    """The packed failure that a probe records."""
+
+
+class Barred(BaseException):
+    """The row says that the step has ended with ``failure``. No ``except Exception`` may mistake this for an error."""
+
+    def __init__(self, failure: Failure) -> None:
+        super().__init__("the step has ended")
+        self.failure = failure

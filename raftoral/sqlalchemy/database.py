@@ -1,0 +1,330 @@
+"""Implements `raftoral.transactions.database.Database` for an engine. An async one needs `greenlet_spawn`."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import threading
+import time
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.util import await_only
+
+from raftoral.errors import UsageError
+from raftoral.sqlalchemy.tables import TYPES
+from raftoral.transactions.database import (
+    MYSQL,
+    NODE_WAIT_S,
+    POSTGRESQL,
+    SQLITE,
+    Duplicate,
+    Response,
+)
+from raftoral.transactions.steps import ended_early_error
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
+    from concurrent.futures import Future
+
+    from sqlalchemy.orm import Session
+
+T = TypeVar("T")
+
+_LOCATION: Final = {
+    POSTGRESQL: "SELECT pg_postmaster_start_time(), current_database(), current_user, current_setting('search_path')",
+    MYSQL: "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER()",
+    SQLITE: "PRAGMA database_list",
+}
+"""Queries whose results differ if two connections with one URL reach different tables."""
+
+_OBJECTS_MAX: Final = 100_000
+
+
+class Database:
+    """One call's access to an engine. ``tables`` has the keys ``results`` and ``outbox``."""
+
+    is_savepoint = False
+    migration = "call `Transactions.create_table()`, or generate a migration with Alembic"
+
+    _connection: sa.Connection
+
+    def __init__(
+        self,
+        engine: sa.Engine | AsyncEngine,
+        sessions: Callable[..., Any] | None,
+        tables: Mapping[str, sa.Table],
+    ) -> None:
+        self._async = engine if isinstance(engine, AsyncEngine) else None
+        self.engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
+        self._sessions = sessions
+        self._tables = tables
+        self._session: Session | None = None
+        self._afterwards: list[tuple[str, dict[str, Any]]] = []
+        self._turn: sa.PoolProxiedConnection | None = None
+        """The pool's connection while the activity has it."""
+        self._turn_lock = threading.Lock()
+
+    @property
+    def name(self) -> Hashable:
+        return (
+            self.engine.url,
+            id(self.engine.pool),
+            self._schema("results"),
+            self._tables["results"].name,
+        )
+
+    @property
+    def vendor(self) -> str:
+        return MYSQL if self.engine.dialect.name == "mariadb" else self.engine.dialect.name
+
+    @property
+    def checks_uuids(self) -> bool:
+        return self.vendor == MYSQL and self.engine.dialect.supports_native_uuid
+
+    @property
+    def is_threaded(self) -> bool:
+        return self._async is None
+
+    def clone(self) -> Database:
+        return Database(self._async or self.engine, self._sessions, self._tables)
+
+    def on(self, connection: sa.Connection) -> Self:
+        """Execute statements in the application's own transaction."""
+        self._connection = connection
+        return self
+
+    def is_same(self, other: Any) -> bool:
+        """Return whether both reach the same tables in the same way. A URL does not say that."""
+        if not isinstance(other, Database) or self.settings() != other.settings():
+            return False
+        if self.engine.pool is other.engine.pool:
+            return True
+        return _connect_arguments(self.engine) == _connect_arguments(other.engine) and (
+            self.location() == other.location()
+        )
+
+    def settings(self) -> tuple[Any, ...]:
+        """Return the settings that select the table, apart from those of connections."""
+        translation = self.engine.get_execution_options().get("schema_translate_map") or {}
+        return self.engine.url, self._tables["results"].fullname, dict(translation)
+
+    def location(self) -> object:
+        """Ask the server where connections end up."""
+        with self._connect() as connection:
+            query = _LOCATION.get(self.vendor)
+            return (
+                connection.exec_driver_sql(query).all()
+                if query
+                else connection.default_isolation_level
+            )
+
+    # -------------------------------------------------------------- transactions
+    @contextmanager
+    def transaction(self, isolation: str | None) -> Iterator[Any]:
+        """Open a transaction that the activity cannot commit itself, and yield the activity's handle to it."""
+        with self.engine.connect() as connection:
+            if isolation is not None and self.vendor != SQLITE:
+                connection.execution_options(isolation_level=isolation.upper())
+            with self._begin(connection):
+                _refuse_autocommit(connection)
+                handle, self._turn = self._handle(connection), connection.connection
+                sa.event.listen(connection, "commit", _refuse_commit)
+                try:
+                    yield handle
+                    sa.event.remove(connection, "commit", _refuse_commit)
+                    if self._session is not None:
+                        self._session.commit()
+                finally:
+                    with self._turn_lock:
+                        self._turn = None
+                    if self._session is not None:
+                        self._session.close()
+
+    @contextmanager
+    def own_transaction(self) -> Iterator[None]:
+        with self._connect() as connection, self._begin(connection):
+            yield
+
+    @contextmanager
+    def _connect(self) -> Iterator[sa.Connection]:
+        """Connect through the engine's pool, or beside it if that might have to wait."""
+        pool = self.engine.pool
+        if (
+            not isinstance(pool, sa.QueuePool)
+            or pool.checkedin()
+            or pool.checkedout() < pool.size()
+        ):
+            with self.engine.connect() as connection:
+                yield connection
+            return
+        spare = pool.recreate()
+        try:
+            with sa.Connection(self.engine, spare.connect()) as connection:
+                yield connection
+        finally:
+            spare.dispose()
+
+    @contextmanager
+    def _begin(self, connection: sa.Connection) -> Iterator[None]:
+        self._connection = connection
+        try:
+            with connection.begin():
+                yield
+        finally:
+            statements, self._afterwards = self._afterwards, []
+            try:
+                for sql, parameters in [] if connection.invalidated else statements:
+                    self.execute(sql, **parameters)
+            except sa.exc.SQLAlchemyError:
+                connection.invalidate()
+
+    def _handle(self, connection: sa.Connection) -> Any:
+        """Return the activity's first argument: the connection or a session bound to it, sync or async."""
+        handle = connection if self._async is None else AsyncConnection(self._async, connection)
+        if self._sessions is None:
+            return handle
+        # The session is closed after the commit, so its objects could not load expired attributes again.
+        session = self._sessions(
+            bind=handle, join_transaction_mode="control_fully", expire_on_commit=False
+        )
+        self._session = session if self._async is None else session.sync_session
+        return session
+
+    def release_turn(self) -> None:
+        """Let the pool replace the activity's connection."""
+        with self._turn_lock:
+            turn, self._turn = self._turn, None
+            if turn is not None and isinstance(self.engine.pool, sa.QueuePool):
+                turn.detach()
+
+    # -------------------------------------------------------------- statements
+    def execute(self, sql: str, /, **parameters: Any) -> Response:
+        names = {which: self.table(which).replace(":", r"\:") for which in self._tables}
+        text = sql.format(key=self._connection.dialect.identifier_preparer.quote("key"), **names)
+        kinds = tuple((name, type(value) is int) for name, value in parameters.items())
+        try:
+            result = self._connection.execute(_statement(text, kinds), parameters)
+        except sa.exc.IntegrityError:
+            raise Duplicate from None
+        return Response(result.all(), 0) if result.returns_rows else Response((), result.rowcount)
+
+    def afterwards(self, sql: str, /, **parameters: Any) -> None:
+        self._afterwards.append((sql, parameters))
+
+    def flush(self, result: object) -> bool:
+        """Flush the session, and load the values that the database has computed for the objects in ``result``."""
+        if not self._connection.in_transaction():
+            return False
+        if (session := self._session) is not None:
+            session.flush()
+            states = session.identity_map.all_states()
+            if expired := {id(each.obj()): each for each in states if each.expired_attributes}:
+                for each in _objects_in(result):
+                    if (state := expired.get(id(each))) is not None and state.expired_attributes:
+                        session.refresh(each, [*state.expired_attributes])
+        return True
+
+    def _schema(self, which: str) -> str | None:
+        schema = self._tables[which].schema
+        translation = self.engine.get_execution_options().get("schema_translate_map") or {}
+        translated: str | None = translation.get(schema, schema)
+        return translated
+
+    def plain_name(self, which: str) -> str:
+        return self._tables[which].fullname
+
+    def table(self, which: str) -> str:
+        table, preparer = self._tables[which], self._connection.dialect.identifier_preparer
+        schema = self._connection.schema_for_object(table)
+        return (f"{preparer.quote_schema(schema)}." if schema else "") + preparer.quote(table.name)
+
+    def columns(self, which: str) -> Collection[str]:
+        with self._connect() as connection, suppress(sa.exc.NoSuchTableError):
+            found = sa.inspect(connection).get_columns(
+                self._tables[which].name, self._schema(which)
+            )
+            return [each["name"] for each in found]
+        return ()
+
+    # -------------------------------------------------------------- waiting
+    def wait(self, future: Future[T]) -> T:
+        """Wait for the node, without blocking an async engine's event loop."""
+        if self._async is None or future.done():
+            return future.result(NODE_WAIT_S)
+        return await_only(_result_of(future))
+
+    def sleep(self, seconds: float) -> None:
+        if self._async is None:
+            time.sleep(seconds)
+        else:
+            await_only(asyncio.sleep(seconds))
+
+
+@functools.lru_cache(256)
+def _statement(text: str, kinds: tuple[tuple[str, bool], ...]) -> sa.TextClause:
+    """Return a statement with typed parameters. ``kinds`` has their names, each with whether it is an integer."""
+    return sa.text(text).bindparams(
+        *(
+            sa.bindparam(
+                name,
+                type_=TYPES.get(name.rstrip("0123456789"), sa.BigInteger if is_int else sa.Text),
+            )
+            for name, is_int in kinds
+        )
+    )
+
+
+def _connect_arguments(engine: sa.Engine) -> object:
+    """Return the ``connect_args`` of an engine, or its ``creator``. SQLAlchemy has no public way to read them."""
+    creator = engine.pool._creator  # noqa: SLF001
+    cells = inspect.getclosurevars(creator).nonlocals if inspect.isfunction(creator) else {}
+    if "cparams" not in cells:
+        return creator
+    # Dialects add objects of their own, such as the type adapters of psycopg.
+    return {
+        name: value
+        for name, value in cells["cparams"].items()
+        if isinstance(value, str | int | dict)
+    }
+
+
+def _objects_in(result: object) -> Iterator[object]:
+    """Yield a result and the objects that its containers and attributes hold, without loading anything."""
+    pending: list[Any] = [result]
+    seen: dict[int, object] = {}
+    while pending and len(seen) < _OBJECTS_MAX:
+        if id(each := pending.pop()) in seen or isinstance(each, type):
+            continue
+        seen[id(each)] = each
+        yield each
+        if isinstance(each, dict | list | tuple | set | frozenset):
+            pending += each.values() if isinstance(each, dict) else each
+        elif hasattr(each, "__dataclass_fields__") and not hasattr(each, "__dict__"):
+            pending += [getattr(each, name, None) for name in each.__dataclass_fields__]
+        else:
+            attributes = getattr(each, "__dict__", {})
+            pending += [value for name, value in attributes.items() if not name.startswith("_")]
+
+
+async def _result_of(future: Future[T]) -> T:
+    async with asyncio.timeout(NODE_WAIT_S):
+        return await asyncio.wrap_future(future)
+
+
+def _refuse_commit(connection: sa.Connection) -> None:
+    """Reject a commit by the activity itself, which would store the row without its result."""
+    connection.connection.rollback()  # SQLAlchemy sends no rollback after a commit that raised.
+    raise ended_early_error("the activity")
+
+
+def _refuse_autocommit(connection: sa.Connection) -> None:
+    pooled: Any = connection.connection
+    with suppress(NotImplementedError):
+        autocommits = connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+        # With SQLite, applications often turn the driver's transactions off and send BEGIN themselves.
+        if autocommits and getattr(pooled.driver_connection, "in_transaction", None) is not True:
+            raise UsageError("a transactional activity needs an engine without AUTOCOMMIT")

@@ -1,0 +1,102 @@
+"""The tables in SQLAlchemy's terms, and their migration. They are the same as those of `raftoral.django.models`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
+
+from raftoral.transactions.database import POSTGRESQL, log
+from raftoral.transactions.rows import NEW_COLUMNS
+
+if TYPE_CHECKING:
+    from raftoral.sqlalchemy.database import Database
+
+ALTER_WAIT_S: Final = 5
+"""How long a migration waits for the transactions that use the table. All later ones wait behind it."""
+
+_BYTES: Final = sa.LargeBinary().with_variant(mysql.LONGBLOB, "mysql", "mariadb")
+
+
+def results(name: str, metadata: sa.MetaData) -> sa.Table:
+    """Return the table of steps; see `raftoral.transactions.rows`."""
+    return sa.Table(
+        name,
+        metadata,
+        sa.Column("key", sa.Uuid(as_uuid=False), primary_key=True),
+        sa.Column("run_id", sa.Text, nullable=False),
+        sa.Column("generation", sa.BigInteger, nullable=False),
+        sa.Column("step", sa.Text, nullable=False),
+        sa.Column("created_at", sa.BigInteger, nullable=False),
+        sa.Column("result", _BYTES),
+        sa.Column("function_name", sa.Text),
+        sa.Column("arguments", sa.String(32)),
+        sa.Column("failure", _BYTES),
+        sa.Column("failed_in", sa.BigInteger),
+        keep_existing=True,
+    )
+
+
+def outbox(name: str, metadata: sa.MetaData) -> sa.Table:
+    """Return the table of starts and signals; see `raftoral.transactions.outbox`."""
+    return sa.Table(
+        name,
+        metadata,
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer, "sqlite"), primary_key=True),
+        sa.Column("kind", sa.String(16), nullable=False),
+        sa.Column("run_id", sa.Text, nullable=False),
+        sa.Column("target", sa.String(32), nullable=False),
+        sa.Column("name", sa.Text, nullable=False),
+        sa.Column("version", sa.BigInteger),
+        sa.Column("payload", _BYTES, nullable=False),
+        sa.Column("request", sa.String(32), nullable=False),
+        sa.Column("state", sa.String(16), nullable=False),
+        sa.Column("error", sa.Text),
+        sa.Column("created_at", sa.BigInteger, nullable=False),
+        sa.Column("updated_at", sa.BigInteger),
+        sa.Column("cluster_id", sa.String(64)),
+        sa.Column("delivered_at", sa.BigInteger),
+        sa.Column("lineage", sa.Text),
+        sa.Index(f"{name}_state", "state", "id"),
+        sa.Index(f"{name}_target", "target"),
+        keep_existing=True,
+        sqlite_autoincrement=True,
+    )
+
+
+TYPES: Final[dict[str, Any]] = {
+    column.name: column.type
+    for table in (results("results", sa.MetaData()), outbox("outbox", sa.MetaData()))
+    for column in table.columns
+}
+"""The type of each column of both tables."""
+
+
+def migrate(database: Database, table: sa.Table, *outboxes: sa.Table) -> None:
+    """Create the tables that do not exist, and add the missing columns to the table of steps."""
+    for which, each in zip(("results", "outbox"), (table, *outboxes), strict=False):
+        try:
+            each.create(database.engine, checkfirst=True)
+        except sa.exc.DBAPIError:
+            if not database.columns(which):  # Otherwise another process created it first.
+                raise
+    existing = database.columns("results")
+    try:
+        for name in (name for name in NEW_COLUMNS if name not in existing):
+            _add_column(database, name)
+    except sa.exc.DBAPIError as error:
+        # The old table works as before, so a program without the right to alter it must keep running.
+        log.warning("cannot migrate the table %s: %s", table.fullname, error.orig)
+
+
+def _add_column(database: Database, name: str) -> None:
+    kind = TYPES[name].compile(database.engine.dialect)
+    try:
+        with database.own_transaction():
+            if database.vendor == POSTGRESQL:
+                database.execute(f"SET LOCAL lock_timeout = '{ALTER_WAIT_S}s'")
+            database.execute(f"ALTER TABLE {{results}} ADD {name} {kind}")
+    except sa.exc.DBAPIError:
+        if name not in database.columns("results"):  # Otherwise another process added it first.
+            raise

@@ -1,0 +1,103 @@
+"""Calls the activities of a `World`, and probes the tables of the transactional ones as a node does.
+
+Only a step whose transactional function has really been called is probed, so a mocked one needs no database.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from contextvars import copy_context
+from copy import deepcopy
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftoral.replay.context import attempt_context
+from raftoral.replay.transactional import SETTLE, Barred, is_transactional
+from raftoral.runtime.execution import django_support
+from raftoral.runtime.execution.results import PlainResults, step_info
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from raftoral.ids import RunId
+    from raftoral.machines.runs import Run
+    from raftoral.replay.context import ActivityContext
+    from raftoral.replay.waits import ComputeWait
+    from raftoral.values import Value
+
+
+class Tables:
+    """The transactional steps of one world."""
+
+    def __init__(self) -> None:
+        self._token = os.urandom(8).hex()
+        """Keeps the keys of rows unique: ids and times repeat across worlds, which may share a real database."""
+        self._calls: dict[tuple[RunId, str], Callable[[], Any]] = {}
+        """The call of each step whose last attempt has used its table, by run id and path."""
+
+    def is_fenced(self, run_id: RunId, wait: ComputeWait) -> bool:
+        """Return whether a step must be probed before it fails."""
+        return (run_id, wait.path) in self._calls
+
+    def call(
+        self,
+        run: Run,
+        wait: ComputeWait,
+        context: ActivityContext,
+        functions: Iterable[Callable[..., Any] | None],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Any:
+        """Make an attempt by calling the first of ``functions``. The others are those that it may wrap."""
+        function, *wrapped = functions
+        assert function is not None
+        once = wait.effect.options.once
+        marked = [
+            each for each in (function, *wrapped) if each and is_transactional(each, once=once)
+        ]
+        results = self._attach(run, wait, context, "", None, transactional=bool(marked))
+        untouched = deepcopy((args, kwargs)) if marked else (args, kwargs)
+        try:
+            return _call_in(context, partial(function, *args, **kwargs))
+        finally:
+            self._calls.pop((run.id, wait.path), None)
+            if marked and results.is_used:
+                self._calls[run.id, wait.path] = partial(marked[0], *untouched[0], **untouched[1])
+
+    def probe(self, run: Run, wait: ComputeWait, context: ActivityContext, failure: Value) -> Any:
+        """Probe a step that is about to end with ``failure``. Return the result, or the exception."""
+        self._attach(run, wait, context, SETTLE, failure, transactional=True)
+        try:
+            return _call_in(context, self._calls.pop((run.id, wait.path)))
+        except (Exception, Barred) as error:
+            return error
+
+    def _attach(
+        self,
+        run: Run,
+        wait: ComputeWait,
+        context: ActivityContext,
+        probe: str,
+        failure: Value,
+        *,
+        transactional: bool,
+    ) -> PlainResults:
+        info = step_info(wait, probe, failure, transactional)._replace(
+            lineage=f"{self._token}/{run.started_at}",
+            generation=run.generation,
+            may_bar=True,
+            simulated=True,
+        )
+        context.pulse.results = results = PlainResults(info)
+        return results
+
+
+def _call_in(context: ActivityContext, call: Callable[[], Any]) -> Any:
+    """Call a function as an attempt, and run a coroutine to completion."""
+    variables = copy_context()
+    variables.run(attempt_context.set, context)
+    result = variables.run(call)
+    if inspect.iscoroutine(result):
+        return variables.run(django_support.run_coroutine, result)
+    return result

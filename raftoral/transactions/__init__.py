@@ -1,0 +1,14 @@
+"""Steps and messages that commit with an application's SQL; shared by `raftoral.django` and `raftoral.sqlalchemy`.
+
+| module | job |
+| --- | --- |
+| `database` | what a framework provides |
+| `locks`, `rows` | the SQL for a step's row, in each dialect |
+| `calls` | decorating functions, and telling calls apart |
+| `steps` | an attempt or a probe of a step |
+| `abandoned` | ending this process's transactions that nobody waits for |
+| `outbox`, `relay` | starts and signals as rows, and their delivery |
+| `purging` | deleting the rows that are no longer needed |
+
+docs/design/transactions.md has the reasons.
+"""

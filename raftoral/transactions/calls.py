@@ -1,0 +1,141 @@
+"""Decorates transactional functions, and computes the digest that tells their calls apart."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar, get_args
+
+from raftoral.codec import normalize_packed, pack, pack_record
+from raftoral.convert import EXACT_VALUES
+from raftoral.convert.annotations import raw_annotations, signature_of
+from raftoral.errors import UsageError
+from raftoral.replay.effects import Activity
+from raftoral.replay.history import without_secrets
+from raftoral.replay.transactional import MARK, Mark
+from raftoral.values import INT_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftoral.replay.transactional import Attachment
+
+F = TypeVar("F", bound="Callable[..., Any]")
+
+Isolation: TypeAlias = Literal["read committed", "repeatable read", "serializable"]
+LEVELS: Final = get_args(Isolation)
+"""The isolation levels, weakest first."""
+
+_DEPTH_MAX: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call of a transactional function. ``body`` makes it, given the handle of the transaction.
+
+    ``wrapper`` is the decorated function, whose signature ``args`` and ``kwargs`` follow.
+    """
+
+    function: Callable[..., Any]
+    wrapper: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    body: Callable[[Any], Any]
+    isolation: str | None
+
+    @property
+    def name(self) -> str:
+        """The function's name."""
+        return self.function.__qualname__
+
+    @property
+    def uses_up_arguments(self) -> bool:
+        """Whether an argument is an iterator, so that the call cannot be repeated."""
+        return any(isinstance(each, Iterator) for each in (*self.args, *self.kwargs.values()))
+
+    def fingerprint(self, step_call: bytes) -> bytes:
+        """Return bytes that differ if the arguments do. Stored rows depend on them.
+
+        An argument that cannot be stored counts by its class and primary key, and by ``step_call``, the call that the
+        workflow made.
+        """
+        args, kwargs = self.args, self.kwargs
+        signature = signature_of(self.wrapper, follow_wrapped=False)
+        with suppress(TypeError):  # The call itself reports that.
+            bound = signature.bind(*args, **kwargs)
+            args, kwargs = bound.args, bound.kwargs
+        if [*signature.parameters][:1] in (["self"], ["cls"]):
+            args = args[1:]
+        values = [*args, *(each for item in sorted(kwargs.items()) for each in item)]
+        return pack_record([_fingerprint(each, step_call, 0) for each in values])
+
+
+def _fingerprint(value: Any, step_call: bytes, depth: int) -> Any:
+    with suppress(Exception):  # Reading an arbitrary object can raise anything.
+        stored = EXACT_VALUES.fingerprint([value], {})[0]
+        return without_secrets(normalize_packed(pack(stored, floats=True, bytes_max=INT_MAX)))
+    if depth < _DEPTH_MAX and isinstance(value, list | tuple | dict):
+        items = value.items() if isinstance(value, dict) else value
+        return [_fingerprint(each, step_call, depth + 1) for each in items]
+    key = getattr(value, "pk", None) if hasattr(type(value), "pk") else None
+    return [type(value).__qualname__, str(key), step_call]
+
+
+def digest_of(fingerprint: bytes, salt: bytes) -> str:
+    """Return the digest of a call's arguments."""
+    return sha256(salt + fingerprint).hexdigest()[:32]
+
+
+def check_isolation(isolation: object) -> str | None:
+    """Return an isolation level in lower case, or raise `UsageError`."""
+    if isolation is None:
+        return None
+    level = isolation.lower().replace("_", " ") if isinstance(isolation, str) else ""
+    if level not in LEVELS:
+        raise UsageError(
+            f"`isolation` is one of {', '.join(map(repr, LEVELS))}; not {isolation!r:.40}"
+        )
+    return level
+
+
+def check_function(function: object) -> None:
+    """Raise `UsageError` if ``function`` cannot be made transactional."""
+    if isinstance(function, Activity):
+        raise UsageError(f"activity {function.name}: put `@activity` above `@transactional`")
+    if not callable(function) or not hasattr(function, "__qualname__"):
+        raise UsageError(f"`transactional` decorates a function, not {function!r:.60}")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise UsageError(
+            f"{function.__qualname__} is a generator; only activities are transactional"
+        )
+
+
+def as_transactional(
+    function: Callable[..., Any],
+    wrapper: F,
+    *,
+    injected: int | None = None,
+    attachment: Attachment | None = None,
+) -> F:
+    """Mark ``wrapper`` as transactional, and make it look like ``function`` minus the parameter at ``injected``."""
+    functools.update_wrapper(wrapper, function)
+    signature = signature_of(function, follow_wrapped=False)
+    parameters = [*signature.parameters.values()]
+    if injected is not None:
+        parameter = parameters[injected] if injected < len(parameters) else None
+        if parameter is None or parameter.kind > parameter.VAR_POSITIONAL:
+            raise UsageError(
+                f"{function.__qualname__} needs a first parameter for the session or connection"
+            )
+        if parameter.kind is not parameter.VAR_POSITIONAL:
+            del parameters[injected]
+        name = [*signature_of(function).parameters][injected]
+        hints = raw_annotations(function)
+        wrapper.__annotations__ = {each: hint for each, hint in hints.items() if each != name}
+    wrapper.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
+    setattr(wrapper, MARK, Mark(wrapper, attachment))
+    return wrapper

@@ -1,0 +1,141 @@
+"""The access to an application's database that Django and SQLAlchemy each provide.
+
+Statements are written once, as text. ``{results}`` and ``{outbox}`` stand for the tables, ``{key}`` for the column of
+that name, which MySQL reserves, and ``:name`` for a parameter. A parameter that is named like a column, apart from
+trailing digits, has that column's type.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Hashable, Sequence
+    from concurrent.futures import Future
+    from contextlib import AbstractContextManager
+
+T = TypeVar("T")
+
+log = logging.getLogger("raftoral.transactions")
+
+RESULTS: Final = "raftoral_results"
+OUTBOX: Final = "raftoral_outbox"
+
+POSTGRESQL, MYSQL, SQLITE = "postgresql", "mysql", "sqlite"
+
+NODE_WAIT_S: Final = 60.0
+"""Timeout for a response of the node. One that stops in between never responds."""
+
+
+class Duplicate(Exception):
+    """The table already has a committed row with this key."""
+
+
+class Response(NamedTuple):
+    """The rows that a statement returned, and the number of rows that it changed."""
+
+    rows: Sequence[Sequence[Any]]
+    changed: int
+
+
+class Database(Protocol):
+    """Access to the application's database for the duration of one call. It has one transaction at a time."""
+
+    @property
+    def name(self) -> Hashable:
+        """Equal for all objects that reach the table of results with the same settings."""
+
+    @property
+    def vendor(self) -> str:
+        """`POSTGRESQL`, `MYSQL` (also for MariaDB), `SQLITE`, or another name."""
+
+    @property
+    def checks_uuids(self) -> bool:
+        """Whether keys have MariaDB's type ``UUID``, which refuses some values. Valid once connected."""
+
+    @property
+    def is_savepoint(self) -> bool:
+        """Whether `transaction` would only open a savepoint in a transaction of the application."""
+
+    @property
+    def is_threaded(self) -> bool:
+        """Whether any thread may use a `clone`."""
+
+    @property
+    def migration(self) -> str:
+        """How to create or migrate the tables, as the end of a sentence."""
+
+    def is_same(self, other: Database) -> bool:
+        """Return whether a function of this database may join a transaction of ``other``."""
+
+    def clone(self) -> Database:
+        """Return another object for the same database."""
+
+    def transaction(self, isolation: str | None) -> AbstractContextManager[Any]:
+        """Wait for a turn, open the activity's transaction and yield its handle. It commits unless the block raises."""
+
+    def own_transaction(self) -> AbstractContextManager[None]:
+        """Open a short transaction that does not wait for the turns or connections that activities hold."""
+
+    def execute(self, sql: str, /, **parameters: Any) -> Response:
+        """Execute a statement in the open transaction. Raises `Duplicate` if it violates a constraint."""
+
+    def afterwards(self, sql: str, /, **parameters: Any) -> None:
+        """Execute a statement on the same connection when the open transaction has ended, or else close it."""
+
+    def flush(self, result: object) -> bool:
+        """Write pending changes, and load their effect on ``result``; return False if the transaction has ended."""
+
+    def release_turn(self) -> None:
+        """Let another attempt have the turn of a transaction that is about to be ended. Called by another thread."""
+
+    def plain_name(self, which: str) -> str:
+        """Return the name of the table ``results`` or ``outbox``, for messages."""
+
+    def table(self, which: str) -> str:
+        """Return the quoted name of the table ``results`` or ``outbox``. Valid inside a transaction."""
+
+    def columns(self, which: str) -> Collection[str]:
+        """Return the columns of the table ``results`` or ``outbox``; none if it does not exist."""
+
+    def wait(self, future: Future[T]) -> T:
+        """Return the result of a future, within `NODE_WAIT_S`."""
+
+    def sleep(self, seconds: float) -> None:
+        """Wait without blocking an event loop."""
+
+
+def now() -> int:
+    """Return the milliseconds since 1970."""
+    return time.time_ns() // 1_000_000
+
+
+def first_rows(database: Database, count: int) -> str:
+    """Return the clause that limits an ordered query."""
+    if database.vendor in (POSTGRESQL, MYSQL, SQLITE):
+        return f"LIMIT {count}"
+    return f"OFFSET 0 ROWS FETCH FIRST {count} ROWS ONLY"
+
+
+def listed(column: str, values: Sequence[Any]) -> tuple[str, dict[str, Any]]:
+    """Return a list of parameters for ``IN``, and their values."""
+    parameters = {f"{column}{number}": value for number, value in enumerate(values)}
+    return f"({', '.join(f':{name}' for name in parameters)})", parameters
+
+
+def error_code(error: BaseException | None) -> object:
+    """Return the SQLSTATE of PostgreSQL or the error number of MySQL that caused an exception; None if neither did."""
+    for _ in range(10):
+        if error is None:
+            break
+        if type(error).__module__.partition(".")[0] in _MYSQL_DRIVERS:
+            return getattr(error, "errno", None) or next(iter(error.args), None)
+        if code := getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+            return code
+        error = error.__cause__
+    return None
+
+
+_MYSQL_DRIVERS: Final = ("MySQLdb", "asyncmy", "mariadb", "mysql", "pymysql")

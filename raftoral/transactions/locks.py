@@ -1,0 +1,133 @@
+"""The lock that a transaction takes on the key of its step before it touches the row.
+
+The row's primary key alone makes a step commit once. The lock adds what that cannot: a wait for it is bounded, and
+the database can name the session that holds it, so that an abandoned one can be ended. SQLite has a single writer and
+no sessions, and other databases get no lock.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.transactions.database import MYSQL, POSTGRESQL, SQLITE, error_code
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftoral.transactions.database import Database
+
+WAIT_S: Final = 1
+"""How long one statement waits for the lock."""
+
+_TIMEOUTS: Final = ("55P03", 1205)
+
+# Locks belong to a database in PostgreSQL and to the server in MySQL, so their names include the table.
+POSTGRESQL_NAME: Final = (
+    "(CAST(:lock AS bigint) # CAST(CAST(to_regclass(CAST(:relation AS text)) AS oid) AS bigint))"
+)
+_MYSQL_NAME: Final = "SHA2(CONCAT_WS('/', DATABASE(), :relation, :lock), 256)"
+
+# Only CASE guarantees an order of evaluation. The functions never return NULL.
+POSTGRESQL_TAKE: Final = (
+    "CASE WHEN set_config('raftoral.lock_timeout', current_setting('lock_timeout'), true) IS NULL THEN NULL "
+    f"WHEN set_config('lock_timeout', '{WAIT_S}s', true) IS NULL THEN NULL "
+    f"WHEN pg_advisory_xact_lock({POSTGRESQL_NAME}) IS NULL THEN NULL ELSE 0 END"
+)
+"""An expression that takes the lock, bounds all further waits of the transaction, and has the value 0."""
+
+POSTGRESQL_UNBOUND: Final = (
+    "set_config('lock_timeout', current_setting('raftoral.lock_timeout'), true)"
+)
+"""An expression that gives the transaction its own ``lock_timeout`` back."""
+
+_POSTGRESQL_HOLDERS: Final = (
+    "FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 "
+    "AND database = (SELECT oid FROM pg_database WHERE datname = current_database()) "
+    "AND ((CAST(classid AS bigint) << 32) | CAST(objid AS bigint)) = :lock"
+)
+
+
+class Busy(Exception):
+    """Another transaction has the key of this step."""
+
+
+class Lock(NamedTuple):
+    """The name of a lock, and the server's id of the session that holds it.
+
+    In PostgreSQL, `holder` adds the id of its ``transaction``.
+    """
+
+    name: Any
+    session: int
+    transaction: str = ""
+
+
+def parameters(database: Database, key: str) -> dict[str, Any]:
+    """Return the parameters of the expressions that name the lock of a key."""
+    return {"lock": int(key[:12] + key[-4:], 16) >> 1, "relation": database.table("results")}
+
+
+@contextmanager
+def bounded() -> Iterator[None]:
+    """Raise `Busy` if a statement in the block has timed out on a lock."""
+    try:
+        yield
+    except Exception as error:
+        if error_code(error) in _TIMEOUTS:
+            raise Busy from None
+        raise
+
+
+def take(database: Database, key: str) -> Lock | None:
+    """Lock a key until the open transaction ends, and return the lock, if it has a name. Raises `Busy`."""
+    if database.vendor == POSTGRESQL:
+        sql = f"SELECT {POSTGRESQL_NAME}, pg_backend_pid(), {POSTGRESQL_TAKE}"
+        with bounded():
+            return Lock(*database.execute(sql, **parameters(database, key)).rows[0][:2])
+    if database.vendor == MYSQL:
+        named = parameters(database, key)
+        database.afterwards(f"DO RELEASE_LOCK({_MYSQL_NAME})", **named)
+        sql = f"SELECT {_MYSQL_NAME}, CONNECTION_ID(), GET_LOCK({_MYSQL_NAME}, {WAIT_S})"
+        name, session, is_taken = database.execute(sql, **named).rows[0]
+        if not is_taken:
+            raise Busy
+        return Lock(name, session)
+    if database.vendor == SQLITE:
+        # A transaction that has read cannot wait for the right to write.
+        database.execute("UPDATE {results} SET step = step WHERE 0 = 1")
+    return None
+
+
+def has_names(database: Database) -> bool:
+    """Return whether the holder of a lock can be found and ended."""
+    return database.vendor in (POSTGRESQL, MYSQL)
+
+
+def name_of(database: Database, key: str) -> Any:
+    """Return the name of a key's lock."""
+    name = POSTGRESQL_NAME if database.vendor == POSTGRESQL else _MYSQL_NAME
+    return database.execute(f"SELECT {name}", **parameters(database, key)).rows[0][0]
+
+
+def holder(database: Database, name: Any) -> Lock | None:
+    """Return a lock with its holder; None if it is free."""
+    if database.vendor == POSTGRESQL:
+        sql = f"SELECT pid, virtualtransaction {_POSTGRESQL_HOLDERS}"
+    else:
+        sql = "SELECT IS_USED_LOCK(:lock)"
+    rows = database.execute(sql, lock=name).rows
+    return Lock(name, *rows[0]) if rows and rows[0][0] is not None else None
+
+
+def end_holder(database: Database, seen: Lock) -> bool:
+    """End the session that `holder` has returned, if it still has the lock; return whether it had."""
+    if database.vendor == POSTGRESQL:
+        sql = (
+            f"SELECT pg_terminate_backend(pid) {_POSTGRESQL_HOLDERS} AND virtualtransaction = :seen"
+        )
+        return bool(database.execute(sql, lock=seen.name, seen=seen.transaction).rows)
+    if holder(database, seen.name) != seen:
+        return False
+    database.execute(f"KILL CONNECTION {int(seen.session)}")
+    return True

@@ -1,0 +1,170 @@
+"""Starts and signals as rows in the application's database: the statements that write, read and update them.
+
+A row is ``pending``, ``delivered`` or ``refused``. ``id`` orders the rows of a run, and ``request`` is the random id by
+which the cluster deduplicates one. ``cluster_id``, ``delivered_at`` and ``lineage`` are the receipt of its last
+delivery. ``target`` is a digest of the run's id, which is too long for an index.
+"""
+
+from __future__ import annotations
+
+import os
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raftoral.codec import pack
+from raftoral.convert import EXACT_VALUES
+from raftoral.errors import UsageError
+from raftoral.machines.runs import check_known_id, check_run_id
+from raftoral.registry.python import caller_input
+from raftoral.replay.effects import Workflow, check_key
+from raftoral.transactions.database import error_code, first_rows, listed, now
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftoral.transactions.database import Database
+
+START, SIGNAL = "start", "signal"
+PENDING, DELIVERED, REFUSED = "pending", "delivered", "refused"
+
+BATCH: Final = 100
+
+
+class Message(NamedTuple):
+    """A start or a signal. ``name`` is the workflow's or the signal's, and ``payload`` the packed input or payload."""
+
+    kind: str
+    run_id: str
+    name: str
+    version: int | None
+    payload: bytes
+
+
+def start_message(
+    workflow: Any, input: Any, id: str | None, code: Workflow[Any, Any] | None = None
+) -> Message:
+    """Validate a start as far as possible without a node. ``code`` is the workflow of that name, if it is known."""
+    if isinstance(workflow, Workflow):
+        code = workflow
+    elif not isinstance(workflow, str):
+        raise UsageError(f"{workflow!r:.60} is neither a workflow nor the name of one")
+    name = check_key(workflow) if code is None else code.name
+    given = {} if input is None else input
+    stored = EXACT_VALUES.encode(given) if code is None else caller_input(code, given)
+    run_id = f"{name}-{os.urandom(12).hex()}" if id is None else check_text(id)
+    # An input with the defaults of one version would not fit the next.
+    return Message(
+        START, check_run_id(run_id), name, code.version if code else None, pack(stored, floats=True)
+    )
+
+
+def signal_message(run_id: str, name: str, payload: Any) -> Message:
+    """Validate a signal as far as possible without a node."""
+    stored = pack(EXACT_VALUES.encode(payload), floats=True)
+    return Message(SIGNAL, check_known_id(check_text(run_id)), check_key(name), None, stored)
+
+
+def check_text(run_id: object) -> str:
+    """Return a run id, or raise `UsageError` if it is no string."""
+    if not isinstance(run_id, str):
+        raise UsageError(
+            f'a run id must be a string such as f"order-{{order.pk}}", not {run_id!r:.60}'
+        )
+    return run_id
+
+
+def target_of(run_id: str) -> str:
+    """Return the digest of a run's id."""
+    return sha256(run_id.encode()).hexdigest()[:32]
+
+
+def insert(database: Database, message: Message) -> None:
+    """Add a message in the open transaction."""
+    values = {**message._asdict(), "target": target_of(message.run_id), "state": PENDING}
+    values |= {"request": os.urandom(16).hex(), "created_at": now()}
+    sql = f"INSERT INTO {{outbox}} ({', '.join(values)}) VALUES (:{', :'.join(values)})"
+    try:
+        database.execute(sql, **values)
+    except Exception as error:
+        if error_code(error) in ("42P01", 1146) or "no such table" in str(error.__cause__):
+            raise UsageError(describe_missing_table(database)) from error
+        raise
+
+
+def describe_missing_table(database: Database) -> str:
+    """Return the message for a database without the outbox."""
+    return f"the table {database.plain_name('outbox')} does not exist; {database.migration}"
+
+
+# ------------------------------------------------------------------ the relay's statements
+class Entry(NamedTuple):
+    """A pending row, without its contents."""
+
+    id: int
+    kind: str
+    run_id: str
+    delivered_at: int | None
+
+
+class Contents(NamedTuple):
+    """The contents of a pending row."""
+
+    name: str
+    version: int | None
+    payload: bytes
+    request: str
+    lineage: str | None
+    error: str | None
+
+
+def last_pending(database: Database) -> int | None:
+    """Return the id of the newest pending row."""
+    sql = "SELECT max(id) FROM {outbox} WHERE state = :state"
+    last: int | None = database.execute(sql, state=PENDING).rows[0][0]
+    return last
+
+
+def pending(database: Database, after: int, last: int) -> list[Entry]:
+    """Return the next pending rows with ids from above ``after`` to ``last``."""
+    sql = (
+        f"SELECT {', '.join(Entry._fields)} FROM {{outbox}} WHERE state = :state AND id > :id1 AND id <= :id2 "
+        f"ORDER BY id {first_rows(database, BATCH)}"
+    )
+    return [Entry(*row) for row in database.execute(sql, state=PENDING, id1=after, id2=last).rows]
+
+
+def contents(database: Database, ids: Sequence[int]) -> dict[int, Contents]:
+    """Return the contents of those rows that are still pending, by id."""
+    among, values = listed("id", ids)
+    sql = f"SELECT id, {', '.join(Contents._fields)} FROM {{outbox}} WHERE state = :state AND id IN {among}"
+    rows = database.execute(sql, state=PENDING, **values).rows
+    return {
+        id: Contents(name, version, bytes(data), *rest) for id, name, version, data, *rest in rows
+    }
+
+
+def update(database: Database, id: int, values: dict[str, Any]) -> None:
+    """Change a row, unless another node has recorded its delivery."""
+    values = {**values, "updated_at": now()}
+    changes = ", ".join(f"{name} = :{name}" for name in values)
+    sql = f"UPDATE {{outbox}} SET {changes} WHERE id = :id AND state <> :state1"
+    database.execute(sql, id=id, state1=DELIVERED, **values)
+
+
+def delivered_elsewhere(
+    database: Database, cluster: str, since: int, after: int
+) -> Sequence[Sequence[Any]]:
+    """Return id, run, cluster and time of the next rows that other clusters have received from ``since`` on."""
+    sql = (
+        "SELECT id, run_id, cluster_id, delivered_at FROM {outbox} WHERE state = :state AND id > :id "
+        f"AND cluster_id <> :cluster_id AND delivered_at >= :delivered_at ORDER BY id {first_rows(database, BATCH)}"
+    )
+    values = {"state": DELIVERED, "id": after, "cluster_id": cluster, "delivered_at": since}
+    return database.execute(sql, **values).rows
+
+
+def deliver_again(database: Database, cluster: str, ids: Sequence[int]) -> None:
+    """Make rows pending again, unless ``cluster`` has received them meanwhile."""
+    among, values = listed("id", ids)
+    sql = f"UPDATE {{outbox}} SET state = :state WHERE state = :state1 AND cluster_id <> :cluster_id AND id IN {among}"
+    database.execute(sql, state=PENDING, state1=DELIVERED, cluster_id=cluster, **values)

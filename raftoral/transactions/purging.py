@@ -1,0 +1,108 @@
+"""Deletes the rows that no run and no restore can need again."""
+
+from __future__ import annotations
+
+import functools
+import math
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from raftoral.errors import RaftoralError, ResultExpired, UnknownRun
+from raftoral.replay import history
+from raftoral.replay.effects import as_span
+from raftoral.transactions import outbox
+from raftoral.transactions.database import first_rows, listed, now
+from raftoral.transactions.steps import missing_table_error
+from raftoral.values import millis_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from raftoral.replay.effects import Span
+    from raftoral.transactions.database import Database
+
+BATCH: Final = 500
+
+
+def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -> int:
+    """Delete the delivered messages and the unneeded results older than ``older_than``; return the number of results.
+
+    ``call_node(method, run_id)`` calls a method of the cluster's node or client.
+    """
+    before = now() - millis_of(as_span(older_than))
+    if not database.columns("results"):
+        raise missing_table_error(database)
+    has_outbox = bool(database.columns("outbox"))
+    while has_outbox and _delete_messages(database, before):
+        pass
+    oldest_needed = functools.cache(functools.partial(_oldest_needed, call_node))
+    deleted, after = 0, "0" * 32
+    sql = (
+        "SELECT {key}, run_id, generation FROM {results} WHERE created_at <= :created_at AND {key} > :key "
+        f"ORDER BY {{key}} {first_rows(database, BATCH)}"
+    )
+    while True:
+        with database.own_transaction():
+            found = database.execute(sql, created_at=before, key=after).rows
+            rows = [
+                (str(key).replace("-", "").lower(), run_id, number) for key, run_id, number in found
+            ]
+            if not rows:
+                return deleted
+            roots = {run_id.partition("/")[0] for _, run_id, _ in rows}
+            kept = _with_start_rows(database, roots) if has_outbox else ()
+        keys = [
+            key
+            for key, run_id, generation in rows
+            if run_id.partition("/")[0] not in kept and generation < oldest_needed(run_id)
+        ]
+        if keys:
+            among, values = listed("key", keys)
+            with database.own_transaction():
+                delete = f"DELETE FROM {{results}} WHERE {{key}} IN {among}"
+                deleted += database.execute(delete, **values).changed
+        after = rows[-1][0]
+
+
+def _delete_messages(database: Database, before: int) -> bool:
+    """Delete a batch of the messages that were delivered up to the time ``before``; return whether there were any."""
+    sql = (
+        "SELECT id FROM {outbox} WHERE state = :state AND updated_at <= :updated_at "
+        f"ORDER BY id {first_rows(database, BATCH)}"
+    )
+    with database.own_transaction():
+        rows = database.execute(sql, state=outbox.DELIVERED, updated_at=before).rows
+        if rows:
+            among, values = listed("id", [id for (id,) in rows])
+            delete = f"DELETE FROM {{outbox}} WHERE state = :state AND id IN {among}"
+            database.execute(delete, state=outbox.DELIVERED, **values)
+    return bool(rows)
+
+
+def _with_start_rows(database: Database, run_ids: Collection[str]) -> set[str]:
+    """Return the runs that the outbox could start again. Their steps must then find their rows."""
+    among, values = listed("target", [*map(outbox.target_of, run_ids)])
+    sql = f"SELECT run_id FROM {{outbox}} WHERE kind = :kind AND state <> :state AND target IN {among}"
+    return {
+        run_id
+        for (run_id,) in database.execute(
+            sql, kind=outbox.START, state=outbox.REFUSED, **values
+        ).rows
+    }
+
+
+def _oldest_needed(call_node: Callable[..., Any], run_id: str) -> float:
+    """Return the oldest generation of a run whose steps may be attempted again, or infinity if there is none."""
+    try:
+        run = call_node("show", run_id)
+    except (UnknownRun, ResultExpired):
+        return math.inf
+    if run.status == "completed":
+        return math.inf
+    if run.generation > 0:
+        # A retry keeps the first event and the keys, whereas `ContinueAsNew` replaces both.
+        with suppress(RaftoralError):
+            first = history.decode(call_node("history", run_id).events[0])
+            if isinstance(first, history.RunStarted):
+                return first.generation
+    return 0

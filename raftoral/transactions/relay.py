@@ -1,0 +1,365 @@
+"""What a node does for an application's database: it delivers the outbox, and purges the tables.
+
+Every node that has the database does both. They need no coordination: each delivers the rows of a run in order and
+waits for each response, and the cluster deduplicates them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from raftoral.errors import (
+    DefinitionRefused,
+    LimitExceeded,
+    RaftoralError,
+    ResultExpired,
+    Unavailable,
+    UnknownDefinition,
+    UnknownRun,
+    UsageError,
+)
+from raftoral.machines import lineage
+from raftoral.replay.effects import as_span
+from raftoral.runtime.execution.threads import DaemonPool
+from raftoral.transactions import outbox, purging
+from raftoral.transactions.database import log
+from raftoral.transactions.outbox import DELIVERED, PENDING, REFUSED, START
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from raftoral.replay.effects import Span
+    from raftoral.runtime.node import Local
+    from raftoral.transactions.database import Database
+    from raftoral.transactions.outbox import Contents, Entry
+
+T = TypeVar("T")
+
+POLL_S: Final = 0.25
+RETRY_S: Final = 2.0
+"""The delay after an error of the database, and before a row that had to wait is tried again."""
+
+DELIVERY_S: Final = 10.0
+"""How long a row may take to deliver, and how long its contents are used after they were read."""
+
+UNKNOWN_RUN_S: Final = 30.0
+"""How long a signal waits for its run to be started."""
+
+UNKNOWN_RUN_AGAIN_S: Final = 3600.0
+"""The same after a restore, when a parent may first have to get to the child again."""
+
+PURGE_EVERY_S: Final = 3600.0
+
+ERROR_LENGTH_MAX: Final = 1_000
+
+
+class _Source(NamedTuple):
+    """The arguments of `Service` that reach its database."""
+
+    database: Callable[[], Database]
+    greenlet: Callable[[Callable[[], Any]], Awaitable[Any]] | None
+    disconnect: Callable[[], None]
+
+
+class Service:
+    """The `Attachment` of one database. With ``purge_after``, it purges the rows of that age."""
+
+    def __init__(
+        self,
+        database: Callable[[], Database],
+        *,
+        has_outbox: bool,
+        purge_after: Span | None,
+        greenlet: Callable[[Callable[[], Any]], Awaitable[Any]] | None = None,
+        disconnect: Callable[[], None] = lambda: None,
+    ) -> None:
+        """``greenlet`` runs a function that uses an async database; a blocking one gets a thread.
+
+        ``disconnect`` closes the connection that such a thread keeps.
+        """
+        self._source = _Source(database, greenlet, disconnect)
+        self.has_outbox = has_outbox
+        self._purge_after = None if purge_after is None else as_span(purge_after)
+        if self._purge_after is not None and self._purge_after.total_seconds() <= 0:
+            raise UsageError(f"`purge_after` must be longer than zero, not {purge_after!r}")
+
+    async def serve(self, node: Local) -> None:
+        """Deliver and purge until cancelled."""
+        caught_up = asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            if self.has_outbox:
+                tasks.create_task(self._deliver(node, caught_up))
+            else:
+                caught_up.set()
+            if self._purge_after is not None:
+                tasks.create_task(self._purge(node, caught_up))
+
+    async def _deliver(self, node: Local, caught_up: asyncio.Event) -> None:
+        worker, logged = _Worker(self._source), ""
+        relay = _Relay(node, worker)
+        try:
+            while True:
+                try:
+                    if not caught_up.is_set():
+                        await relay.recover()
+                        caught_up.set()
+                    delay, logged = await relay.deliver_pending(), ""
+                except Exception as error:
+                    if type(error).__name__ != logged:
+                        log.warning(
+                            "the outbox is not being delivered: %s", await worker.explain(error)
+                        )
+                    logged, delay = type(error).__name__, RETRY_S
+                await asyncio.sleep(delay)
+        finally:
+            await worker.close()
+
+    async def _purge(self, node: Local, caught_up: asyncio.Event) -> None:
+        age, loop, worker = self._purge_after, asyncio.get_running_loop(), _Worker(self._source)
+        assert age is not None
+
+        def purge(database: Database) -> None:
+            def call_node(method: str, run_id: str) -> Any:
+                response = getattr(node, method)(run_id)
+                return database.wait(asyncio.run_coroutine_threadsafe(response, loop))
+
+            try:
+                if database.columns("results"):
+                    purging.purge(database, call_node, age)
+            finally:
+                self._source.disconnect()
+
+        try:
+            await caught_up.wait()  # A restored cluster needs the rows that it has lost.
+            while True:
+                # At random times, so that nodes take turns, and one that restarts often still purges.
+                share = random.uniform(0.1, 1)  # noqa: S311
+                await asyncio.sleep(share * min(PURGE_EVERY_S, age.total_seconds()))
+                try:
+                    await worker.run(purge)
+                except Exception as error:
+                    log.warning("cannot purge the results of transactional activities: %s", error)
+        finally:
+            await worker.close()
+
+
+class _Worker:
+    """Runs functions on a database, one at a time, without blocking the application's loop."""
+
+    def __init__(self, source: _Source) -> None:
+        self._source = source
+        self._thread = DaemonPool(1, "raftoral-database")
+
+    async def run(self, work: Callable[[Database], T]) -> T:
+        """Call ``work``. After an error, the next call gets a new connection."""
+
+        def call() -> T:
+            try:
+                return work(self._source.database())
+            except Exception:
+                self._source.disconnect()
+                raise
+
+        if (greenlet := self._source.greenlet) is not None:
+            result: T = await greenlet(call)
+            return result
+        return await asyncio.wrap_future(self._thread.submit(Context().run, call))
+
+    async def transact(self, work: Callable[..., T], *args: Any) -> T:
+        """Call ``work(database, *args)`` in a transaction."""
+
+        def call(database: Database) -> T:
+            with database.own_transaction():
+                return work(database, *args)
+
+        return await self.run(call)
+
+    async def explain(self, error: Exception) -> str:
+        """Describe an error, or its cause if that is a missing table."""
+        with suppress(Exception):
+            if not await self.run(lambda database: database.columns("outbox")):
+                return outbox.describe_missing_table(self._source.database())
+        return f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
+
+    async def close(self) -> None:
+        """Close the thread's connection, without waiting long for a statement in flight."""
+        if self._source.greenlet is None:
+            closed = asyncio.wrap_future(self._thread.submit(self._source.disconnect))
+            self._thread.shutdown(wait=False)
+            await asyncio.wait([closed], timeout=1)
+
+
+class _Wait(NamedTuple):
+    """A row that could not be delivered ``since`` then, and is tried again ``at`` that time."""
+
+    since: float
+    at: float
+    for_run: bool
+    """Whether it is a signal for a run that does not exist."""
+
+
+class _Relay:
+    """Delivers one outbox to one node."""
+
+    def __init__(self, node: Local, worker: _Worker) -> None:
+        self._node = node
+        self._worker = worker
+        self._cluster = ""
+        self._waits: dict[int, _Wait] = {}
+
+    async def recover(self) -> None:
+        """Make the rows pending again that an earlier cluster received after the state that this one comes from."""
+        node = self._node
+        self._cluster = await node.with_receipts(lambda receipts: receipts.cluster())
+        restores = await node.with_receipts(lambda receipts: receipts.restores())
+        times = [at for sources in restores.values() for at in sources.values()]
+        after = 0
+        while times and (
+            rows := await self._worker.transact(
+                outbox.delivered_elsewhere, self._cluster, min(times), after
+            )
+        ):
+            run_ids = [row[1] for row in rows]
+            groups = await node.with_receipts(lambda receipts, ids=run_ids: receipts.groups_of(ids))  # type: ignore[misc]
+            lost = [
+                id
+                for (id, _, cluster, at), group in zip(rows, groups, strict=True)
+                # A cluster that is no ancestor was itself restored from one, or is older than all of them.
+                if at >= restores[group].get(cluster, max(restores[group].values(), default=0))
+            ]
+            if lost:
+                await self._worker.transact(outbox.deliver_again, self._cluster, lost)
+            after = rows[-1][0]
+
+    async def deliver_pending(self) -> float:
+        """Try each pending row once, and return the seconds until the next pass.
+
+        Rows that are inserted meanwhile are left to that pass. They may follow a row that this one has not seen.
+        """
+        last = await self._worker.transact(outbox.last_pending)
+        if last is None:
+            self._waits.clear()
+            return POLL_S
+        after, pages, has_progressed = 0, 0, False
+        held_up: dict[str, bool] = {}
+        while after < last and (
+            entries := await self._worker.transact(outbox.pending, after, last)
+        ):
+            has_progressed |= await self._deliver_page(entries, held_up)
+            after, pages = entries[-1].id, pages + 1
+        return 0.0 if has_progressed else min(RETRY_S, pages * POLL_S)
+
+    async def _deliver_page(self, entries: Sequence[Entry], held_up: dict[str, bool]) -> bool:
+        """Deliver the rows of different runs concurrently; return whether any row is no longer pending.
+
+        ``held_up`` has the runs with a row that waits, each with its `_Wait.for_run`.
+        """
+        by_run: dict[str, list[Entry]] = {}
+        # Rows that are delivered again keep the order that they had.
+        for entry in sorted(
+            entries, key=lambda each: (each.delivered_at is None, each.delivered_at or 0)
+        ):
+            by_run.setdefault(entry.run_id, []).append(entry)
+        now = time.monotonic()
+        due = [
+            each.id
+            for each in entries
+            if each.id not in self._waits or self._waits[each.id].at <= now
+        ]
+        contents = await self._worker.transact(outbox.contents, due) if due else {}
+        changes: dict[int, dict[str, Any]] = {}
+
+        async def deliver_run(run_id: str) -> None:
+            for entry in by_run[run_id]:
+                if run_id in held_up and not (held_up[run_id] and entry.kind == START):
+                    continue
+                if entry.id in contents and time.monotonic() < now + DELIVERY_S:
+                    changes[entry.id] = await self._deliver(entry, contents[entry.id])
+                elif entry.id in contents:
+                    held_up[run_id] = False
+                if (wait := self._waits.get(entry.id)) is not None:
+                    held_up[run_id] = wait.for_run
+
+        def record(database: Database) -> None:
+            for id in sorted(changes):  # In one order on all nodes, so that they cannot deadlock.
+                if changes[id]:
+                    outbox.update(database, id, changes[id])
+
+        await asyncio.gather(*map(deliver_run, by_run))
+        if any(changes.values()):
+            await self._worker.transact(record)
+        return any(each.get("state", PENDING) != PENDING for each in changes.values())
+
+    async def _deliver(self, entry: Entry, row: Contents) -> dict[str, Any]:
+        """Send one row to the cluster, and return the columns to change."""
+        node, sealed = self._node, None
+        try:
+            async with asyncio.timeout(DELIVERY_S):
+                sealed = await node.with_receipts(lambda receipts: receipts.seal(row.payload))
+                await self._send(entry, row)
+                receipt = await node.with_receipts(lambda receipts: receipts.receipt(entry.run_id))
+        except Exception as error:
+            changes = self._on_error(entry, row, error, is_encrypted=sealed is not None)
+        else:
+            self._waits.pop(entry.id, None)
+            changes = {
+                "state": DELIVERED,
+                "error": None,
+                "cluster_id": self._cluster,
+                "delivered_at": receipt.at,
+            }
+            # A start may have joined a run, whose keys it must then restore.
+            changes["lineage"] = receipt.lineage or row.lineage
+        return {**changes, "payload": sealed} if changes and sealed else changes
+
+    async def _send(self, entry: Entry, row: Contents) -> None:
+        node = self._node
+        value = await node.with_receipts(lambda receipts: receipts.open(row.payload))
+        if entry.kind != START:
+            await node.signal(entry.run_id, row.name, value, id=row.request)
+            return
+        request = lineage.as_request(row.lineage or row.request)
+        with suppress(
+            ResultExpired
+        ):  # The same start has been made, and its run has ended long ago.
+            await node.start_run(
+                row.name, value, id=entry.run_id, version=row.version, request=request
+            )
+
+    def _on_error(
+        self, entry: Entry, row: Contents, error: Exception, *, is_encrypted: bool
+    ) -> dict[str, Any]:
+        """Decide whether a row waits or is refused, and return the columns to change."""
+        now = time.monotonic()
+        earlier, for_run = self._waits.pop(entry.id, None), isinstance(error, UnknownRun)
+        since = earlier.since if earlier and earlier.for_run == for_run else now
+        if for_run:
+            waits = now - since < (
+                UNKNOWN_RUN_S if entry.delivered_at is None else UNKNOWN_RUN_AGAIN_S
+            )
+        else:
+            # A deploy may bring the workflow, and a run may empty its mailbox.
+            passing = (UnknownDefinition, DefinitionRefused, LimitExceeded)
+            waits = not isinstance(error, UsageError) or isinstance(error, passing)
+        if waits:
+            self._waits[entry.id] = _Wait(since, now + RETRY_S, for_run)
+        text = type(error).__name__
+        if not is_encrypted and isinstance(error, RaftoralError):
+            text = f"{text}: {error}"[:ERROR_LENGTH_MAX].replace("\0", " ")
+        if waits and (text == row.error or isinstance(error, Unavailable | TimeoutError)):
+            return {}
+        what = "waits" if waits else "is refused"
+        log.warning(
+            "the %s of run %s in row %d of the outbox %s: %s",
+            entry.kind,
+            entry.run_id,
+            entry.id,
+            what,
+            type(error).__name__,
+        )
+        return {"error": text} if waits else {"error": text, "state": REFUSED}

@@ -1,0 +1,516 @@
+"""Makes the SQL of a step take effect exactly once.
+
+In one transaction, an attempt inserts the row of its step, runs the activity, and writes the result into that row. The
+database blocks an overlapping attempt at its insert, and rejects the insert once the row is committed, with a result or
+as a bar. The second attempt then reports what the row says. A probe (`raftoral.replay.transactional`) only reads
+the row, or writes the bar.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+import time
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar
+from weakref import WeakKeyDictionary
+
+from raftoral.codec import pack, unpack_trusted
+from raftoral.errors import Cancelled, RaftoralError, Unavailable, UsageError, WorkflowFailed
+from raftoral.replay.context import attempt_context
+from raftoral.replay.failures import as_not_committed, keep_outcome_unknown
+from raftoral.replay.history import EVENT_BYTES_MAX
+from raftoral.replay.outcomes import FAILED, UNKNOWN, UNREACHED
+from raftoral.replay.packing import result_bytes, result_of
+from raftoral.replay.remembered import Memory
+from raftoral.replay.transactional import ASK, ASKABLE, BAR, EVICT, NOT_COMMITTED, SETTLE, Barred
+from raftoral.transactions import abandoned, locks
+from raftoral.transactions.calls import LEVELS, digest_of
+from raftoral.transactions.database import Duplicate, error_code, log
+from raftoral.transactions.locks import Busy
+from raftoral.transactions.rows import NEW_COLUMNS, Row
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable, Iterator
+
+    from raftoral.replay.context import ActivityContext, ResultAccess
+    from raftoral.replay.history import Failure
+    from raftoral.transactions.calls import Call
+    from raftoral.transactions.database import Database
+    from raftoral.transactions.rows import Stored
+
+T = TypeVar("T")
+
+TRIES_MAX: Final = 20
+"""How often an attempt runs a transaction that the database aborts as a deadlock or a serialization failure."""
+
+FIRST_DELAY_S, LONGEST_DELAY_S = 0.01, 0.5
+"""The bounds of the random delay between those tries. The first one doubles until it reaches the second."""
+
+CONFIRM_AFTER_S: Final = 2.0
+"""An attempt that is older may have slept through a takeover, so it catches up with its group before it commits."""
+
+OLD_TABLE_S: Final = 10.0
+"""How long a table is taken for unmigrated before it is tried again."""
+
+_ABORTED: Final = ("40001", "40P01", 1020, 1213)
+
+
+class _Open(NamedTuple):
+    """An open transaction. ``key`` is that of its row, and empty outside an attempt."""
+
+    database: Database
+    handle: Any
+    isolation: str | None
+    key: str
+
+
+_enclosing: ContextVar[tuple[_Open, ...]] = ContextVar("transactions", default=())
+
+_claims: WeakKeyDictionary[ResultAccess, list[tuple[Database, str]]] = WeakKeyDictionary()
+"""The keys that each attempt has used."""
+
+_old_until: dict[Hashable, float] = {}
+"""Until when the table of a database is taken for unmigrated."""
+
+
+def run_once(database: Database, call: Call) -> Any:
+    """Make a call in a transaction, or return the result that an earlier attempt of this step committed.
+
+    Inside another transactional function of the same database, the call joins that transaction. Outside an attempt, it
+    runs in a transaction but writes no row.
+    """
+    for outer in _enclosing.get():
+        if database.is_same(outer.database):
+            _check_joins(call, outer.isolation)
+            return call.body(outer.handle)
+    context = attempt_context.get(None)
+    results = None if context is None else context.pulse.results
+    if context is None or results is None:
+        with _transaction(database, call, "") as handle:
+            return _reject_coroutine(call, call.body(handle))
+    step = _Step(database, call, context, results)
+    claims, claim = _claims.setdefault(results, []), (database, step.row.key)
+    if any(key == step.row.key and database.is_same(other) for other, key in claims):
+        raise UsageError(
+            f"{call.name} would be the second transaction of step `{context.path}`, and a repeated "
+            "attempt could not tell the two apart. Make it a step of its own, or name it: "
+            '`remember("name", function, ...)`'
+        )
+    claims.append(claim)
+    try:
+        return step.run()
+    except BaseException:
+        claims.remove(claim)
+        raise
+
+
+def _check_joins(call: Call, outer: str | None) -> None:
+    if call.isolation and LEVELS.index(call.isolation) > LEVELS.index(outer or LEVELS[0]):
+        raise UsageError(
+            f"{call.name} needs the isolation level {call.isolation}, and cannot join a transaction that "
+            "has not asked for it; give the calling function that `isolation` too"
+        )
+
+
+@contextmanager
+def _transaction(database: Database, call: Call, key: str) -> Iterator[Any]:
+    """Open a transaction, and register it in `_enclosing` while the block runs."""
+    with database.transaction(call.isolation) as handle:
+        token = _enclosing.set((*_enclosing.get(), _Open(database, handle, call.isolation, key)))
+        try:
+            yield handle
+        finally:
+            _enclosing.reset(token)
+
+
+def _reject_coroutine(call: Call, result: Any) -> Any:
+    """Return ``result``. Raises `UsageError` if it is a coroutine, which would run after the commit."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise UsageError(
+            f"{call.name} returns a coroutine, which would run after the commit; put "
+            "`@transactional` directly above the `async def`"
+        )
+    return result
+
+
+class _OldTable(Exception):
+    """The table has turned out to be unmigrated."""
+
+
+class _RowAbsent(Exception):
+    """Rolls back an insert that only tested whether the row exists."""
+
+
+class _Step:
+    """One attempt or probe of a step."""
+
+    def __init__(
+        self, database: Database, call: Call, context: ActivityContext, results: ResultAccess
+    ) -> None:
+        self._database = database
+        self._call = call
+        self._context = context
+        self._results = results
+        self._info = info = results.info
+        self._is_activity = info.transactional and not context.part and not _enclosing.get()
+        """Whether this call is the whole step, rather than something that its activity does."""
+        self._fingerprint = call.fingerprint(info.call)
+        name = info.activity if self._is_activity else call.name
+        self.row = Row(
+            database, context, info.lineage, (name, digest_of(self._fingerprint, info.salt))
+        )
+
+    def run(self) -> Any:
+        """Return the step's result, or raise its error."""
+        info = self._info
+        if info.probe and info.may_bar and self._is_activity:
+            try:
+                return self._probe()
+            except _OldTable:
+                if info.probe != ASK:
+                    raise UsageError("the table has no bars until it is migrated") from None
+            except Exception as error:
+                if info.probe == ASK or not isinstance(error, UsageError):
+                    _set_outcome(error, UNKNOWN)
+                raise
+        elif info.probe not in ("", ASK):
+            raise UsageError(f"{self._call.name} is not the activity that was to be probed")
+        if info.unsure and not info.simulated:
+            # Before waiting for a turn: all may be taken by attempts that wait for the abandoned one.
+            self._try_to_evict()
+        return self._attempt()
+
+    # -------------------------------------------------------------- attempts
+    def _attempt(self) -> Any:
+        """Commit the step, or report how it has ended."""
+        tries, lifts = 1, False
+        while True:
+            self.row.is_old = time.monotonic() < _old_until.get(self._database.name, 0)
+            try:
+                return self._commit(lifts=lifts)
+            except _OldTable:
+                continue
+            except Busy:
+                self._check_not_enclosed()
+                self._try_to_evict()
+            except Duplicate:
+                stored = self._read()
+                if stored.result is not None or not self._is_lifted(stored):
+                    return self._report(stored)
+                lifts = True
+            except Exception as error:
+                if tries == TRIES_MAX or not self._may_repeat(error):
+                    raise
+                longest = min(LONGEST_DELAY_S, FIRST_DELAY_S * 2**tries)
+                self._database.sleep(random.uniform(0, longest))  # noqa: S311
+                tries += 1
+                # Functions of other databases are called again too, and find their rows.
+                claims = _claims[self._results]
+                del claims[claims.index((self._database, self.row.key)) + 1 :]
+
+    def _may_repeat(self, error: Exception) -> bool:
+        """Return whether the database has aborted the transaction, and the same call can be made again."""
+        return (
+            error_code(error) in _ABORTED
+            and not (self._info.once or self._context.cancelled or self._database.is_savepoint)
+            and not (self._call.uses_up_arguments or _enclosing.get())
+            and self._call.fingerprint(self._info.call) == self._fingerprint
+        )
+
+    def _commit(self, *, lifts: bool) -> Any:
+        """Insert the row, run the activity and commit. With ``lifts``, the row replaces a bar."""
+        context, row = self._context, self.row
+        lifts_before = self._info.generation if lifts else None
+        claimed = committing = False
+        if context.cancelled:
+            raise Cancelled("this attempt ended before its transaction started")
+        try:
+            with _transaction(self._database, self._call, row.key) as handle:
+                lock = row.claim(lifts_before=lifts_before)
+                claimed = True
+                with abandoned.watched(self._database, row.key, lock, context, self._results):
+                    result, data = self._execute(handle)
+                committing = True
+        except (Busy, Duplicate):
+            raise
+        except Exception as error:
+            if committing:
+                return self._after_failed_commit(error, lifts_before)
+            if not claimed:
+                self._check_table(error)
+                _set_outcome(error, UNREACHED)
+            raise
+        with suppress(Exception):  # The commit, or a hook after it, may have changed the object.
+            if result_bytes("", self._call.function, result, context.rules) == data:
+                return result
+        return result_of(data, self._call.function, context.rules)
+
+    def _execute(self, handle: Any) -> tuple[Any, bytes]:
+        """Run the activity and write its result into the row, encrypted if the run is. Return it, and its bytes."""
+        context, call, database = self._context, self._call, self._database
+        memory = Memory(
+            refusal=UsageError(
+                f"{call.name} cannot use `remember`: a rollback would undo the SQL of a remembered part"
+            )
+        )
+        memory.settle = context.memory.settle
+        token = attempt_context.set(replace(context, memory=memory))
+        try:
+            result = _reject_coroutine(call, call.body(handle))
+        finally:
+            attempt_context.reset(token)
+            context.memory.unreadable = context.memory.unreadable or memory.unreadable
+        if not database.flush(result):
+            raise ended_early_error(call.name)
+        try:
+            data = result_bytes(call.name, call.function, result, context.rules)
+            stored = database.wait(self._results.seal(data, call.name))
+        except WorkflowFailed as error:
+            if self._info.may_bar:
+                _set_outcome(error, NOT_COMMITTED)  # Unlike other activities, this one is not done.
+            raise
+        if not self.row.set_result(stored):
+            raise ended_early_error(call.name)
+        if self._results.age() > CONFIRM_AFTER_S:
+            with suppress(Unavailable):
+                database.wait(self._results.confirm())
+        if context.cancelled and not self._results.is_awaited():
+            raise Cancelled("the step ended before this attempt could commit")
+        return result, data
+
+    def _after_failed_commit(self, error: Exception, lifts_before: int | None) -> Any:
+        """Determine whether the transaction committed after all: the response may be lost, or a hook may raise."""
+        try:
+            # Unlike a query, an insert waits for a commit that is still in progress.
+            with self._database.own_transaction():
+                self.row.claim(lifts_before=lifts_before)
+                raise _RowAbsent  # noqa: TRY301
+        except _RowAbsent:
+            _set_outcome(error, FAILED)
+        except Duplicate:
+            stored = self._read()
+            if stored.result is not None:
+                log.error(
+                    "run %s, step %s is committed and counts as done, despite this error",
+                    self._context.run_id,
+                    self._context.path,
+                    exc_info=error,
+                )
+            return self._report(stored)
+        except Exception:
+            _set_outcome(error, UNKNOWN)
+        raise error
+
+    # -------------------------------------------------------------- committed rows
+    def _read(self) -> Stored:
+        """Return the row that an insert has met."""
+        self.row.is_old = False  # It may be a bar that was written since the migration.
+        try:
+            try:
+                stored = self._in_own_transaction(self.row.read)
+            except _OldTable:
+                stored = self._in_own_transaction(self.row.read)
+        except Exception as error:
+            _set_outcome(error, UNKNOWN)
+            raise
+        if stored is None or (stored.result is None and stored.failure is None):
+            raise ended_early_error(self._call.name)
+        return stored
+
+    def _is_lifted(self, stored: Stored) -> bool:
+        """Return whether the run has been retried since the failure in a row."""
+        return stored.failed_in is not None and stored.failed_in < self._info.generation
+
+    def _report(self, stored: Stored) -> Any:
+        """Return the result in a committed row, or raise `Barred` with the failure that its step has ended with."""
+        try:
+            if stored.result is not None:
+                self._check_same_call(stored)
+            if stored.failure is not None and self._is_lifted(stored):
+                self._set_failure(None, None)
+            elif stored.failure is not None and (stored.result is None or self._info.probe != ASK):
+                self._raise_failure(stored)
+            assert stored.result is not None
+            data = self._database.wait(self._results.open(stored.result))
+            return result_of(data, self._call.function, self._context.rules)
+        except Exception as error:
+            _set_outcome(error, UNKNOWN)
+            raise
+
+    def _raise_failure(self, stored: Stored) -> NoReturn:
+        assert stored.failure is not None
+        assert stored.failed_in is not None
+        if stored.failed_in > self._info.generation and self._is_sole():
+            # A restore has undone a retry. The next retry must lift the bar, whatever its number.
+            self._set_failure(stored.failure, self._info.generation)
+        failure: Any = unpack_trusted(self._database.wait(self._results.open(stored.failure)))
+        if stored.result is None:
+            raise Barred(as_not_committed(failure))
+        unknown: Any = keep_outcome_unknown(failure, always=True)
+        unknown[2][ASKABLE] = True
+        raise Barred(unknown)
+
+    def _set_failure(self, failure: bytes | None, generation: int | None) -> None:
+        with self._database.own_transaction():
+            locks.take(self._database, self.row.key)
+            self.row.set_failure(failure, generation)
+
+    def _is_same_call(self, stored: Stored) -> bool:
+        digests = (digest_of(self._fingerprint, salt) for salt in (self._info.salt, b""))
+        names = (self._call.name, self._info.activity if self._is_activity else None, None)
+        return stored.function_name in names and stored.arguments in (None, *digests)
+
+    def _check_same_call(self, stored: Stored) -> None:
+        """Park the run if the result belongs to another call. Only a person knows which of the two counts."""
+        if self._is_same_call(stored):
+            return
+        is_other = stored.function_name not in (self._call.name, self._info.activity)
+        other = f"of {stored.function_name}" if is_other else "with other arguments"
+        reason = (
+            f"finds that this step has committed a call {other}. In the table of results, delete the row with the "
+            f"key {self.row.stored_key} to make this call too, or set its `function_name` and `arguments` to NULL to "
+            "take its result; then `raftoral resume` the run"
+        )
+        self._context.memory.unreadable = reason
+        raise UsageError(f"{self._call.name} {reason}")
+
+    # -------------------------------------------------------------- probes
+    def _probe(self) -> Any:
+        """Return the committed result, or else bar the step. None of the activity's code runs."""
+        kind = self._info.probe
+        if kind == EVICT:
+            self._in_own_transaction(self._evict)
+            raise UsageError("an eviction has no result")
+        # A former owner must not bar a step that the next one is still attempting.
+        if not self._is_sole():
+            raise (UsageError if kind == BAR else Unavailable)(
+                "another attempt is responsible for this step"
+            )
+        failure: Failure = unpack_trusted(self._info.failure)  # type: ignore[assignment]
+        packed = pack(failure, floats=True, bytes_max=EVENT_BYTES_MAX)
+        sealed = self._database.wait(self._results.seal(packed, ""))
+        while not self._context.cancelled:
+            if abandoned.holds(self.row.key) and not locks.has_names(self._database):
+                raise Unavailable("an earlier attempt still has its transaction open")
+            try:
+                stored = self._in_own_transaction(lambda: self._bar(sealed))
+            except (Busy, Duplicate):
+                continue
+            except Exception as error:
+                if error_code(error) not in _ABORTED:
+                    raise
+                continue
+            if kind == BAR:
+                raise Barred(failure)
+            return self._report(stored)
+        raise Unavailable("another transaction still has the key of this step")
+
+    def _bar(self, failure: bytes) -> Stored:
+        """Record a failure in the row, unless it is a result that can still be used. Return the row."""
+        row, generation = self.row, self._info.generation
+        row.is_old = False
+        self._evict()
+        locks.take(self._database, row.key)
+        stored = row.read()
+        if stored is None:
+            row.insert_bar(failure, generation)
+        elif stored.failure is not None and not self._is_lifted(stored):
+            return stored
+        elif stored.result is None or (self._info.probe != SETTLE and self._is_same_call(stored)):
+            row.set_failure(failure, generation)
+        else:
+            return stored._replace(failure=None, failed_in=None)
+        result = row.read()
+        assert result is not None
+        return result
+
+    def _is_sole(self) -> bool:
+        return bool(self._database.wait(self._results.confirm()))
+
+    def _evict(self) -> None:
+        """End the transaction that has this step's key, if the cluster confirms that it is abandoned."""
+        database = self._database
+        if not locks.has_names(database) or self._info.simulated:
+            return
+        seen = locks.holder(database, locks.name_of(database, self.row.key))
+        if seen is not None and self._is_sole() and locks.end_holder(database, seen):
+            where = self._context.run_id, self._context.path
+            log.warning("run %s, step %s: ended the transaction of an abandoned attempt", *where)
+
+    def _try_to_evict(self) -> None:
+        """Evict before an attempt, which reports the errors of the database itself."""
+        # An attempt in this process that has timed out may still commit for us, until its grace is over.
+        if locks.has_names(self._database) and not abandoned.holds(self.row.key):
+            try:
+                with self._database.own_transaction():
+                    self._evict()
+            except Exception as error:
+                where = self._context.run_id, self._context.path
+                log.warning(
+                    "run %s, step %s: cannot look for an abandoned transaction: %s", *where, error
+                )
+
+    def _check_not_enclosed(self) -> None:
+        """Raise `UsageError` if the transaction that has the key is our caller's."""
+        if any(outer.key == self.row.key for outer in _enclosing.get()):
+            raise UsageError(
+                f"{self._call.name} uses the same table of results as the function that calls it, through other "
+                "settings, so it can neither join that transaction nor have its own. Use one engine or alias for both"
+            )
+
+    # -------------------------------------------------------------- the table
+    def _in_own_transaction(self, work: Callable[[], T]) -> T:
+        try:
+            with self._database.own_transaction():
+                return work()
+        except (Busy, Duplicate):
+            raise
+        except Exception as error:
+            self._check_table(error)
+            raise
+
+    def _check_table(self, error: Exception) -> None:
+        """Raise `UsageError` if ``error`` is due to a missing table, and `_OldTable` if to an unmigrated one."""
+        database = self._database
+        if isinstance(error, RaftoralError) or error_code(error) in _ABORTED:
+            return
+        try:
+            columns = database.columns("results")
+        except Exception:
+            log.debug("cannot list the columns of the table", exc_info=True)
+            return
+        if not columns:
+            raise missing_table_error(database) from error
+        if not self.row.is_old and not {*NEW_COLUMNS} <= {*columns}:
+            if database.name not in _old_until:
+                log.warning(
+                    "the table for the results of transactional activities is that of release 0.4, so late commits "
+                    "are not barred and calls are not compared; %s",
+                    database.migration,
+                )
+            self.row.is_old, _old_until[database.name] = True, time.monotonic() + OLD_TABLE_S
+            raise _OldTable from None
+
+
+def missing_table_error(database: Database) -> UsageError:
+    """Return the error for a database without the table of results."""
+    return UsageError(
+        f"the table {database.plain_name('results')} for the results of transactional activities does not exist; "
+        f"{database.migration}"
+    )
+
+
+def ended_early_error(name: str) -> UsageError:
+    """Return the error for an activity that committed or rolled back its own transaction."""
+    return UsageError(
+        f"{name} must not end its own transaction: return to commit, raise to roll back, or use a savepoint"
+    )
+
+
+def _set_outcome(error: Exception, outcome: str) -> None:
+    """Record on an error whether the step may have committed, so a saga can decide to check the outcome."""
+    vars(error)["outcome"] = outcome

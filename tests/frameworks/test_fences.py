@@ -1,0 +1,272 @@
+"""The table decides how a transactional step ends, and abandoned transactions are ended."""
+
+import threading
+from contextlib import contextmanager
+
+import pytest
+import sqlalchemy as sa
+
+from raftoral import (
+    BlockingNode,
+    Compute,
+    Flow,
+    Registry,
+    Saga,
+    WorkflowFailed,
+    activity,
+    current_attempt,
+    workflow,
+)
+from raftoral.replay.context import ActivityContext
+from raftoral.sqlalchemy import Transactions
+from raftoral.testing import run
+from raftoral.transactions import abandoned
+from raftoral.transactions.rows import Row
+from tests.frameworks.urls import new_url
+from tests.waiting import until
+
+pytestmark = pytest.mark.xdist_group("frameworks")
+
+
+def debit(limit: str) -> Flow[None]:
+    """Post an entry within a limit of that kind, and fail afterwards if the limit is `later`."""
+    step = Compute("debit", "post", -30).compensate("post", 30)
+    match limit:
+        case "timeout":
+            step = step.timeout("100ms")
+        case "deadline":
+            step = step.deadline("300ms").retry(9)
+        case "once":
+            step = step.timeout("100ms").at_most_once()
+    yield from step
+    if limit == "later":
+        raise WorkflowFailed("Later")
+
+
+@workflow("pay", version=1)
+def pay(limit: str) -> Flow[None]:
+    """Debit in a saga."""
+    yield from Saga(debit(limit))
+
+
+@workflow("plain", version=1)
+def plain(attempts: int = 1, timeout: str = "60s") -> Flow[None]:
+    """Post an entry without a saga."""
+    yield from (
+        Compute("debit", "post", -30).timeout(timeout).retry(attempts, first="1ms", longest="50ms")
+    )
+
+
+class Bank:
+    """A table of entries. ``inside`` is called in each transaction, after its insert."""
+
+    def __init__(self, url, **options):
+        self.engine = sa.create_engine(url, **options)
+        self.outside = sa.create_engine(url, poolclass=sa.NullPool)
+        self.sql = Transactions(self.engine)
+        self.sql.create_table()
+        self.query("create table entries (cents integer)")
+        self.calls, self.exits, self.release = [], [], threading.Event()
+        self.inside = lambda: None
+
+        def post(connection, cents):
+            self.calls.append(cents)
+            connection.execute(sa.text("insert into entries values (:cents)"), {"cents": cents})
+            return self.inside()
+
+        self.post = self.sql.transactional(post)
+        self.registry = Registry(workflows=[pay, plain], activities=[activity("post")(self.post)])
+
+    def hang_once(self):
+        """Keep the first transaction open until the test ends or releases it."""
+        self.inside = lambda: len(self.calls) == 1 and self.release.wait(60) and None
+
+    def query(self, sql):
+        """Return the first column of a statement's rows."""
+        with self.outside.begin() as connection:
+            result = connection.execute(sa.text(sql))
+            return result.scalars().all() if result.returns_rows else None
+
+    def bars(self):
+        """Return the steps that are barred."""
+        return self.query("select step from raftoral_results where result is null")
+
+    def finish(self):
+        """Let the first attempt go on, and return the entries once it has ended."""
+        self.release.set()
+        until(lambda: not abandoned._open)
+        return self.query("select cents from entries")
+
+
+@pytest.fixture
+def open_bank(request):
+    """Return a function that makes a bank on a kind of database, and a node for it."""
+
+    @contextmanager
+    def opened(kind, **options):
+        bank = Bank(new_url(request, kind), **options)
+        try:
+            with BlockingNode(bank.registry, listen="127.0.0.1:0", groups=1, stop_grace=0) as node:
+                try:
+                    yield bank, node
+                finally:
+                    bank.finish()
+        finally:
+            bank.engine.dispose()
+
+    return opened
+
+
+@pytest.mark.parametrize(
+    ("kind", "limit"),
+    [
+        ("postgres", "timeout"),
+        ("postgres", "deadline"),
+        ("postgres", "once"),
+        ("mariadb", "timeout"),
+    ],
+)
+def test_a_step_that_runs_out_of_time_is_barred_before_it_fails(open_bank, kind, limit):
+    """The saga ends while the attempt still hangs, executes no SQL to find out, and compensates nothing."""
+    with open_bank(kind) as (bank, node):
+        bank.hang_once()
+        error = node.wait(node.start(pay, limit).id).error
+        assert error.name == ("DeadlineExceeded" if limit == "deadline" else "Timeout")
+        assert error.details.get("outcome") != "unknown"
+        assert bank.bars() == ["debit"]
+        assert bank.finish() == []
+        assert bank.calls in ([-30], [])  # A busy machine may not get that far in time.
+
+
+def test_a_terminated_step_is_barred_until_the_run_is_retried(open_bank):
+    """Nothing waits for that bar, since a termination is immediate."""
+    with open_bank("postgres") as (bank, node):
+        bank.hang_once()
+        started = node.start(plain)
+        until(lambda: bank.calls)
+        started.terminate()
+        until(bank.bars)
+        assert bank.finish() == []
+        started.retry()
+        assert node.wait(started.id).status == "completed"
+        assert (bank.bars(), bank.finish()) == ([], [-30])
+
+
+@contextmanager
+def frozen_attempt(bank, node, run_id):
+    """Claim the row of a run's step, as another node's attempt would."""
+    database = bank.sql._database()
+    lineage = str(node.show(run_id).started_at)
+    row = Row(database, ActivityContext(run_id, 0, "debit", 1, 1), lineage, ("post", ""))
+    with pytest.raises(sa.exc.DBAPIError), database.transaction(None) as connection:  # noqa: PT012
+        row.claim()
+        connection.execute(sa.text("insert into entries values (-1)"))
+        yield
+        row.set_result(b"late")
+
+
+@pytest.mark.parametrize("kind", ["postgres", "mariadb"])
+def test_an_attempt_ends_the_transaction_of_a_former_owner(open_bank, kind):
+    """That transaction would otherwise block the step for as long as its process is frozen."""
+    with open_bank(kind) as (bank, node):
+        started = node.start_run(plain, queue="closed")
+        with frozen_attempt(bank, node, started.id):
+            started.resume()
+            assert node.wait(started.id).status == "completed"
+        assert bank.finish() == [-30]
+
+
+@pytest.mark.parametrize("kind", ["postgres", "mariadb"])
+def test_an_abandoned_thread_loses_its_transaction_and_its_connection(open_bank, monkeypatch, kind):
+    """A live one keeps both, however long it takes."""
+    monkeypatch.setattr(abandoned, "GRACE_S", 0.0)
+    monkeypatch.setattr(abandoned, "CHECK_EVERY_S", 0.01)
+    with open_bank(kind, pool_size=1, max_overflow=0) as (bank, node):
+        bank.hang_once()
+        node.run(plain, 1000, "300ms")
+        assert bank.finish() == [-30]
+
+        checks = []
+        monkeypatch.setattr(abandoned, "_can_end", lambda entry: checks.append(entry) or True)
+        bank.inside = lambda: until(lambda: len(checks) > 5) and None
+        node.run(plain)
+        assert bank.finish() == [-30, -30]
+
+
+@contextmanager
+def unreachable(bank, after_commit=False):
+    """Refuse all connections, from now on or from the next commit, whose response is then lost."""
+    is_down = [not after_commit]
+
+    def refuse(*_):
+        if is_down[0]:
+            raise ConnectionRefusedError
+
+    def lose_response(connection):
+        connection.commit()
+        is_down[0] = True
+        raise ConnectionResetError
+
+    sa.event.listen(bank.engine, "do_connect", refuse)
+    with pytest.MonkeyPatch.context() as patch:
+        if after_commit:
+            patch.setattr(bank.engine.dialect, "do_commit", lose_response)
+        yield
+    is_down[0] = False
+
+
+def test_without_its_database_a_step_ends_and_is_barred_later(open_bank):
+    """Its outcome is unknown, since a restored cluster cannot know what the lost one has committed."""
+    with open_bank("sqlite", poolclass=sa.NullPool) as (bank, node):
+        with unreachable(bank):
+            error = node.wait(node.start(plain, 2).id).error
+        assert (error.name, error.details) == ("ConnectionRefusedError", {"outcome": "unknown"})
+        assert until(bank.bars) == ["debit"]
+
+
+@pytest.mark.parametrize("limit", ["none", "once"])
+@pytest.mark.parametrize("committed", [False, True])
+def test_a_saga_keeps_asking_until_the_database_responds(open_bank, limit, committed):
+    """It compensates exactly what has committed, also for a step that it may not repeat."""
+    with open_bank("sqlite", poolclass=sa.NullPool) as (bank, node):
+        with unreachable(bank, after_commit=committed):
+            started = node.start(pay, limit)
+            until(
+                lambda: any(
+                    each.error and "#outcome" in each.path for each in started.status().attempts
+                )
+            )
+        assert node.wait(started.id).error.name != "CompensationFailed"
+        assert bank.calls == bank.finish() or (limit, bank.finish()) == ("once", [])
+
+
+def test_a_result_that_is_rolled_back_is_not_compensated(open_bank):
+    """Any other activity has done its work when its result is refused."""
+    with open_bank("sqlite") as (bank, node):
+        bank.inside = object
+        assert node.wait(node.start(pay, "none").id).error.name == "BadResult"
+        assert (bank.calls, bank.finish()) == ([-30], [])
+
+
+def test_a_compensation_that_is_rolled_back_does_not_count_as_done(open_bank):
+    """It is repeated."""
+    with open_bank("sqlite") as (bank, node):
+        bank.inside = lambda: object() if len(bank.calls) == 2 else None
+        assert node.wait(node.start(pay, "later").id).error.name == "Later"
+        assert (bank.calls, bank.finish()) == ([-30, 30, 30], [-30, 30])
+
+
+def test_the_test_world_asks_the_table_too(request):
+    """A step whose response is lost after the commit succeeds, as on a node."""
+    bank = Bank(new_url(request, "sqlite"), poolclass=sa.NullPool)
+
+    def lose_first_response(*args):
+        result = bank.post(*args)
+        if not bank.exits:
+            bank.exits.append(current_attempt().attempt)
+            raise ConnectionResetError
+        return result
+
+    vars(lose_first_response).update(vars(bank.post))
+    assert run(pay, "none", mocks={"post": lose_first_response}).result is None
+    assert (bank.calls, bank.finish()) == ([-30], [-30])

@@ -1,0 +1,342 @@
+"""Steps and the outbox when the cluster is restored from a backup that the database is ahead of."""
+
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from itertools import count
+
+import pytest
+import sqlalchemy as sa
+
+from raftoral import (
+    BlockingNode,
+    CallWorkflow,
+    Compute,
+    Flow,
+    ReceiveSignal,
+    Registry,
+    Saga,
+    UnknownRun,
+    UsageError,
+    WorkflowFailed,
+    activity,
+    cli,
+    workflow,
+)
+from raftoral.errors import InvalidInput, ResultExpired
+from raftoral.security.keys import create_ring
+from raftoral.sqlalchemy import Transactions
+from raftoral.transactions import relay
+from tests.frameworks.urls import new_url
+from tests.waiting import until
+
+pytestmark = pytest.mark.xdist_group("frameworks")
+
+
+@workflow("entry", version=1)
+def entry(text: str, depth: int = 0) -> Flow[None]:
+    """Write an entry, at the bottom of so many children."""
+    if depth:
+        yield from CallWorkflow("child", entry, text, depth - 1)
+    else:
+        yield from Compute("post", "post", text)
+
+
+def transfer(text: str) -> Flow[None]:
+    """Write two entries, the second in a grandchild."""
+    yield from Compute("debit", "post", f"-{text}").compensate("post", f"undo {text}")
+    yield from CallWorkflow("credit", entry, text, 1)
+
+
+@workflow("account", version=1)
+def account(transfers: int = 1) -> Flow[None]:
+    """Make a transfer for each signal."""
+    for number in range(transfers):
+        text = yield from ReceiveSignal("transfer", str)
+        yield from CallWorkflow(f"transfer{number}", saga, text)
+
+
+@workflow("saga", version=1)
+def saga(text: str) -> Flow[None]:
+    """Make one transfer."""
+    yield from Saga(transfer(text))
+
+
+class Shop:
+    """A database, and the clusters that use it one after another."""
+
+    def __init__(self, url, folder):
+        self.engine, self._folder, self._numbers = (
+            sa.create_engine(url, poolclass=sa.NullPool),
+            folder,
+            count(),
+        )
+        self.sql = Transactions(self.engine, outbox=True)
+        self.sql.create_table()
+        self.query("create table entries (entry text)")
+        self.refused = set()
+
+        def post(connection, text):
+            if text in self.refused:
+                raise WorkflowFailed("Closed", "no such account", {"account": text})
+            connection.execute(sa.text("insert into entries values (:text)"), {"text": text})
+
+        self._post = post
+
+    def query(self, sql):
+        """Return the first column of a statement's rows."""
+        with self.engine.begin() as connection:
+            result = connection.execute(sa.text(sql))
+            return result.scalars().all() if result.returns_rows else None
+
+    def entries(self):
+        """Return the entries, sorted."""
+        return sorted(self.query("select entry from entries"))
+
+    def states(self):
+        """Return the states of the outbox's rows, once none is pending."""
+        until(lambda: not self.query("select 1 from raftoral_outbox where state = 'pending'"))
+        return self.query("select state from raftoral_outbox order by id")
+
+    @contextmanager
+    def node(self, backup=None, **options):
+        """Run a new cluster, from a backup if there is one."""
+        data = self._folder / f"data{next(self._numbers)}"
+        if backup is not None:
+            assert cli.main(["restore", str(backup), "--data", str(data)], ends_process=False) == 0
+        post = activity("post")(self.sql.transactional(self._post))
+        registry = Registry(workflows=[entry, account, saga], activities=[post])
+        with BlockingNode(registry, data=data, listen="127.0.0.1:0", groups=2, **options) as node:
+            yield node
+
+    def backup(self, node):
+        """Return the file of a new backup."""
+        file = self._folder / f"backup{next(self._numbers)}"
+        file.write_bytes(b"".join(node.backup()))
+        return file
+
+
+@pytest.fixture
+def shop(request, tmp_path, monkeypatch):
+    """Return a shop on SQLite, or on the kind of database that the test asks for."""
+    monkeypatch.setattr(relay, "POLL_S", 0.02)
+    monkeypatch.setattr(relay, "RETRY_S", 0.05)
+    return Shop(new_url(request, getattr(request, "param", "sqlite")), tmp_path)
+
+
+def ended(node, run_id):
+    """Return a run when it has ended. It may not have started yet."""
+
+    def exists():
+        try:
+            return node.show(run_id)
+        except UnknownRun:
+            return None
+
+    until(exists)
+    return node.wait(run_id)
+
+
+def test_descendants_and_scheduled_runs_keep_their_keys(shop):
+    """They start again at other times, and find their rows."""
+    due = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) - timedelta(hours=2)
+
+    def work(node):
+        node.signal("a", "transfer", "5")
+        (scheduled,) = node.backfill_schedule("hourly", due, due)
+        assert {ended(node, each).status for each in ("a", scheduled)} == {"completed"}
+
+    with shop.node() as node:
+        node.start(account, id="a")
+        node.put_schedule("hourly", entry, ["fee"], when="0 * * * *", end=datetime.now(UTC))
+        backup = shop.backup(node)
+        work(node)
+    with shop.node(backup) as node:
+        work(node)
+    assert shop.entries() == ["-5", "5", "fee"]
+
+
+def test_the_children_of_a_reused_id_have_new_keys(shop):
+    """Their ids are the same."""
+    for _ in range(2):
+        with shop.node() as node:
+            node.run(entry, "x", 1, id="a")
+    assert shop.entries() == ["x", "x"]
+
+
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_a_bar_survives_a_restore_until_a_retry(shop, tmp_path, encrypted):
+    """The step fails as it did, so its saga stays compensated. A retry that the restore has undone does not count."""
+    options = {"encryption": tmp_path / "keys"} if encrypted else {}
+    create_ring(tmp_path / "keys")
+    shop.refused.add("4111")
+    with shop.node(**options) as node:
+        node.start(account, id="a")
+        backup = shop.backup(node)
+        node.signal("a", "transfer", "4111")
+        first = node.wait("a").error
+        node.retry("a")
+        assert node.wait("a").status == "failed"
+    before, shop.refused = shop.entries(), set()
+    with shop.node(backup, **options) as node:
+        node.signal("a", "transfer", "4111")
+        again = node.wait("a").error
+        assert (
+            (again.name, again.details)
+            == (first.name, first.details)
+            == ("Closed", {"account": "4111"})
+        )
+        assert shop.entries() == before
+        stored = shop.query("select failure from raftoral_results where failure is not null")
+        assert [b"4111" in each for each in stored] == [not encrypted]
+        node.retry("a")
+        assert node.wait("a").status == "completed"
+    assert shop.entries().count("4111") == 1
+
+
+@pytest.mark.parametrize("choice", ["delete", "accept"])
+def test_another_call_parks_its_run_until_a_person_decides(shop, choice):
+    """The reason says how."""
+    with shop.node() as node:
+        node.start(account, id="a")
+        backup = shop.backup(node)
+        node.signal("a", "transfer", "5")
+        node.wait("a")
+    shop.query("delete from raftoral_results where step = 'post'")
+    with shop.node(backup) as node:
+        node.signal("a", "transfer", "7")
+        child = "a/0/transfer0"
+        reason = until(lambda: [each.reason for each in node.list(status="parked")])[0]
+        assert "has committed a call with other arguments" in reason
+        assert shop.entries() == ["-5", "5"]
+        row = f"where key = '{reason.partition('with the key ')[2].split()[0]}'"
+        accept = "update raftoral_results set function_name = null, arguments = null"
+        shop.query(f"{'delete from raftoral_results' if choice == 'delete' else accept} {row}")
+        node.resume(child)
+        assert node.wait("a").status == "completed"
+    assert shop.entries() == ["-5", *["-7"] * (choice == "delete"), "5", "7"]
+
+
+@pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
+def test_the_outbox_is_delivered_in_order_and_again_after_a_restore(shop):
+    """Rows wait while no cluster runs, and a rollback sends nothing."""
+
+    def send(run_id):
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, account, [2], id=run_id)
+            for text in (f"{run_id}1", f"{run_id}2"):
+                shop.sql.signal(connection, run_id, "transfer", text)
+
+    send("a")
+    with shop.engine.connect() as connection:
+        shop.sql.start(connection, entry, ["rolled back"])
+    with shop.node() as node:
+        assert ended(node, "a").status == "completed"
+        backup = shop.backup(node)
+        send("b")
+        assert ended(node, "b").status == "completed"
+        assert shop.states() == ["delivered"] * 6
+    with shop.node(backup) as node:
+        assert ended(node, "b").status == "completed"
+        assert shop.states() == ["delivered"] * 6
+        assert shop.entries() == ["-a1", "-a2", "-b1", "-b2", "a1", "a2", "b1", "b2"]
+        assert shop.sql.purge(node, older_than="1h") == 0
+        assert shop.sql.purge(node, older_than="0s") == 8
+        assert shop.states() == []
+
+
+def test_only_a_restored_cluster_gets_rows_again_and_only_those_that_it_lacks(shop, monkeypatch):
+    """A run that has been purged must not start again, even if its id is free."""
+    monkeypatch.setattr("raftoral.runtime.cluster.manager.FORGET_EVERY_TICKS", 1)
+    short = {"retention": "1ms", "id_retention": "1ms"}
+
+    def is_purged(node):
+        try:
+            node.show("old")
+        except (UnknownRun, ResultExpired):
+            return True
+
+    with shop.node(**short) as node:
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, entry, ["old"], id="old")
+        assert shop.states() == ["delivered"]
+        until(lambda: is_purged(node))
+        backup = shop.backup(node)
+    shop.query("delete from raftoral_results")
+    for number, source in enumerate((backup, None)):
+        with shop.node(source) as node:
+            with shop.engine.begin() as connection:
+                shop.sql.start(connection, entry, ["new"], id=f"new{number}")
+            ended(node, f"new{number}")
+            assert is_purged(node)
+            shop.states()
+    assert shop.entries() == ["new", "new", "old"]
+
+
+def test_a_row_that_joined_a_run_restores_that_runs_keys(shop):
+    """The run itself was started by a call, which the restore does not repeat."""
+    with shop.node() as node:
+        backup = shop.backup(node)
+        node.run(entry, "x", id="a")
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, entry, ["x"], id="a")
+        assert shop.states() == ["delivered"]
+    with shop.node(backup) as node:
+        assert ended(node, "a").status == "completed"
+    assert shop.entries() == ["x"]
+
+
+def test_a_refused_row_stays_and_holds_up_no_other_run(shop, monkeypatch):
+    """A row waits for its workflow, and for a while for its run."""
+    with shop.engine.begin() as connection:
+        shop.sql.start(connection, "later", id="waits")
+        shop.sql.signal(connection, "waits", "transfer", "held up")
+        shop.sql.signal(connection, "nobody", "transfer", "1")
+        shop.sql.signal(connection, "early", "transfer", "2")
+        shop.sql.start(connection, account, id="early")
+        shop.sql.start(connection, entry, ["3"], id="a")
+        shop.sql.start(connection, entry, ["other"], id="a")
+        with pytest.raises(InvalidInput):
+            shop.sql.start(connection, entry, [1, 2, 3])
+    with shop.node() as node:
+        assert {ended(node, each).status for each in ("early", "a")} == {"completed"}
+        monkeypatch.setattr(relay, "UNKNOWN_RUN_S", 0.0)
+        refused = "select error from raftoral_outbox where state = 'refused' order by id"
+        until(lambda: len(shop.query(refused)) == 2)
+        assert [each.partition(":")[0] for each in shop.query(refused)] == [
+            "UnknownRun",
+            "RunConflict",
+        ]
+        waiting = shop.query(
+            "select error from raftoral_outbox where state = 'pending' order by id"
+        )
+        assert [each and each.partition(":")[0] for each in waiting] == ["UnknownDefinition", None]
+        node.deploy("workflow later version 1 () -> int { return 1 }")
+        assert ended(node, "waits").result == 1
+        shop.states()
+        shop.sql.purge(node, older_than="0s")
+        assert set(shop.states()) == {"refused"}
+
+
+def test_a_delivered_payload_is_encrypted_and_can_be_delivered_again(shop, tmp_path):
+    """The application writes it without the cluster's keys."""
+    create_ring(tmp_path / "keys")
+    with shop.node(encryption=tmp_path / "keys") as node:
+        backup = shop.backup(node)
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, entry, ["4111"], id="a")
+        assert shop.states() == ["delivered"]
+        assert b"4111" not in shop.query("select payload from raftoral_outbox")[0]
+        ended(node, "a")
+    with shop.node(backup, encryption=tmp_path / "keys") as node:
+        assert ended(node, "a").status == "completed"
+    assert shop.entries() == ["4111"]
+
+
+def test_nodes_purge_by_one_setting(shop):
+    """Without an outbox nothing is polled, and nothing can be sent."""
+    shop.sql = Transactions(shop.engine, purge_after="50ms")
+    with shop.engine.begin() as connection, pytest.raises(UsageError, match="outbox=True"):
+        shop.sql.start(connection, entry, ["x"])
+    with shop.node() as node:
+        node.run(entry, "x")
+        until(lambda: not shop.query("select 1 from raftoral_results"))
