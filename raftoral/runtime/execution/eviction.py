@@ -103,11 +103,12 @@ class Eviction:
             is_busy = (cached.vault and cached.vault.busy) or (
                 cached.lost_attempt and cached.permits
             )
-            if surplus > 0 and not is_busy and cached.core.is_evictable():
-                self._evict(cached)
-                surplus -= 1
-            else:
+            if is_busy or not cached.core.is_evictable():
                 self._cached.move_to_end(run_id)
+                continue
+            self._evict(cached)
+            if len(self._cached) <= limit:
+                break
 
     def _evict(self, cached: CachedRun) -> None:
         core, run_id = cached.core, cached.id
