@@ -10,7 +10,7 @@ of messages that are resent until handled. `Begin` is the message that starts a 
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftoral.codec import VALUE_BYTES_MAX, pack, pack_record, unpack_record
@@ -48,7 +48,7 @@ class Parent:
 
     def encode(self) -> bytes:
         """Return the encoding that `StartRun.parent` carries."""
-        return pack_record(astuple(self))
+        return pack_record([self.id, self.generation, self.path, self.awaited, self.asked])
 
     def child(self) -> RunId:
         """Return the run id of this step's child."""
@@ -129,6 +129,10 @@ class Child:
     asked: Index
     begin: int
 
+    def encode(self) -> bytes:
+        """Return the stored record."""
+        return pack_record([self.id, self.close, self.awaited, self.asked, self.begin])
+
 
 def find(reader: Reader, run_id: RunId, path: str) -> Child | None:
     """Return the child that a step awaits or will close; None if there is none."""
@@ -157,12 +161,20 @@ def request(
         policy = commands.RESTART
     elif run.retried:
         policy = commands.RESUME_ANEW if reuse.has_new_keys(context.txn, run) else commands.RESUME
-    begin = Begin(parent.child(), parent.encode(), event.name, event.version, packed_input)
-    begin = replace(begin, policy=policy, restored=run.restored)
+    begin = Begin(
+        parent.child(),
+        parent.encode(),
+        event.name,
+        event.version,
+        packed_input,
+        "",
+        policy,
+        run.restored,
+    )
     message_number = outbox.post(context, begin)
     if parent.awaited or event.close != "abandon":
         child = Child(begin.run_id, event.close, parent.awaited, parent.asked, message_number)
-        context.txn.put(keyspace.child_key(run.id, event.path), pack_record(astuple(child)))
+        context.txn.put(keyspace.child_key(run.id, event.path), child.encode())
     return run
 
 
@@ -203,7 +215,7 @@ def request_again(context: CommandContext, run_id: RunId) -> None:
             packed_input = pack(event.input, floats=True, bytes_max=EVENT_BYTES_MAX)
             begin = Begin(child.id, parent.encode(), event.name, event.version, packed_input)
             child = replace(child, begin=outbox.post(context, begin))
-            context.txn.put(keyspace.child_key(run_id, event.path), pack_record(astuple(child)))
+            context.txn.put(keyspace.child_key(run_id, event.path), child.encode())
 
 
 def close(context: CommandContext, run: Run, path: str) -> None:

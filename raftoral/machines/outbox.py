@@ -16,8 +16,8 @@ Source: at-least-once delivery with a watermark for each sender, as in sliding-w
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass, replace
-from itertools import islice
+from dataclasses import dataclass, replace
+from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftoral.codec import pack_record, unpack_record
@@ -38,6 +38,8 @@ OUTBOX_MAX: Final = 100_000
 
 RELEASED_AT_ONCE: Final = 1_000
 """The most runs that one entry releases per sender, so that every entry is quick to apply."""
+
+READ_BY_KEY_MAX: Final = 64
 
 CANCEL, TERMINATE = "cancel", "terminate"
 CLOSED: Final = "its parent ended, or waits for it no longer"
@@ -81,9 +83,11 @@ Message: TypeAlias = Begin | Say
 def encode(message: Message) -> bytes:
     """Return a message in its stored form."""
     match message:
-        case Begin():
-            fields = astuple(message)  # Release 0.3 does not know the last field.
-            return pack_record(["begin", *(fields if message.restored else fields[:-1])])
+        case Begin(run_id, parent, name, version, run_input, then, policy, restored):
+            fields = ["begin", run_id, parent, name, version, run_input, then, policy]
+            return pack_record(
+                [*fields, restored] if restored else fields
+            )  # Release 0.3 lacks the last.
         case Say(to, command, about):
             return pack_record(["say", to, command, about])
 
@@ -134,6 +138,7 @@ def close(context: CommandContext, number: int, run_id: RunId, policy: str) -> N
     begin = _decode(data)
     assert isinstance(begin, Begin), "this message does not start a run"
     context.txn.put(key, encode(replace(begin, then=policy)))
+    context.events.append(OutboxGrew(number))
 
 
 def _post_close(context: CommandContext, run_id: RunId, policy: str) -> None:
@@ -179,6 +184,22 @@ def messages(reader: Reader, start: int = 0) -> Iterator[tuple[int, Message]]:
     """Yield ``(number, message)`` for the pending messages from ``start`` on, oldest first."""
     for key, data in reader.scan(keyspace.MESSAGES, keyspace.message_key(start)):
         yield keyspace.number_of(key[2:]), _decode(data)
+
+
+def messages_after(reader: Reader, seen: int) -> Iterator[tuple[int, Message]]:
+    """Like `messages` from ``seen + 1`` on, but read a few new messages by key, which is cheaper than a scan."""
+    numbers = range(seen + 1, last_number(reader) + 1)
+    if len(numbers) > READ_BY_KEY_MAX:
+        yield from messages(reader, seen + 1)
+        return
+    for number in numbers:
+        if (message := find(reader, number)) is not None:
+            yield number, message
+
+
+def is_pending(reader: Reader, number: int) -> bool:
+    """Return whether a message is still in the outbox."""
+    return reader.get(keyspace.message_key(number)) is not None
 
 
 def oldest_number(reader: Reader) -> int:
@@ -237,7 +258,7 @@ def _release_runs_of(context: CommandContext, group: int) -> None:
     watermark = keyspace.number_of(context.txn.get(keyspace.watermark_key(group)))
     end = keyspace.started_by_key(group, watermark, "")
     started = islice(context.txn.scan(keyspace.started_by_prefix(group)), RELEASED_AT_ONCE)
-    for key in [key for key, _ in started if key < end]:
+    for key, _ in [*takewhile(lambda pair: pair[0] < end, started)]:
         context.txn.delete(key)
         # The key is a prefix (2 bytes), the group (8), the message number (8) and the run id.
         run = runs.find(context.txn, RunId(key[18:].decode()))

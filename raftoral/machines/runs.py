@@ -237,14 +237,16 @@ def _decode(run_id: RunId, data: bytes) -> Run:
 # ------------------------------------------------------------------ writing
 def _indexes(run: Run) -> list[bytes]:
     """Return the index keys of a run in this state."""
+    everything = keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id)
+    by_name = keyspace.list_key(keyspace.facet("name", run.name), run.started_at, run.id)
+    return [everything, by_name, *_indexes_by_state(run)]
+
+
+def _indexes_by_state(run: Run) -> list[bytes]:
+    """Return the index keys that change during the life of a run."""
     tail = run.id.encode()
-    facets = (
-        keyspace.EVERYTHING,
-        keyspace.facet("status", run.status),
-        keyspace.facet("name", run.name),
-    )
-    keys = [keyspace.list_key(each, run.started_at, run.id) for each in facets]
-    if run.live:
+    keys = [keyspace.list_key(keyspace.facet("status", run.status), run.started_at, run.id)]
+    if run.status in LIVE:
         keys += [keyspace.LIVE + tail, keyspace.owner_prefix(run.owner) + tail]
         if run.status == PARKED:
             keys.append(keyspace.PARKED_RUNS + tail)
@@ -284,12 +286,15 @@ def put(txn: Transaction, new: Run, old: Run | None) -> None:
             keyspace.add(txn, old.status, -1)
     if old is None or old.status != new.status:
         keyspace.add(txn, new.status, 1)
-    before = set() if old is None else set(_indexes(old))
-    after = set(_indexes(new))
-    for key in sorted(before - after):
-        txn.delete(key)
-    for key in sorted(after - before):
-        txn.put(key, b"")
+    is_same_run = old is not None and old.started_at == new.started_at and old.name == new.name
+    keys_of = _indexes_by_state if is_same_run else _indexes
+    before, after = [] if old is None else keys_of(old), keys_of(new)
+    for key in before:
+        if key not in after:
+            txn.delete(key)
+    for key in after:
+        if key not in before:
+            txn.put(key, b"")
     if new.idle_until or (old is not None and old.idle_until):
         _index_idle_time(txn, new)
 

@@ -148,7 +148,7 @@ class Services:
             return
         self._queue_leader.applied(group, events)
         if execution.OutboxGrew in kinds:
-            self._outboxes.poll(group)
+            self._outboxes.poll(group, events)
         if execution.ScheduleChanged in kinds:
             self._schedule_runner.changed(group)
 

@@ -7,9 +7,13 @@ itself take the same route. A message either starts a run (`Begin`) or carries a
 Each message has a sequence number. The *low-water mark* is the number below which all of a sender's messages are
 done; receivers need not remember those for deduplication. A *lane* delivers the messages for one receiving group.
 
+The start and the end of a child are marked as done *lazily*, many at a time, because nothing waits for that. The start
+of a short child is removed by its end, and needs no entry at all.
+
 Invariants:
 
 - A message is marked as done only after a final response from its receiver.
+- A message that is marked as done at once takes the earlier lazy ones with it, so none is repeated after a later one.
 - Messages to one group are batched, and an unavailable group does not delay messages to other groups.
 """
 
@@ -17,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
@@ -33,6 +38,7 @@ from raftoral.errors import (
 from raftoral.ids import Millis
 from raftoral.machines import children, lineage, outbox, queued_runs, refused_starts
 from raftoral.machines.commands import (
+    JOIN,
     Delivered,
     Grant,
     Many,
@@ -41,6 +47,7 @@ from raftoral.machines.commands import (
     Passed,
     RefuseStart,
 )
+from raftoral.machines.events import OutboxGrew
 from raftoral.machines.outbox import Begin, Say
 from raftoral.owner.protocol import WITHHELD
 from raftoral.replay.failures import failure_of
@@ -50,11 +57,12 @@ from raftoral.runtime.visibility.lookup import is_unstarted
 from raftoral.values import millis_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from raftoral.ids import GroupId, RunId
     from raftoral.machines.base import Result
     from raftoral.machines.command_codec import Command
+    from raftoral.machines.events import Event
     from raftoral.machines.outbox import Message
     from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
@@ -67,12 +75,19 @@ BATCH_MAX: Final = 64
 
 BATCH_BYTES_MAX: Final = 384 * 1024
 
+SEQUENTIAL_S: Final = 0.005
+"""After this time, the remaining messages of a batch are prepared concurrently."""
+
 RETRY_FIRST_S: Final = 0.05
 RETRY_MAX_S: Final = 5.0
 """The initial and maximum delay before retrying a group that did not accept its messages."""
 
 LOW_MARK_INTERVAL_S: Final = 1.0
 """The interval at which receivers are sent the low-water mark, once all their messages are done."""
+
+LAZY_DELAY_S: Final = 0.5
+LAZY_MAX: Final = 1_000
+"""How long delivered messages may wait to be marked as done, and how many."""
 
 RETRYABLE_CODES: Final = frozenset({"wrong_group", "unavailable"})
 """Refusal codes after which a message is delivered again."""
@@ -95,10 +110,13 @@ class Outboxes:
         elif group in self._led:
             self._led.pop(group).close()
 
-    def poll(self, group: GroupId) -> None:
-        """Check a group's outbox for new messages."""
-        if group in self._led:
-            self._led[group].poll()
+    def poll(self, group: GroupId, events: Iterable[Event] = ()) -> None:
+        """Check a group's outbox for new messages, and for those that the applied ``events`` report as changed."""
+        if (led := self._led.get(group)) is not None:
+            led.poll()
+            for event in events:
+                if type(event) is OutboxGrew and event.number in led.lazy:
+                    led.is_lazy_due.set()
 
     def close(self) -> None:
         """Stop all deliveries."""
@@ -121,11 +139,17 @@ class _Outbox:
         self._unreported = dict.fromkeys(routing.groups(), last) if last else {}
         """The last message number for each receiver that has not yet been sent a higher low-water mark."""
         self._has_grown = asyncio.Event()
+        self.lazy: dict[int, None] = {}
+        """The messages that were delivered, and are not marked as done yet."""
+        self.is_lazy_due = asyncio.Event()
+        self._marker: asyncio.Task[None] | None = None
         self._reporter = asyncio.get_running_loop().create_task(self._report_low_mark())
 
     def poll(self) -> None:
         """Assign each new message to its lane."""
-        for number, message in outbox.messages(self.routing.state(self.group), self._last_seen + 1):
+        for number, message in outbox.messages_after(
+            self.routing.state(self.group), self._last_seen
+        ):
             self._has_grown.set()
             try:
                 self.put(number, message)
@@ -149,8 +173,49 @@ class _Outbox:
     def close(self) -> None:
         """Cancel all deliveries."""
         self._reporter.cancel()
+        if self._marker is not None:
+            self._marker.cancel()
         for lane in self._lanes.values():
             lane.close()
+
+    async def acknowledge(self, finished: Sequence[_Finished]) -> None:
+        """Mark messages as done: lazily if all of them allow it, and otherwise at once, with their follow-ups."""
+        state = self.routing.state(self.group)
+        pending = [(each, outbox.find(state, each.number)) for each in finished]
+        if len(self.lazy) >= LAZY_MAX or any(
+            each.follow_ups or not _may_be_lazy(message) for each, message in pending
+        ):
+            await self._mark_done(finished)
+            return
+        self.lazy.update({each.number: None for each, message in pending if message is not None})
+        if self.lazy and self._marker is None:
+            self._marker = asyncio.get_running_loop().create_task(self._mark_lazily())
+
+    async def _mark_lazily(self) -> None:
+        """Mark the lazy messages as done after each delay, or as soon as one of them holds a close back."""
+        while self.lazy:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAZY_DELAY_S):
+                    await self.is_lazy_due.wait()
+            self.is_lazy_due.clear()
+            try:
+                await self._mark_done(())
+            except RaftoralError as error:
+                log.debug("cannot mark the messages of group %d as done: %s", self.group, error)
+        self._marker = None
+
+    async def _mark_done(self, finished: Sequence[_Finished]) -> None:
+        """Propose the follow-up commands, and `OutboxDone` for these messages and the lazy ones, as one entry."""
+        state, lazy = self.routing.state(self.group), [*self.lazy]
+        numbers = [number for number in lazy if outbox.is_pending(state, number)]
+        numbers += [each.number for each in finished]
+        if numbers:
+            follow_ups = [command.encode() for each in finished for command in each.follow_ups]
+            await self.routing.propose(
+                self.group, Many([*follow_ups, OutboxDone(numbers).encode()]).encode()
+            )
+        for number in lazy:
+            self.lazy.pop(number, None)
 
     def remove_lane(self, to: GroupId) -> None:
         """Remove a lane that has delivered all its messages."""
@@ -219,7 +284,7 @@ class _Lane:
     async def _send_batch(self) -> None:
         """Deliver one batch, and mark the messages that have a final response as done."""
         batch = dict(self._next_batch())
-        deliveries = await asyncio.gather(*(self._prepare(*each) for each in batch.items()))
+        deliveries = await self._prepare_all(batch)
         sent = [each for each in deliveries if isinstance(each, Delivered)]
         finished = [each for each in deliveries if isinstance(each, _Finished)]
         for delivery, response in zip(sent, await self._deliver(sent), strict=True):
@@ -232,7 +297,7 @@ class _Lane:
                 finished.append(
                     _finish_refused(delivery.number, batch[delivery.number], refusal_of(response))
                 )
-        await self._acknowledge(finished)
+        await self._source.acknowledge(finished)
         for each in finished:
             del self._waiting[each.number]
             del batch[each.number]
@@ -249,29 +314,41 @@ class _Lane:
         batch: list[tuple[int, Message]] = []
         size = 0
         for number in list(islice(self._waiting, BATCH_MAX)):
-            entry = next(outbox.messages(state, number), None)
-            if entry is None or entry[0] != number:
+            message = outbox.find(state, number)
+            if message is None:
                 del self._waiting[number]  # It is no longer needed.
                 continue
-            size += _size(entry[1])
+            size += _size(message)
             if batch and size > BATCH_BYTES_MAX:
                 break
-            batch.append(entry)
+            batch.append((number, message))
         return batch
 
-    async def _prepare(self, number: int, message: Message) -> Delivered | _Finished:
+    async def _prepare_all(self, batch: dict[int, Message]) -> list[Delivered | _Finished]:
+        """Prepare the messages of a batch. A start may have to wait, but a task for each costs more than most do."""
+        low, clock = self._source.low(), asyncio.get_running_loop().time
+        prepared, rest, started_at = [], iter(batch.items()), clock()
+        for number, message in rest:
+            prepared.append(await self._prepare(number, message, low))
+            if clock() - started_at > SEQUENTIAL_S:
+                return prepared + await asyncio.gather(
+                    *(self._prepare(*each, low) for each in rest)
+                )
+        return prepared
+
+    async def _prepare(self, number: int, message: Message, low: int) -> Delivered | _Finished:
         """Return the command that delivers a message, or its outcome if that is known without delivering it."""
         match message:
             case Say(command=command):
                 if self._source.routing.supports(Grant.tag):
                     command = queued_runs.as_grant(command)
-                return Delivered(self._source.group, number, self._source.low(), command)
+                return Delivered(self._source.group, number, low, command)
             case Begin():
-                return await self._prepare_start(number, message)
+                return await self._prepare_start(number, message, low)
             case _:
                 assert_never(message)
 
-    async def _prepare_start(self, number: int, begin: Begin) -> Delivered | _Finished:
+    async def _prepare_start(self, number: int, begin: Begin, low: int) -> Delivered | _Finished:
         """Build the start command for a `Begin` message, or return its outcome if the run cannot be started."""
         run_input = unpack(begin.input)
         encrypted = sealed_in(run_input) is not None
@@ -302,8 +379,9 @@ class _Lane:
         routing, inherited = self._source.routing, ""
         if routing.supports("start.lineage"):
             inherited = lineage.of_start(routing.state(self._source.group), start)
-        start = replace(start, restored=begin.restored, lineage=inherited)
-        return Delivered(self._source.group, number, self._source.low(), start.encode())
+        if begin.restored or inherited:
+            start = replace(start, restored=begin.restored, lineage=inherited)
+        return Delivered(self._source.group, number, low, start.encode())
 
     async def _refuse(self, number: int, begin: Begin, error: RaftoralError) -> _Finished:
         """Return the outcome of a start that cannot succeed.
@@ -339,21 +417,23 @@ class _Lane:
         results: list[Result] = result[1]
         return results
 
-    async def _acknowledge(self, finished: list[_Finished]) -> None:
-        """Propose the follow-up commands and `OutboxDone` to the sending group, as one log entry."""
-        if finished:
-            done = OutboxDone([each.number for each in finished]).encode()
-            follow_ups = [command.encode() for each in finished for command in each.follow_ups]
-            await self._source.routing.propose(
-                self._source.group, Many([*follow_ups, done]).encode()
-            )
-
 
 class _Finished(NamedTuple):
     """A message that needs no further delivery, and the follow-up commands for the sending group."""
 
     number: int
     follow_ups: Sequence[Command] = ()
+
+
+def _may_be_lazy(message: Message | None) -> bool:
+    """Return whether nothing waits for a delivered message to be marked as done. None has been removed already."""
+    match message:
+        case Begin(run_id, then=then, policy=policy):
+            return "/" in run_id and policy == JOIN and not then
+        case Say(about=about):
+            return "/" in about  # Only the id of a child has a slash.
+        case _:
+            return True
 
 
 def _finish_refused(
