@@ -93,6 +93,7 @@ NEEDS: Final = {
     "update.sent": 4,
     "retry.keeps_refusals": 4,
     "retry.version": 4,
+    "retry.keeps_cancel": 4,
     "retry.meaning_hash": 4,
     "retry.catalog_index": 4,
     "retry.search": 4,

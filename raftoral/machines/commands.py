@@ -241,7 +241,9 @@ class RetryRun(Command):
     With ``keeps_refusals``, even updates that were stored before format 4 stay refused (`mail.refuse_updates`).
 
     With a ``version``, the run continues on that code, which the proposer has checked against this generation's
-    history. The fields after it are as in `Migrate`.
+    history. The five fields after it are as in `Migrate`.
+
+    With ``keeps_cancel``, a terminated run continues its cancellation, because a compensation was in flight.
     """
 
     tag = "retry"
@@ -256,6 +258,7 @@ class RetryRun(Command):
     search: list[str] = field(default_factory=list)
     retention: Millis = Millis(0)
     id_retention: Millis = Millis(0)
+    keeps_cancel: bool = False
 
 
 @command

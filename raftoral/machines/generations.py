@@ -165,6 +165,7 @@ def retry(context: CommandContext, command: commands.RetryRun) -> Result:
         thorough=command.thorough,
         keeps_refusals=command.keeps_refusals,
         code=command if command.version else None,
+        keeps_cancel=command.keeps_cancel,
     )
     return ["ok", "retried", run.generation]
 
@@ -214,17 +215,21 @@ def _retry_ended(
     thorough: bool,
     keeps_refusals: bool = False,
     code: commands.RetryRun | None = None,
+    keeps_cancel: bool = False,
 ) -> Run:
     """Start the next generation of an ended run, with its history cut before the cause of its end.
 
     Repeated attempts keep their idempotency keys, unless ``renewed`` is set. With ``thorough``, every failure that
     led to the end is retried, and open time limits restart. With ``keeps_refusals``, updates that the end refused
     stay refused even if they were stored before cluster format 4. ``code`` names other code to continue on.
+    ``keeps_cancel`` is as in `RetryRun`.
     """
     check_capacity(context.txn)
     old_events = [history.decode(data) for data in runs.history(context.txn, run.id)]
     times = runs.event_times(context.txn, run.id)
-    cut = truncation.find_cut(old_events, thorough=thorough, on_other_code=code is not None)
+    cut = truncation.find_cut(
+        old_events, thorough=thorough, on_other_code=code is not None, keeps_cancel=keeps_cancel
+    )
     mail.refuse_updates(context.txn, run.id, of_any_format=keeps_refusals)
     for event in map(old_events.__getitem__, cut.dropped):
         if isinstance(event, history.MailReceived):

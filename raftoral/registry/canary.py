@@ -116,7 +116,7 @@ class Rollback(NamedTuple):
 def judge(limit: Limit | None, canary: Tally, baseline: Tally) -> Verdict:
     """Return the verdict on a canary.
 
-    A failure rate above the limit is not enough for ``beyond``: chance or an outage must not explain it.
+    A failure rate above the limit is not enough for ``beyond``: it must be significant, and no outage.
     """
     if limit is None:
         return "no_limit"

@@ -69,7 +69,7 @@ class FailureCount:
 class ComparisonView:
     """A comparison of a ``canary`` version with its ``baseline``, over the runs ``since`` its share was set.
 
-    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` runs, or too few to rule out chance),
+    ``verdict`` is ``no_limit``, ``too_early`` (fewer than ``min_runs`` runs, or too few for a significant result),
     ``within`` or ``beyond`` the limit of ``max_failed`` percent, or ``outage`` if the baseline fails about as often.
     If the cluster has ``rolled_back`` the canary, ``rolled_back_at`` says when and ``rollback`` says why.
     """
@@ -99,7 +99,7 @@ def verdict_line(view: ComparisonView) -> str:
         return f"too early: the limit applies from {view.min_runs:,} runs, and there are {canary.counted:,}"
     failures, limit = _failures_text(canary), f"the limit of {view.max_failed:g} %"
     if view.verdict == "too_early":
-        return f"too early: {failures}. That is above {limit}, but may be chance"
+        return f"too early: {failures}. That is above {limit}, but not yet significantly"
     line = f"{'within' if view.verdict == 'within' else 'beyond'} {limit}: {failures}"
     baseline = f"{view.name}@{view.baseline.version}"
     if view.verdict == "outage":

@@ -108,13 +108,17 @@ def has_open_timer(events: Iterable[Event]) -> bool:
 
 
 def find_cut(
-    events: Sequence[Event], *, thorough: bool = False, on_other_code: bool = False
+    events: Sequence[Event],
+    *,
+    thorough: bool = False,
+    on_other_code: bool = False,
+    keeps_cancel: bool = False,
 ) -> Cut:
     """Return the cut for retrying a run that ended without completing.
 
     - If a step's failure ended the run, the cut drops that failure, everything after it, and the step's earlier
       attempts.
-    - If the run was cancelled, it drops everything from the cancellation request on.
+    - If the run was cancelled, it drops everything from the cancellation request on, unless it ``keeps_cancel``.
     - If a full history ended the run, it drops everything from `HistoryFull` on; see `next_capacity`.
     - If steps were compensated as a result, it drops everything from the first of those steps on.
     - Results that arrived from outside for steps that remain open are kept.
@@ -139,7 +143,9 @@ def find_cut(
                 "See to it, then start the run again with the policy `retry_failed`"
             )
     if thorough:
-        return _cut_before_causes(events, last, on_other_code=on_other_code)
+        return _cut_before_causes(
+            events, last, on_other_code=on_other_code, keeps_cancel=keeps_cancel
+        )
     repeated, cut_at = _failed_step(events, last)
     if cut_at == end and last.status == "failed":
         cut_at = _start_of_compensations(events)
@@ -176,7 +182,9 @@ def _history_full_position(events: Sequence[Event]) -> int | None:
             return None
 
 
-def _cut_before_causes(events: Sequence[Event], last: RunEnded, *, on_other_code: bool) -> Cut:
+def _cut_before_causes(
+    events: Sequence[Event], last: RunEnded, *, on_other_code: bool, keeps_cancel: bool
+) -> Cut:
     """Return the cut before all the causes of the run's end."""
     end = len(events) - 1
     undone = {path for path, ok in compensation_results(events).items() if ok}
@@ -198,7 +206,7 @@ def _cut_before_causes(events: Sequence[Event], last: RunEnded, *, on_other_code
             else _start_of_compensations(events, or_end=on_other_code)
         )
     else:
-        _, cut_at = _failed_step(events, last)
+        cut_at = end if keeps_cancel else _failed_step(events, last)[1]
         blame = causes.blame_stop(events, undone, cut_at)
     cleanup = causes.final_cleanup(events, cut_at)
     opened = {

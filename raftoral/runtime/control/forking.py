@@ -28,7 +28,14 @@ from raftoral.machines import mail, runs
 from raftoral.machines.commands import Adopt, RetryRun
 from raftoral.machines.retry import truncation
 from raftoral.registry import catalog
-from raftoral.replay.history import ChildEnded, ChildRequested, MailReceived, SignalReceived, decode
+from raftoral.replay.history import (
+    CancelRequested,
+    ChildEnded,
+    ChildRequested,
+    MailReceived,
+    SignalReceived,
+    decode,
+)
 from raftoral.replay.interpreter import Replay
 from raftoral.runtime.base.sealing import is_encrypted
 from raftoral.runtime.control import refusals, retry_versions
@@ -61,12 +68,14 @@ class _Outlook(NamedTuple):
 
     ``refusal`` says why a retry on the run's own version cannot help. If it ``is_final``, no other code can either.
     ``code_failed`` is as in `RunView`, and ``is_amended`` means that the run's version has newer code than the run.
+    ``keeps_cancel`` is as in `RetryRun`.
     """
 
     refusal: str
     is_final: bool = False
     code_failed: bool = False
     is_amended: bool = False
+    keeps_cancel: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +110,11 @@ class ForkService:
         checked_id = runs.check_known_id(run_id)
         run = await self.lookup.show(checked_id)
         generation = run.generation if generation is None else generation
-        code = None
+        code, keeps_cancel = None, False
         if generation == run.generation and _is_retryable(run):
-            code = await self._choose_code(run, version, other_undo=other_undo)
+            outlook = await self._assess(run)
+            code = await self._choose_code(run, outlook, version, other_undo=other_undo)
+            keeps_cancel = outlook.keeps_cancel
         elif version is not None or dry_run:
             # The run may fail before a command is applied, which would then use a version that was not checked.
             _check_retried(run, generation, version)
@@ -114,7 +125,12 @@ class ForkService:
         routing.check_room(routing.group_of(checked_id))
         keeps_refusals = routing.supports("retry.keeps_refusals")
         command = RetryRun(
-            checked_id, generation, new_keys, self._is_thorough(), keeps_refusals=keeps_refusals
+            checked_id,
+            generation,
+            new_keys,
+            self._is_thorough(),
+            keeps_refusals=keeps_refusals,
+            keeps_cancel=keeps_cancel,
         )
         if code is not None:
             retention, id_retention = self.starts.retention(code)
@@ -132,12 +148,13 @@ class ForkService:
         return generation + 1
 
     async def _choose_code(
-        self, run: RunView, version: int | None, *, other_undo: bool
+        self, run: RunView, outlook: _Outlook, version: int | None, *, other_undo: bool
     ) -> Definition | None:
         """Return the code that a retry must name, or None for the run's own. Raises `UsageError` if it is futile."""
-        outlook = await self._assess(run)
         if version is not None and version != run.version and not outlook.is_final:
-            return await self.versions.check(run, version, other_undo=other_undo)
+            return await self.versions.check(
+                run, version, other_undo=other_undo, keeps_cancel=outlook.keeps_cancel
+            )
         if outlook.refusal and (amendment := await self._fitting_amendment(run, outlook)):
             return amendment
         if outlook.refusal:
@@ -169,18 +186,23 @@ class ForkService:
             return amendment
         shares = catalog.shares(self.starts.routing.topology, run.name)
         newest = max((each for each in shares if shares[each]), default=run.version)
-        return None if newest == run.version else await self._fitting(run, newest)
+        return None if newest == run.version else await self._fitting(run, outlook, newest)
 
     async def _fitting_amendment(self, run: RunView, outlook: _Outlook) -> Definition | None:
         """Return the amended code of a run's version, if there is some and the run can be retried on it."""
         is_possible = outlook.is_amended and not outlook.is_final
-        return await self._fitting(run, run.version) if is_possible else None
+        return await self._fitting(run, outlook, run.version) if is_possible else None
 
-    async def _fitting(self, run: RunView, version: int) -> Definition | None:
+    async def _fitting(self, run: RunView, outlook: _Outlook, version: int) -> Definition | None:
         """Return the code of a version if a run can be retried on it."""
         with suppress(RunConflict, UnknownDefinition, CodecFailed):
             if self.starts.routing.supports(retry_versions.FEATURE):
-                return await self.versions.check(run, version, other_undo=version == run.version)
+                return await self.versions.check(
+                    run,
+                    version,
+                    other_undo=version == run.version,
+                    keeps_cancel=outlook.keeps_cancel,
+                )
         return None
 
     async def _assess(self, run: RunView) -> _Outlook:
@@ -191,6 +213,9 @@ class ForkService:
         events = [*map(decode, view.events)]
         deployed = catalog.find(self.starts.routing.topology, view.name, view.version)
         is_amended = deployed is not None and deployed.meaning_hash != view.meaning_hash
+        was_cancelled = any(isinstance(each, CancelRequested) for each in events)
+        if was_cancelled and await self.versions.compensations_in_flight(run):
+            return _Outlook("", is_amended=is_amended, keeps_cancel=True)
         try:
             cut = truncation.find_cut(events, thorough=self._is_thorough())
         except UsageError:
@@ -297,7 +322,10 @@ class ForkService:
         whole = await self.histories.stored_history(
             source.id, local=False, generation=source.generation
         )
-        reason = refusals.explain_refused_fork(source.id, [*map(decode, whole.events)], position)
+        in_flight = await self.versions.compensations_in_flight(source)
+        reason = refusals.explain_refused_fork(
+            source.id, [*map(decode, whole.events)], position, in_flight
+        )
         if reason and not await self._exists(checked_id):  # A duplicate request joins its fork.
             raise UsageError(reason)
         routing = self.starts.routing

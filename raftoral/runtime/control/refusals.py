@@ -13,10 +13,16 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.machines.retry import causes, truncation
 from raftoral.replay.effects.sagas import OUTCOME, UNDO
-from raftoral.replay.history import ActivityEnded, ExternalOpened, RunEnded, StepSkipped
+from raftoral.replay.history import (
+    ActivityEnded,
+    ExternalOpened,
+    HeartbeatNoted,
+    RunEnded,
+    StepSkipped,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from raftoral.replay.history import Event
 
@@ -82,8 +88,14 @@ def explain_inherited_message(run_id: str, events: Sequence[Event], position: in
     )
 
 
-def explain_refused_fork(run_id: str, events: Sequence[Event], position: int) -> str:
-    """Return why a fork may not keep the first ``position`` of a run's events; "" if it may."""
+def explain_refused_fork(
+    run_id: str, events: Sequence[Event], position: int, in_flight: Iterable[str] = ()
+) -> str:
+    """Return why a fork may not keep the first ``position`` of a run's events; "" if it may.
+
+    ``in_flight`` holds the paths of compensations that have started, with or without an event.
+    """
+    events = [*events, *(HeartbeatNoted(path, None) for path in in_flight)]
     stale = [
         path
         for path, (done, undone) in _compensation_spans(events).items()

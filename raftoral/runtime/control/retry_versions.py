@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import RunConflict, Unavailable, UnknownDefinition, UsageError
 from raftoral.formats import first_format, upgrade_required_message
@@ -54,18 +54,67 @@ class RetryVersions:
 
     def __post_init__(self) -> None:
         self.starts.routing.serve("run.retry_on", self._check_here)
+        self.starts.routing.serve("run.compensating", self._compensating_here)
 
-    async def check(self, run: RunView, version: int, *, other_undo: bool = False) -> Definition:
+    async def compensations_in_flight(self, run: RunView) -> list[str]:
+        """Return the paths of the compensations that a run is attempting, or was when it was terminated.
+
+        They may have taken effect without leaving an event, so only a replay on the run's code shows them. The result
+        is empty if no member has that code.
+        """
+        routing = self.starts.routing
+        if run.status != runs.TERMINATED or not routing.supports("retry.keeps_cancel"):
+            return [
+                each.path for each in run.standing if each.path.startswith(UNDO) and not run.ended
+            ]
+        here = partial(self._compensating_here, run.id, run.generation)
+        try:
+            return await routing.call_with_code(
+                GroupId(run.group), here, "run.compensating", [run.id, run.generation]
+            )
+        except UnknownDefinition:
+            return []
+
+    async def _compensating_here(self, run_id: str, generation: int) -> list[Any]:
+        run, stored = await self._read_ended(run_id, generation)
+        await self.starts.definitions.find(run.name, run.version)  # This node's catalog may lag.
+        code = self.starts.definitions.find_revision(run.name, run.version, run.meaning_hash)
+        if code is None:
+            raise UnknownDefinition(f"the code of run {run.id} was removed")
+        events = await self._decrypt(run, stored[:-1])
+        with trial_replay(run.id, code, events, self.starts.loader, self.watchdog) as replay:
+            waits = () if isinstance(replay, str) else replay.waits
+            return [path for path in waits if path.startswith(UNDO)]
+
+    async def _read_ended(self, run_id: str, generation: int) -> tuple[runs.Run, list[bytes]]:
+        """Return a run of a local group and its stored events, if it has ended in ``generation``."""
+        checked_id, routing = runs.check_known_id(run_id), self.starts.routing
+        group = routing.group_of(checked_id)
+        routing.check_here([group])
+        run = await self.lookup.find_latest(group, checked_id)
+        if run.generation != generation or run.live:
+            raise Unavailable(f"run {run.id} has just been retried; try again")
+        return run, runs.history(routing.state(group), run.id)
+
+    async def _decrypt(self, run: runs.Run, stored: list[bytes]) -> list[bytes]:
+        if not run.encrypted:
+            return stored
+        sealer = self.starts.routing.encryption.sealer()
+        return [await sealer.open_event(data) for data in stored]
+
+    async def check(
+        self, run: RunView, version: int, *, other_undo: bool, keeps_cancel: bool
+    ) -> Definition:
         """Return the newest code of ``version`` if an ended run can be retried on it, or raise `RunConflict`.
 
-        ``other_undo`` allows the compensations of completed steps to differ. Raises `UnknownDefinition` if there is no
-        such version.
+        ``other_undo`` allows the compensations of completed steps to differ, and ``keeps_cancel`` is as in
+        `RetryRun`. Raises `UnknownDefinition` if there is no such version.
         """
         routing = self.starts.routing
         if not routing.supports(FEATURE):
             raise Unavailable(upgrade_required_message(first_format(FEATURE)))
         definition = await self.starts.definitions.find(run.name, version)
-        body = run.id, run.generation, version, definition.meaning_hash, other_undo
+        body = run.id, run.generation, version, definition.meaning_hash, other_undo, keeps_cancel
         here = partial(self._check_here, *body)
         try:
             await routing.call_with_code(GroupId(run.group), here, "run.retry_on", [*body])
@@ -76,16 +125,16 @@ class RetryVersions:
         return definition
 
     async def _check_here(
-        self, run_id: str, generation: int, version: int, meaning_hash: str, other_undo: bool
+        self,
+        run_id: str,
+        generation: int,
+        version: int,
+        meaning_hash: str,
+        other_undo: bool,
+        keeps_cancel: bool,
     ) -> None:
         """Check a run of a local group. Raises `UnknownDefinition` if this node lacks the new code."""
-        checked_id, routing = runs.check_known_id(run_id), self.starts.routing
-        group = routing.group_of(checked_id)
-        routing.check_here([group])
-        run = await self.lookup.find_latest(group, checked_id)
-        if run.generation != generation or run.live:
-            raise Unavailable(f"run {run.id} has just been retried; try again")
-        stored = runs.history(routing.state(group), run.id)
+        run, stored = await self._read_ended(run_id, generation)
         definition = await self.starts.definitions.find(run.name, version)
         if definition.meaning_hash != meaning_hash:
             raise Unavailable(f"{definition} has just been amended; try again")
@@ -94,13 +143,13 @@ class RetryVersions:
         refusal = RunConflict(f"run {run.id} cannot be retried on {definition}")
         events = [*map(decode, stored)]
         try:
-            cut = truncation.find_cut(events, thorough=True, on_other_code=True)
+            cut = truncation.find_cut(
+                events, thorough=True, on_other_code=True, keeps_cancel=keeps_cancel
+            )
         except UsageError:
             raise refusal.quoting(refusals.explain_refused_cut(run.id, events)) from None
-        if run.encrypted:
-            sealer = routing.encryption.sealer()
-            stored = [await sealer.open_event(data) for data in stored]
-        if reason := self._incompatibility(run, definition, stored, events, cut, other_undo):
+        plain = await self._decrypt(run, stored)
+        if reason := self._incompatibility(run, definition, plain, events, cut, other_undo):
             raise refusal.quoting(reason)
 
     def _incompatibility(

@@ -32,6 +32,8 @@ async def note(what: str) -> int:
     if what == "broken":
         raise WorkflowFailed("Broken")
     LEDGER.append((what, current_attempt().idempotency_key))
+    if what == "slow release":
+        await asyncio.sleep(3)
     return 0
 
 
@@ -210,6 +212,31 @@ async def test_a_changed_compensation_needs_consent():
         await node.cancel("t")
         await node.reaches("t", "cancelled")
         assert calls()[-3:] == ["hold", "tell", "refund"]
+
+
+@pytest.mark.parametrize("version", [None, 2])
+@run
+async def test_a_compensation_in_flight_at_a_termination_is_not_forgotten(version):
+    """It left no event, but may have taken effect: neither a retry nor a fork pays against that hold."""
+    body = SAGA_FIX.replace('"release"', '"slow release"')
+    LEDGER.clear()
+    async with virtual_node(Registry(activities=[note])) as node:
+        await node.deploy(source(1, body))
+        await node.start("claim", id="r")
+        await node.deploy(source(2, body))
+        for stop in (node.cancel, node.terminate):
+            await asyncio.sleep(1)
+            await stop("r")
+            await asyncio.sleep(0.1)
+            with pytest.raises(UsageError, match=r"compensated `zero`.*--at 1`"):
+                await node.fork("r", 3)
+        await node.retry("r", version=version)
+        await node.reaches("r", "cancelled")
+        await node.retry("r")
+        await node.signal("r", "approved")
+        await node.reaches("r", "completed")
+        effects = [what for what, _ in dict.fromkeys(LEDGER)]
+        assert effects == ["hold", "tell", "slow release", "hold", "pay"]
 
 
 @run
