@@ -50,6 +50,7 @@ from raftoral.runtime.cluster.stopping import LINGER_S, wind_down
 from raftoral.runtime.environment import Environment, real_environment
 from raftoral.runtime.execution.attempts import Attempts
 from raftoral.runtime.execution.executor import CACHED_RUNS_MAX, Executor
+from raftoral.runtime.execution.preload import preload
 from raftoral.runtime.execution.threads import is_exiting
 from raftoral.runtime.group_port import GroupPort
 from raftoral.runtime.monitoring.handovers import serve_busy
@@ -444,9 +445,8 @@ class Engine:
 
     async def metrics(self) -> str:
         """Return the metrics of this node."""
-        from raftoral.runtime.monitoring.metrics import (
-            metrics_of,  # Imported lazily: many nodes are never scraped.
-        )
+        await preload("raftoral.runtime.monitoring.metrics")  # Many nodes are never scraped.
+        from raftoral.runtime.monitoring.metrics import metrics_of
 
         return await metrics_of(self)
 

@@ -60,6 +60,7 @@ class KeyRing:
     """
 
     def __init__(self, path: str | Path) -> None:
+        _aes_gcm()  # Import it now, and not on the loop of a running node.
         self._path = Path(path)
         self._file_stamp: tuple[int, ...] = ()
         self._keyed: dict[bytes, hmac.HMAC] = {}

@@ -32,6 +32,7 @@ from raftoral.registry.definition import (
     python_definition,
     rwf_definition,
 )
+from raftoral.runtime.execution.preload import preload
 from raftoral.runtime.views import DefinitionView, checks_of
 
 if TYPE_CHECKING:
@@ -141,6 +142,7 @@ class DefinitionService:
         ]
         if not with_activities or self.find_missing_code is None:
             return
+        await preload("raftoral.registry.contracts")
         from raftoral.registry.contracts import is_mismatch
 
         for definition, nodes in zip(

@@ -18,6 +18,7 @@ from raftoral.machines.commands import SetStanding
 from raftoral.machines.listing import Filter
 from raftoral.registry import catalog
 from raftoral.registry.definition import Definition
+from raftoral.runtime.execution.preload import preload
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -154,6 +155,8 @@ class Versions:
     async def _serve_missing(self, encoded: list[Value]) -> Value:
         """Return, for each encoded definition, why this node cannot run it; an empty string if it can."""
         definitions = [Definition.decode(cast("bytes", each)) for each in encoded]
+        if any(each.kind == "rwf" for each in definitions):
+            await preload("raftoral.registry.contracts")
         reasons = [
             (self._loader.missing(definition), self._loader.breaches(definition))
             for definition in definitions

@@ -30,7 +30,7 @@ from raftoral.runtime.explanations import awaited_signals, failing_steps, litera
 from raftoral.runtime.pagination import cursor_of
 from raftoral.runtime.peer_records import read_response, to_row
 from raftoral.runtime.views import AttentionView, CauseView, CountView, QueueView
-from raftoral.runtime.visibility.listing import LIST_MAX, check_upgraded
+from raftoral.runtime.visibility.listing import LIST_MAX, check_upgraded, parse_where
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -229,9 +229,7 @@ class Counts:
             return await self._count_by_listing(where)
         if not where:
             return await self._gather_rows("run.count", self.of_groups)
-        from raftoral.runtime.visibility.filters import where_of  # It loads the parser.
-
-        parsed = where_of(where)
+        parsed = await parse_where(where)
         if not parsed.reads_only_totals:
             return await self._count_by_listing(where)
         rows = await self._gather_rows("run.count", self.of_groups)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from heapq import merge
 from itertools import chain, groupby, islice, repeat
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -23,6 +24,7 @@ from raftoral.machines import listing, management
 from raftoral.machines.listing import Filter, Range
 from raftoral.machines.runs import find
 from raftoral.runtime.base.routing import from_wire, to_wire
+from raftoral.runtime.execution.preload import preload
 from raftoral.runtime.pagination import Place, parse_cursor
 from raftoral.runtime.peer_records import read_request, to_map, to_request
 from raftoral.runtime.views import RunView, run_of
@@ -92,7 +94,7 @@ class Listing:
     ) -> list[RunView]:
         """Return the newest matching runs of some local groups."""
         encryption = self._routing.encryption
-        where = _parse_where(run_filter)
+        where = await parse_where(run_filter.where) if run_filter.where else None
         if (
             where
             and where.ranged
@@ -273,9 +275,13 @@ def _position_of_view(view: RunView) -> Place:
     return Place(Millis(view.started_at), RunId(view.id))
 
 
-def _parse_where(run_filter: Filter) -> Where | None:
-    if not run_filter.where:
-        return None
+async def parse_where(text: str) -> Where:
+    """Parse a filter. The first one in a process waits until the parser has been built, in a thread."""
+    await preload("raftoral.runtime.visibility.planning", partial(_parse, "version == 1"))
+    return _parse(text)
+
+
+def _parse(text: str) -> Where:
     from raftoral.runtime.visibility.filters import where_of  # Lazy import: it loads the parser.
 
-    return where_of(run_filter.where)
+    return where_of(text)

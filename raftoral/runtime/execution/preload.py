@@ -1,0 +1,39 @@
+"""Runs imports and other one-time set-up in a thread, because the node's loop must keep sending heartbeats."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+from raftoral.runtime.execution.threads import NODE_THREAD
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_done: Final[set[str]] = set()
+_in_flight: Final[dict[tuple[asyncio.AbstractEventLoop, str], asyncio.Future[None]]] = {}
+
+
+async def preload(module: str, set_up: Callable[[], object] = bool) -> None:
+    """Import a module and call ``set_up``, once per process. Concurrent callers share one thread.
+
+    A simulated node has no thread of its own, and must stay deterministic, so it does this directly.
+    """
+    if module in _done:
+        return
+
+    def load() -> None:
+        import_module(module)
+        set_up()
+        _done.add(module)
+
+    if threading.current_thread().name != NODE_THREAD:
+        load()
+        return
+    loop = asyncio.get_running_loop()
+    if (loading := _in_flight.get((loop, module))) is None:
+        loading = _in_flight[loop, module] = loop.run_in_executor(None, load)
+        loading.add_done_callback(lambda _: _in_flight.pop((loop, module)))
+    await asyncio.shield(loading)
