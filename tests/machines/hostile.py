@@ -75,6 +75,8 @@ def plausible(chance: Random, reader: Reader) -> bytes:
         case 15 | 29:
             return lifecycle(chance, chance.choice(some_ids(reader))).encode()
         case 16 | 17:
+            if chance.random() < 0.3:
+                return commands.MarkCallback(run_id, epoch, "cb", chance.random() < 0.6).encode()
             return callback(chance, reader, run_id)
         case 18 | 19 | 20:
             return delivery(chance, reader)
@@ -153,6 +155,10 @@ def fork(chance: Random, reader: Reader, run_id: RunId) -> bytes:
         events = runs.history(reader, run_id)
         position = Position(chance.randrange(len(events) + 1))
         run = runs.find(reader, run_id)
+        if (
+            run is not None and run.unstarted
+        ):  # A node refuses to fork the record of a refused start.
+            events = []
         name, generation = ("w", 0) if run is None else (run.name, run.generation)
         target = chance.choice(FORKS)
     return commands.Adopt(
@@ -226,6 +232,12 @@ def start(chance: Random, run_id: RunId, parent: bytes = b"") -> commands.StartR
     )
 
 
+def refusal(begin: commands.StartRun) -> commands.RefuseStart:
+    """Return the command that records a start as refused."""
+    fields = begin.run_id, begin.name, begin.version, begin.input, begin.parent
+    return commands.RefuseStart(*fields, "UnknownWorkflow", "why", begin.retention)
+
+
 def lifecycle(chance: Random, run_id: RunId) -> commands.Command:
     """Return what somebody asks of a run."""
     request = some_request(chance)
@@ -276,13 +288,14 @@ def delivery(chance: Random, reader: Reader) -> bytes:
                 begin = start(chance, run_id, parent)
                 if chance.random() < 0.7:
                     begin = replace(begin, policy=policy)
-                inner = begin.encode()
+                inner = (refusal(begin) if chance.random() < 0.2 else begin).encode()
             case Say(_, inner):
                 pass
     else:
         number = chance.randrange(1, low + 3)
         parent = Parent(chance.choice(IDS), 0, chance.choice(KIDS), True, Index(1))
-        inner = start(chance, parent.child(), parent.encode()).encode()
+        begin = start(chance, parent.child(), parent.encode())
+        inner = (refusal(begin) if chance.random() < 0.3 else begin).encode()
     stale = chance.randrange(low + 1) if chance.random() < 0.3 else low
     return commands.Delivered(1, number, min(stale, number), inner).encode()
 

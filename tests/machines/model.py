@@ -20,6 +20,7 @@ from raftoral.machines.context import Refused
 from raftoral.machines.outbox import Begin, Say
 from raftoral.machines.schedules import Spec
 from raftoral.replay import history
+from raftoral.replay.rules import CURRENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -123,6 +124,7 @@ class ModelRun:
     untold: int = 0
     origin: tuple[int, ...] = ()
     source: str = ""
+    unstarted: bool = False
     fault: str = ""
     retention: int = commands.RETENTION_MS
     id_retention: int = commands.ID_RETENTION_MS
@@ -221,7 +223,12 @@ class Model:
         known = self.runs.get(command.run_id)
         given = unpack(command.input)
         resumed = command.policy.startswith("resume") and known and known.parent != command.parent
-        if known and resumed and (known.name, known.given) == (command.name, given):
+        if (
+            known
+            and not known.unstarted
+            and resumed
+            and (known.name, known.given) == (command.name, given)
+        ):
             if known.ended is None and known.cancelled:
                 raise No("unavailable")
             if known.ended is not None and known.end != "completed":
@@ -240,9 +247,11 @@ class Model:
                     raise No("run_conflict")
                 self.join(known, command)
                 return
-            if command.policy == "reject":
+            if command.policy == "reject" and not known.unstarted:
                 raise No("run_conflict")
-            if not other and (again or command.policy != "retry_failed" or not failed):
+            if not (other or known.unstarted) and (
+                again or command.policy != "retry_failed" or not failed
+            ):
                 if not (same or again):
                     raise No("run_conflict")
                 self.join(known, command)
@@ -277,6 +286,23 @@ class Model:
         )
         self.note_origin(run)
         self.runs[command.run_id] = run
+
+    def refusestart(self, command: commands.RefuseStart) -> None:
+        """Keep a refused start as a failed run that any start replaces, unless its id is in use."""
+        if not self.slots:
+            raise No("wrong_group")
+        if command.run_id in self.runs or command.run_id in self.removed:
+            return
+        given: Any = unpack(command.input)
+        run = ModelRun(command.run_id, command.name, given, 0, 0, self.now, unstarted=True)
+        run.end, run.ended, run.ended_age = "failed", self.now, self.age()
+        run.parent, run.retention, run.id_retention = command.parent, command.retention, 0
+        parent = parent_of(command.parent)
+        started = command.name, command.version, "", given, self.now, parent.id if parent else ""
+        self.append(run, history.RunStarted(*started, 0, CURRENT.number))  # type: ignore[arg-type]
+        failure: Any = ["StartRefused", command.message, {"cause": command.cause}]
+        self.append(run, history.RunEnded("failed", failure))
+        self.runs[run.id] = run
 
     def anew(self, command: commands.StartRun) -> int:
         """Return the generation that follows on a run that was removed; refuse if it has the id."""
@@ -464,7 +490,7 @@ class Model:
             return
         if run.generation < command.generation:
             raise No("run_conflict")
-        if run.ended is None or run.end == "completed":
+        if run.ended is None or run.end == "completed" or run.unstarted:
             raise No("run_conflict")
         self.go_on(run, renewed=command.new_keys)
 
@@ -877,6 +903,15 @@ class Model:
             raise No("callback_done")
         record.outcome = repr((command.ok, value))
         self.append(run, history.CallbackEnded(path, command.ok, value))
+
+    def markcallback(self, command: commands.MarkCallback) -> None:
+        """Refuse the holder of a pending callback, or accept it again. Either counts as a heartbeat."""
+        run = self.runs.get(command.run_id)
+        if run is None or run.end or run.epoch != command.epoch:
+            raise No("stale")
+        record = run.callbacks.get(command.path)
+        if record and record.outcome == ("" if command.abandoned else "abandoned"):
+            record.outcome, record.beaten = "abandoned" if command.abandoned else "", self.now
 
     def beatcallback(self, command: commands.BeatCallback) -> None:
         """Keep a callback alive."""

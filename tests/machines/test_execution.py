@@ -103,7 +103,8 @@ beat:unknown_callback delivered:passed delivered:ok passed:ok outbox:ok child:to
 schedule:stored schedule:known pauseschedule:paused resumeschedule:resumed dropschedule:dropped
 fired:ok fired:stale fired:usage fired:unknown_schedule backfill:ok scheduledended:told
 scheduledended:dropped notbegun:told notbegun:dropped publish:published publish:known takeover:ok
-handover:ok handover:stale
+handover:ok handover:stale refusestart:recorded refusestart:known
+abandon:marked abandon:unchanged abandon:stale
 """
 
 
@@ -143,7 +144,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
         assert reuse.has_new_keys(state, run) == theirs.renewed
         assert (run.untold, run.origin) == (theirs.untold, theirs.origin)
         assert run.refused == tuple(theirs.refused)
-        assert run.behind == theirs.behind
+        assert (run.behind, run.unstarted) == (theirs.behind, theirs.unstarted)
         assert runs.events_outside_history(state, run) == [
             e for _, es in sorted(theirs.beside.items()) for e in es
         ]
