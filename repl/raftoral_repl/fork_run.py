@@ -131,7 +131,7 @@ class ForkRun:
         self._lost: set[tuple[str, int]] = set()
         # The id and payload of the recorded update that `reapply` is delivering.
         self._replayed_update: tuple[str, Value] | None = None
-        self.signals, self.updates = [*base.signals], [*base.updates]
+        self.messages = [*base.messages]
         self._child_requests = {
             e.path: e for e in base.trace.events[:cut] if isinstance(e, h.ChildRequested)
         }
@@ -183,10 +183,9 @@ class ForkRun:
             trace,
             self._times,
             shared.clock,
-            signals=self.signals,
+            messages=self.messages,
             unused_events=sorted(unused, key=lambda entry: entry[:2]),
             mocks=shared.mocks,
-            updates=self.updates,
             children={path: child.history() for path, child in self.children.items()},
             unused_children=self._unused_children,
             sequence=self._sequence,
@@ -259,11 +258,10 @@ class ForkRun:
                 and path_of(messages[0].event) == wait.path
                 and _request_key(messages[0].wait) == _request_key(wait)
             )
-            has_message = (isinstance(wait, SignalWait) and self.signal(wait.effect.name)) or (
-                isinstance(wait, UpdateWait) and self.request(wait.effect.name)
-            )
-            if not is_recorded or has_message:
+            if not is_recorded or self._arrival(wait) < len(self.messages):
                 decisions.append((wait, decide(wait, self)))
+        # As on a node, the oldest message that any step can take comes before all other decisions.
+        decisions.sort(key=lambda each: self._arrival(each[0]))
         # A recorded cancellation must not overtake a step that needs a result from the user.
         needs_user = any(
             isinstance(each, Begin) and not self._recorded.get(wait.path)
@@ -272,6 +270,14 @@ class ForkRun:
         if recorded and self._recorded.get("") and not needs_user:
             recorded_next.append(Candidate(self._recorded[""], None, self))
         return recorded_next, decisions
+
+    def _arrival(self, wait: Wait) -> int:
+        """Return the position in ``messages`` of the oldest one for a step, or their number if there is none."""
+        if not isinstance(wait, SignalWait | UpdateWait):
+            return len(self.messages)
+        mailbox = "signal" if isinstance(wait, SignalWait) else "update", wait.effect.name
+        matching = (at for at, each in enumerate(self.messages) if each[:2] == mailbox)
+        return next(matching, len(self.messages))
 
     def _recorded_messages(self, wait: Wait) -> deque[RecordedEvent] | None:
         """Return the recorded messages in a step's mailbox, or None if the code cannot accept the next one."""
@@ -304,10 +310,8 @@ class ForkRun:
         if isinstance(decision, SetAside):
             raise UsageError(f"the signal's payload is invalid: {decision.reason}")
         if isinstance(decision, Settle):
-            if isinstance(decision.event, h.SignalReceived) and isinstance(wait, SignalWait):
-                self.signals.remove((wait.effect.name, decision.event.value))
-            elif isinstance(wait, UpdateWait) and self._replayed_update is None:
-                self.updates.remove(next(r for r in self.updates if r[0] == wait.effect.name))
+            if decision.takes and self._replayed_update is None:
+                del self.messages[self._arrival(wait)]
             self.add(decision.event)
             return True
         if isinstance(decision, Begin) and isinstance(wait, ComputeWait):
@@ -419,11 +423,7 @@ class ForkRun:
         base = initial_history(code, run_id, started, self._unused_children.pop(path, None))
         child = self.children[path] = ForkRun(self._shared, base, lambda _: 1, self._depth + 1)
         if path == NEXT:  # Carry unreceived signals and updates over.
-            child.signals, child.updates = (
-                self.signals + child.signals,
-                self.updates + child.updates,
-            )
-            self.signals, self.updates = [], []
+            child.messages, self.messages = self.messages + child.messages, []
         child.add_yielded()
 
     def _close_child(self, path: str) -> None:
@@ -455,12 +455,15 @@ class ForkRun:
 
     def signal(self, name: str) -> tuple[str, Value] | None:
         """Return the id and payload of the oldest unreceived signal with this name, or None."""
-        return next((("debugger", payload) for each, payload in self.signals if each == name), None)
+        return self._oldest("signal", name)
 
     def request(self, name: str) -> tuple[str, Value] | None:
         """Return the id and payload of the next update with this name, or None."""
-        sent = (("debugger", payload) for each, payload in self.updates if each == name)
-        return self._replayed_update or next(sent, None)
+        return self._replayed_update or self._oldest("update", name)
+
+    def _oldest(self, kind: str, name: str) -> tuple[str, Value] | None:
+        sent = (("debugger", each.payload) for each in self.messages if each[:2] == (kind, name))
+        return next(sent, None)
 
     def is_marked_abandoned(self, path: str) -> bool:
         """Return whether a callback is abandoned. In a fork this takes effect without a Raft proposal."""

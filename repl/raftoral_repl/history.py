@@ -7,7 +7,7 @@ A *fork* is an in-memory copy of a history with a change applied. A *local run* 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
 from raftoral.replay import history as h
 from raftoral_repl.trace import path_of
@@ -28,6 +28,14 @@ NEXT: Final = "(restart)"
 CANCEL_REASON: Final = "cancelled in the debugger"
 
 
+class Message(NamedTuple):
+    """A signal or an update that the user has sent."""
+
+    kind: Literal["signal", "update"]
+    name: str
+    payload: Value
+
+
 class RecordedEvent(NamedTuple):
     """An event that originated outside the code, with the step that was waiting for it.
 
@@ -46,7 +54,7 @@ class History:
 
     - ``parent``, ``change``: the history that a fork was derived from, and the command that created the fork.
     - ``clock``: the time at the end of the history.
-    - ``signals``, ``updates``: the signals and updates that the user sent and the code has not received.
+    - ``messages``: the signals and updates that the user sent and the code has not received, oldest first.
     - ``unused_events``, ``unused_children``: the recorded results and children that the code has not requested.
     - ``mocks``: the mocked outcomes, by activity or workflow name.
     - ``sequence``: each event's sequence number within the whole tree.
@@ -59,11 +67,10 @@ class History:
     clock: int
     parent: History | None = None
     change: str = ""
-    signals: Sequence[tuple[str, Value]] = ()
+    messages: Sequence[Message] = ()
     unused_events: Sequence[RecordedEvent] = ()
     mocks: Mapping[str, object] = field(default_factory=dict)
     may_diverge: bool = False
-    updates: Sequence[tuple[str, Value]] = ()
     children: dict[str, History] = field(default_factory=dict)
     unused_children: Mapping[str, History] = field(default_factory=dict)
     sequence: Sequence[int] = ()

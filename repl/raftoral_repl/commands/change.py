@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.replay import history as h
@@ -25,7 +25,7 @@ from raftoral_repl.commands.table import command, parse_number
 from raftoral_repl.fork_run import FAILURES_MAX
 from raftoral_repl.forks import ForkBuilder
 from raftoral_repl.hints import PendingStep, pending_steps
-from raftoral_repl.history import CANCEL_REASON, NEXT
+from raftoral_repl.history import CANCEL_REASON, NEXT, Message
 from raftoral_repl.rwf import RwfCode
 from raftoral_repl.trace import path_of
 from raftoral_repl.words import Line
@@ -238,7 +238,7 @@ def _change_point(session: Session) -> tuple[Route, int]:
     return run.route, cut
 
 
-def _send(session: Session, kind: str, rest: str) -> Output:
+def _send(session: Session, kind: Literal["signal", "update"], rest: str) -> Output:
     """Send a signal or update to the current run or, at the end of its history, to the run that waits for it."""
     match = re.fullmatch(r"([\w.-]+)\s*(?:\((.*)\))?", rest, re.DOTALL)
     if match is None:
@@ -254,13 +254,14 @@ def _send(session: Session, kind: str, rest: str) -> Output:
     payload = trace.with_scope(
         at, lambda scope: trace.code.payload(name, match[2] or "", scope, kind)
     )
+    message = Message(kind, name, payload)
 
     def send(builder: ForkBuilder) -> None:
-        (builder.run.signals if kind == "signal" else builder.run.updates).append((name, payload))
+        builder.run.messages.append(message)
 
     lines = [*_apply_and_report(session, route, cut, f"{kind} {rest}", send)]
     target = dict(session.run.root.tree()).get(route, session.run.current)
-    if (name, payload) in (*target.newest.signals, *target.newest.updates):
+    if message in target.newest.messages:
         yield Line(f"the code has not received the {kind}; see `mailbox`", "note")
     elif kind == "update":
         notation = target.trace.code.notation

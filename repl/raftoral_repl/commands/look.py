@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftoral.lang.inspecting import Typed
-    from raftoral.replay.notation import Role
     from raftoral_repl.code import Code
     from raftoral_repl.commands.table import Output
     from raftoral_repl.history import History, Route
@@ -227,11 +226,9 @@ def _mailbox(session: Session, _: str) -> Output:
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.MailReceived)
     ]
-    unreceived: list[tuple[Role, Any]] = [("signal", history.signals), ("update", history.updates)]
     lines += [
         f"never received: {name} {history.trace.code.notation.value(payload, role, name)}"
-        for role, messages in unreceived
-        for name, payload in messages
+        for role, name, payload in history.messages
     ]
     yield from lines or ["the code receives no more signals or updates in this history"]
 

@@ -1,0 +1,39 @@
+"""A fork receives the user's signals and updates in the order in which a node would."""
+
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+
+from raftoral.replay import history as h
+from tests.repl.workbench import opened, typed
+
+SOURCE = """
+from raftoral import ContinueAsNew, Race, ReceiveSignal, Update, workflow
+
+
+@workflow("gather", version=1)
+def gather(generations: int):
+    if generations > 1:
+        yield from ReceiveSignal("go", int)
+        yield from ContinueAsNew(1)
+    if generations == 0:
+        yield from ReceiveSignal("go", int)
+    values = []
+    for n in range(3):
+        arms = ReceiveSignal("a", int), ReceiveSignal("b", int), Update("c", int)
+        values.append((yield from Race(f"race{n}", *arms)).value)
+    return values
+"""
+MESSAGES = {1: "signal a(1)", 2: "signal b(2)", 3: "update c(3)"}
+
+
+@pytest.mark.usefixtures("_folder")
+@pytest.mark.parametrize("generations", [0, 2])
+@pytest.mark.parametrize("order", [*permutations(MESSAGES)])
+def test_a_race_takes_the_oldest_waiting_message(order, generations):
+    """The order of the arms does not matter, also for messages that wait across `ContinueAsNew`."""
+    Path("gather.py").write_text(SOURCE)
+    session = opened("gather.py", f"new gather({generations})")
+    typed(session, *map(MESSAGES.get, order), "signal go(0)")
+    assert session.run.root.newest.trace.events[-1] == h.RunEnded("completed", [*order])
