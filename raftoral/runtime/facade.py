@@ -492,7 +492,8 @@ class RunCalls(OperationCaller):
 
         Grouping by step counts each live run once, at a step that it is waiting for. The counts are maintained
         incrementally, so no run is read unless you pass a ``where`` filter (see `list`). They may be slightly
-        stale.
+        stale. Counts by step come from the runs' owners, so they lack the runs of a node that does not respond
+        until those have a new owner; `attention` names such nodes.
         """
         return await self._perform(ops.runs.Count(by, where))
 

@@ -19,7 +19,7 @@ from functools import partial
 from tests.runs.checks.resources import LEFT_BOOKED
 from tests.runs.fuzzing import Totals, again, fuzz
 from tests.runs.generator import generate
-from tests.runs.mutants import hunt_all
+from tests.runs.hunting import hunt_all
 from tests.runs.places import PLACES
 from tests.runs.shrinking import shrink
 from tests.runs.story import dumps

@@ -7,7 +7,6 @@ from dataclasses import replace
 from datetime import timedelta
 
 from raftoral import WorkflowFailed
-from raftoral.cli.compatibility import replay_by_shape
 from tests.runs.checks import accounting, advice, agreement
 from tests.runs.flows import FLOW, V1, V1_AMENDED, V2
 
@@ -118,13 +117,19 @@ async def skip(player, action, run):
 
 @performs("retry", on=_is_unsuccessful)
 async def retry(player, action, run):
-    """Retry a run; ``twice`` names the generation and repeats the call."""
-    before, options = await player.show(run), _options(action, "new_keys", "by")
+    """Retry a run, perhaps on a ``version``. A ``dry_run`` comes first; ``twice`` repeats it for its generation."""
+    before = await player.show(run)
+    options = _options(action, "new_keys", "by", "version", "other_undo")
+    if before and action.get("dry_run"):
+        await player.ask("dry_run", run, player.node.retry(run, dry_run=True, **options))
+        accounting.check_dry_run(player, before, after := await player.show(run))
+        before = after
     if before and action.get("twice"):
         options["generation"] = before.generation
     call = player.node.retry(run, **options)
     request = await player.ask("retry", run, call, action=action, before=before)
-    advice.check_offer(player, request)
+    if "version" not in options:
+        advice.check_offer(player, request)
     if "generation" in options and request.outcome == "ok":
         again = await player.ask("retry_again", run, player.node.retry(run, **options))
         accounting.check_repeat(player, request, again)
@@ -215,11 +220,7 @@ async def canary(player, action):
 
 @performs("amend")
 async def amend(player, _action):
-    """Do what `raftoral amend` does, if the live runs replay on the corrected version 1, and restart with it."""
-    live = [view for view in await player.views() if not view.ended and view.version == 1]
-    histories = [(await player.node.history(view.id), 1) for view in live]
-    if any(shape.divergence for shape in replay_by_shape(histories, player.code(V1_AMENDED))):
-        return
+    """Correct version 1 without checking that its live runs replay, and restart with the new code."""
     call = player.node.amend(player.definition(V1_AMENDED), player.definition(V1).meaning_hash)
     request = await player.ask("amend", "", call)
     if request.outcome == "ok" and player.workflows[1] is V1:

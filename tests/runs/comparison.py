@@ -82,6 +82,12 @@ def _steps(record, history):
                 yield Step("continue", outcome=_kept(record, arguments(value)[1]))
 
 
+def _without_attempts(step):
+    """Return a step without its number of attempts. An outage may add some, which the code does not see."""
+    is_call = step.kind in ("activity", "compensation")
+    return step._replace(outcome=step.outcome[:1]) if is_call else step
+
+
 def _reordered(one, other):
     """Return how many of the first steps differ only in an order that has no effect."""
     for count, pair in enumerate(zip(one, other, strict=False), 1):
@@ -150,6 +156,8 @@ class Comparison:
 
     def _first_difference(self, runs, both):
         one, other = ([*_steps(*pair)] for pair in zip(self._records, both, strict=True))
+        if any(record.outages for record in self._records):
+            one, other = ([*map(_without_attempts, steps)] for steps in (one, other))
         at = 0
         while at < min(len(one), len(other)):
             if one[at] == other[at]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from raftoral import (
     RESULT,
+    TIMED_OUT,
     Callback,
     CallWorkflow,
     Checkpoint,
@@ -164,7 +165,12 @@ def _taken(name, value):
 
 
 def _signal(name, options, _parts, _version):
-    wait = _with_limits(ReceiveSignal(options.get("name", "a"), str), options, "timeout")
+    wait = ReceiveSignal(options.get("name", "a"), str, unattended="unattended" in options)
+    if "timeout" in options and "default" in options:
+        value = yield from wait.timeout(_seconds(options["timeout"]), default=TIMED_OUT)
+        assert value is not None, "a timeout returns its default"
+        return (yield from _taken(name, None if value is TIMED_OUT else value))
+    wait = _with_limits(wait, options, "timeout")
     return (yield from _taken(name, (yield from wait)))
 
 

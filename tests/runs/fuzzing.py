@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import multiprocessing
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from tests.runs.generator import generate
@@ -43,10 +45,23 @@ def again(seed, place):
     return f"again: make fuzz LAYER=runs PLACES={place} SEED={seed}"
 
 
+@contextmanager
+def rare_collections():
+    """Keep the garbage collector away from the modules, and from most objects that live for one story."""
+    thresholds = gc.get_threshold()
+    gc.freeze()
+    gc.set_threshold(50_000)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.unfreeze()
+
+
 def play_seeds(seeds, deadline=None, say=None, place="node"):
     """Play the stories of these seeds, or those that start before a `time.time` deadline."""
     totals = Totals()
-    with Usage().recording() as usage:
+    with rare_collections(), Usage().recording() as usage:
         for seed in seeds:
             if deadline is not None and totals.stories and time.time() >= deadline:
                 break

@@ -1,7 +1,12 @@
-"""Random stories. Each uses only a few features, so that those meet often (swarm testing)."""
+"""Random stories. Each uses only a few features, so that those meet often (swarm testing).
+
+A story also draws its own pace and its own rate of failures. Actions come in bursts, repeat an id, or wait for a call
+of a service, because independent draws rarely produce these.
+"""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from random import Random
 from typing import get_args
 
@@ -18,7 +23,7 @@ GROUPS = (
 OPTIONS = (
     *("tries", "filter", "timeout", "deadline", "heartbeat", "once", "queue", "part", "undo"),
     *("firm", "plain", "own_key", "generations", "newest", "absent"),
-    *("queued", "reuse", "retention", "encrypted"),
+    *("queued", "reuse", "retention", "encrypted", "omit"),
 )
 """Options of trees, and settings of the whole story."""
 ACTIONS = (
@@ -52,6 +57,15 @@ THEMES = (
     "bug call book lease parallel race migrate amend cancel retry set_version fork pause",
     "work part once tries timeout heartbeat firm plain pause crash restart retry migrate",
     "canary launch fail bug newest call start set_version migrate survey",
+    "canary launch fail deploy look retry",
+    "either either signal update reuse",
+    "update signal tally reuse encrypted query crash",
+    "lease lease book plain firm cancel cancel race",
+    "lease book regret parallel cancel pause restart amend bug",
+    "callback race timeout heartbeat beat pause restart",
+    "start start work nap cancel terminate generations retry",
+    "work parallel each queue tries omit crash retry fork",
+    "work book tries omit timeout part fail retry pause",
 )
 """Features that share state in the product. Most stories take half or more of one such set."""
 
@@ -62,6 +76,7 @@ COMPANIONS = {
     "either": ("signal", "signal", "update"),
     "callback": ("complete", "reject", "beat"),
     "schedule": ("schedule", "schedule"),
+    "lease": ("cancel",),
     "pause": ("resume",),
     "canary": ("launch", "launch"),
     "skip": ("cancel", "skip"),
@@ -80,6 +95,10 @@ QUEUE_LIMITS = (
 )
 SPANS = (0, 0.5, 1, 1, 2, 3)
 GAPS = (0, 0, 0, 0.25, 0.25, 0.5, 0.5, 1, 1, 2)
+PACES = (GAPS, GAPS, (0, 0, 0, 0.25))
+INTERRUPTIONS = ("cancel", "terminate", "pause", "migrate", "fork", "amend", "crash", "restart")
+"""Actions whose effect depends on the call that is in flight."""
+SERVICES_OF = {"work": ("work",), "book": ("book", "unbook"), "lease": ("open", *["close"] * 3)}
 DEPTH_MAX = 3
 GROUPS_UNTIL = 10
 """The number of trees in a run after which only leaves are added."""
@@ -98,23 +117,34 @@ class _Generator:
         groups, actions = self.some(GROUPS, 1, 4), self.some(ACTIONS, 1, 5)
         options = self.some(OPTIONS, 0, 6)
         if self.maybe(0.8):
-            share = random.choice((0.5, 0.6, 0.9))
+            share, others = random.choice((0.5, 0.7, 0.9)), int(self.maybe(0.6))
             theme = [each for each in random.choice(THEMES).split() if self.maybe(share)]
-            leaves = leaves[:1] + [each for each in theme if each in LEAVES]
-            groups = groups[:1] + [each for each in theme if each in GROUPS]
-            actions = actions[:1] + [each for each in theme if each in ACTIONS]
-            options += [each for each in theme if each in OPTIONS]
+            leaves = leaves[:others] + [each for each in theme if each in LEAVES]
+            groups = groups[:others] + [each for each in theme if each in GROUPS]
+            actions = actions[:others] + [each for each in theme if each in ACTIONS]
+            options = options[: 6 if others else 2] + [each for each in theme if each in OPTIONS]
         if self.maybe(0.25):
             actions += ["retry", random.choice(("cancel", "terminate", "retry"))]
-        actions += [other for each in leaves + actions for other in COMPANIONS.get(each, ())]
+        actions += [
+            other for each in leaves + groups + actions for other in COMPANIONS.get(each, ())
+        ]
         leaves += ["book"] * ("skip" in actions or "undo" in options)
         # These take time, so that runs live long enough to meet the callers.
-        leaves += [random.choice(("work", "book", "nap"))] * 2
+        leaves += [random.choice(("work", "book", "nap"))] * random.randint(1, 2)
         self.without = without
         self.leaves = [each for each in leaves if each not in without] or ["nap"]
         self.groups = [each for each in groups if each not in without]
         self.actions = [each for each in actions if each not in without]
         self.options = {*options} - without
+        self.gaps, self.scripted = random.choice(PACES), random.choice((0.1, 0.3, 0.6))
+        self.scheduling = SCHEDULING
+        self.decks = defaultdict(list)
+
+    def deal(self, name):
+        """Draw from the story's leaves, groups or actions without replacement, so that each one occurs early."""
+        deck, cards = self.decks[name], getattr(self, name)
+        deck += [] if deck else self.random.sample(cards, len(cards))
+        return deck.pop()
 
     def some(self, choices, least, most):
         return self.random.sample(choices, self.random.randint(least, most))
@@ -142,6 +172,8 @@ class _Generator:
             story["retention"] = random.choice((2, 5))
         if "encrypted" in self.options:
             story["encrypted"] = True
+        if "omit" in self.options:
+            story["failures_recorded"] = random.choice((0, 1, 2))
         if "schedule" in self.actions:
             story["schedule"] = {"overlap": random.choice(get_args(Overlap))}
             story["schedule"] |= self.pick(
@@ -168,7 +200,7 @@ class _Generator:
     def tree(self, depth):
         self.count += 1
         nests = self.groups and depth < DEPTH_MAX and self.count < GROUPS_UNTIL and self.maybe(0.5)
-        kind = self.random.choice(self.groups if nests else self.leaves)
+        kind = self.deal("groups" if nests else "leaves")
         name, options = f"{kind}{self.count}", self.tree_options(kind)
         return [
             kind,
@@ -214,12 +246,14 @@ class _Generator:
             case "signal":
                 return {
                     "name": random.choice("aab"),
-                    **self.pick(0.4, timeout=random.choice(SPANS)),
+                    **self.pick(0.4, timeout=random.choice(SPANS), unattended=True, default=True),
                 }
             case "either":
                 return self.pick(0.3, update=True)
             case "callback":
-                limits = [each for each in ("timeout", "heartbeat") if self.maybe(0.5)]
+                limits = [
+                    each for each in ("timeout", "heartbeat") if self.uses(each) or self.maybe(0.4)
+                ]
                 return {each: random.choice((2.2, 2.2, 3.3)) for each in limits}
             case "call" | "start":
                 options = self.pick(0.2, at=1, named=True)
@@ -238,11 +272,11 @@ class _Generator:
             case _:
                 return {}
 
-    def step(self, scripts=SCRIPTS, scripted=0.4, parts=("same", "same", "fresh", "big")):
+    def step(self, scripts=SCRIPTS, scripted=None, parts=("same", "same", "fresh", "big")):
         random = self.random
         options = {
             "takes": random.choice(SPANS),
-            **self.pick(scripted, script=[*random.choice(scripts)]),
+            **self.pick(scripted or self.scripted, script=[*random.choice(scripts)]),
         }
         if self.uses("tries"):
             options |= {"tries": random.randint(2, 3), **self.pick(0.3, backoff=True, policy=True)}
@@ -271,18 +305,35 @@ class _Generator:
         elif needs_two and "deploy" not in self.without:
             actions.append({"do": "deploy"})
         for _ in range(self.random.randint(1, 10) if self.actions else 0):
-            do = self.random.choice(self.actions)
-            actions.append(self.action(self.random.choice(SCHEDULING) if do == "schedule" else do))
+            do = self.deal("actions")
+            actions.append(self.action(self.deal("scheduling") if do == "schedule" else do))
+            if do in ("signal", "update", "launch") and self.maybe(0.4):
+                actions += self.burst(actions[-1])
+            elif "id" in actions[-1] and self.maybe(0.2):
+                actions.append(self.follower(actions[-1], "who", "id"))
             if do in ("cancel", "terminate") and "retry" in self.actions and self.maybe(0.7):
                 actions.append(self.action("retry"))
         return actions
 
+    def follower(self, action, *same):
+        """Return another action of the same kind that follows at once, and has the ``same`` options."""
+        other = {key: each for key, each in self.action(action["do"]).items() if key not in same}
+        return other | {key: action[key] for key in same if key in action} | {"gap": 0}
+
+    def burst(self, action):
+        return [self.follower(action, "who") for _ in range(self.random.randint(1, 2))]
+
     def action(self, do):
-        action = {"do": do, "gap": self.random.choice(GAPS), **self.action_options(do)}
+        action = {"do": do, "gap": self.random.choice(self.gaps), **self.action_options(do)}
+        services = [
+            each for kind in self.leaves + self.groups for each in SERVICES_OF.get(kind, ())
+        ]
+        if do in INTERRUPTIONS and services and self.maybe(0.5):
+            action["during"] = self.random.choice(services)
         action |= self.pick(0.4, who=self.random.randrange(1, 6)) | self.pick(0.15, blind=True)
         if "reuse" in self.options:
             action["id"] = self.random.choice("xy")
-        elif self.maybe(0.4):
+        elif self.maybe(0.7 if do in SCHEDULING else 0.4):
             action["id"] = f"id{self.random.randrange(10**6)}"
         if do in ("retry", "start_again", "skip", "complete", "reject", "beat"):
             action |= self.pick(0.7, patient=True)
@@ -305,7 +356,10 @@ class _Generator:
             case "resume":
                 return self.pick(0.3, by="ann")
             case "retry":
-                return self.pick(0.25, new_keys=True, twice=True, by="ann")
+                options = self.pick(0.25, new_keys=True, twice=True, dry_run=True, by="ann")
+                if {"deploy", "canary", "migrate", "set_version"} & {*self.actions}:
+                    options |= self.pick(0.4, version=random.choice((1, 2, 2)), other_undo=True)
+                return options
             case "fork":
                 return {
                     "position": random.randrange(12),

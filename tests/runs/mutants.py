@@ -1,47 +1,194 @@
-"""Bugs to plant, each with the law that must catch it. `make mutants` runs them."""
+"""Bugs to plant, at least one for each law. `make mutants` runs them; see `tests.runs.hunting`."""
 
 from __future__ import annotations
 
-import time
+import asyncio
+import copy
+import logging
+from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 
-from raftoral.machines import children, mail, queues
+from raftoral import RaftoralError, RetryPolicy, RunEnded, Unavailable, UnknownRun
+from raftoral.machines import children, keyspace, mail, outbox, queues, schedules, settling
+from raftoral.owner import decisions
+from raftoral.owner.snapshot import Snapshot
+from raftoral.replay.effects.sagas import Undo
+from raftoral.replay.history import decode
+from raftoral.replay.remembered import Memory
 from raftoral.replay.scheduler import Scheduler
 from raftoral.runtime.base.sealing import Sealer
 from raftoral.runtime.control.forking import ForkService
+from raftoral.runtime.definitions.canaries import Canaries
+from raftoral.runtime.execution.attempts import Attempts
+from raftoral.runtime.facade import RunCalls
+from raftoral.runtime.handlers import Handlers
 from raftoral.runtime.history import histories
+from raftoral.runtime.operations import cluster, runs
+from raftoral.runtime.operations.schedules import PauseSchedule, ShowSchedule
 from tests.runs import regressions
-from tests.runs.generator import generate
-from tests.runs.player import play
-from tests.sim.mutants import Mutant, planted
+from tests.runs.checks.resources import LEFT_BOOKED
+from tests.sim.mutants import Mutant
 from tests.sim.stack.mutants import OWNER_MUTANTS
-
-HUNT_S = 300
-"""The CPU time in which random stories must catch a bug."""
 
 
 class Planted(NamedTuple):
-    """A bug, and the start of the name of the law that catches it."""
+    """A bug, and the name of the law that catches it.
+
+    To save time, only stories whose JSON has all words of ``needs`` are played: the features that the bug is in.
+    """
 
     law: str
     mutant: Mutant
+    needs: str = ""
 
 
-def _bug(law, name, owner, attribute, make):
-    return Planted(law, Mutant(name, owner, attribute, make))
+def _bug(law, name, owner, attribute, make, needs=""):
+    return Planted(law, Mutant(name, owner, attribute, make), needs)
 
 
-def _of_the_owner(law, name):
+def _of_the_owner(law, name, needs):
     (mutant,) = [each for each in OWNER_MUTANTS if each.name == name]
-    return Planted(law, mutant)
+    return Planted(law, mutant, needs)
 
 
+def _handling(law, name, kind, wrong, needs=""):
+    """Return a bug in the handler of one kind of operation. ``wrong`` gets the right handlers and the operation."""
+
+    def make(right):
+        def call(self, op):
+            if type(op) is kind:
+                return wrong(lambda other: right(self, other), op)
+            return right(self, op)
+
+        return call
+
+    return _bug(law, name, Handlers, "call", make, needs)
+
+
+# ------------------------------------------------------------------ wrong handlers
+async def _ignore(_call, _op):
+    return None
+
+
+def _with(**arguments):
+    """Return a handler that replaces arguments."""
+
+    def wrong(call, op):
+        vars(op := copy.copy(op)).update(arguments)
+        return call(op)
+
+    return wrong
+
+
+def _responding(change):
+    """Return a handler whose response is ``change(response, operation)``."""
+
+    async def wrong(call, op):
+        return change(await call(op), op)
+
+    return wrong
+
+
+def _raising(error):
+    async def wrong(_call, _op):
+        raise error("planted")
+
+    return wrong
+
+
+async def _hide_refusals(call, op):
+    with suppress(RaftoralError):
+        await call(op)
+
+
+async def _outwait_the_run(call, op):
+    with suppress(RunEnded):
+        return await call(op)
+    return await asyncio.Event().wait()
+
+
+async def _deliver_twice(call, op):
+    await call(op)
+    with suppress(RaftoralError):
+        await _with(id=f"{op.id} again")(call, op)
+
+
+async def _start_over(call, op):
+    started = decode((await call(runs.History(id=op.id))).events[0])
+    await call(
+        runs.Start(workflow=started.name, input=started.input, id=op.id, policy="retry_failed")
+    )
+    return started.generation + 1
+
+
+def _lose_a_failed_run(view, _op):
+    if view.status == "failed":
+        raise UnknownRun(view.id)
+    return view
+
+
+def _log_an_exception(response, _op):
+    logging.getLogger("raftoral").error("planted", exc_info=ValueError())
+    return response
+
+
+def _raise_in_a_callback(response, _op):
+    asyncio.get_running_loop().call_soon(int, "planted")
+    return response
+
+
+# ------------------------------------------------------------------ wrong functions
 def _returning(value):
     return lambda _right: lambda *_args, **_kwargs: value
 
 
+def _responding_with(value):
+    async def wrong(*_args, **_kwargs):
+        return value
+
+    return lambda _right: wrong
+
+
+def _unchanged(_right):
+    async def wrong(_self, value, *_more):
+        return value
+
+    return wrong
+
+
+def _tell_no_parent(_right):
+    return lambda _context, run, _event: run
+
+
+def _delete_the_mail(right):
+    def mark_ended(context, run, event, **options):
+        if event.status == "completed":
+            keyspace.clear(context.txn, keyspace.run_prefix(run.id) + mail.SIGNAL.box + b"/")
+        return right(context, run, event, **options)
+
+    return mark_ended
+
+
 def _forget_the_order(right):
     return lambda *mailbox: None if right(*mailbox) is None else 0
+
+
+def _start_only_awaited(right):
+    def post(context, message):
+        is_start = isinstance(message, outbox.Begin)
+        detached = is_start and not children.parent_of(message.parent).awaited
+        return 0 if detached else right(context, message)
+
+    return post
+
+
+def _compensate_twice(right):
+    def add(self, path, compensation):
+        right(self, path, compensation)
+        right(self, f"{path}-again", compensation)
+
+    return add
 
 
 def _ignore_the_concurrency(right):
@@ -56,6 +203,14 @@ def _keep_permits(right):
     return store
 
 
+def _one_more_attempt(right):
+    return lambda self, failure, attempt, classes=(): right(self, failure, attempt - 1, classes)
+
+
+def _fire_late(right):
+    return lambda due, state, event: right(due + 3000, state, event)
+
+
 def _skip_to_the_newest(right):
     def page_from(state, run, generation, position):
         return right(state, run, run.generation, position if generation == run.generation else 0)
@@ -63,80 +218,121 @@ def _skip_to_the_newest(right):
     return page_from
 
 
-async def _unchanged(_self, value, *_more):
-    return value
+def _return_no_result(right):
+    async def run(*args, **kwargs):
+        await right(*args, **kwargs)
+
+    return run
 
 
+# fmt: off
 MUTANTS = (
-    *(Planted("liveness/", hang()) for hang in regressions.REGRESSIONS),
-    _bug("accounting/an unread", "hide unread signals", mail, "unread", _returning([])),
-    _bug("accounting/a race", "ignore the order of arrival", mail, "arrival", _forget_the_order),
-    _bug(
-        "accounting/an update gets",
-        "compare updates by id alone",
-        mail,
-        "_digests",
-        _returning([b"same"]),
-    ),
-    _of_the_owner("accounting/a message is consumed", "take from two mailboxes at once"),
-    _bug(
-        "resources/a lease",
-        "interrupt clean-up",
-        Scheduler,
-        "_defer_for_cleanup",
-        _returning(False),
-    ),
-    _of_the_owner("resources/a booking is left", "cut off what may have worked"),
-    _bug("resources/a child outlives", "close no child", children, "close_all", _returning(None)),
-    _bug("resources/a permit", "keep permits", queues, "_store", _keep_permits),
-    _bug(
-        "limits/",
-        "ignore the concurrency of a queue",
-        queues,
-        "_next_call",
-        _ignore_the_concurrency,
-    ),
-    _bug(
-        "agreement/follow",
-        "follow only the newest generation",
-        histories,
-        "_page_from",
-        _skip_to_the_newest,
-    ),
-    _bug(
-        "advice/retry", "offer every retry", ForkService, "with_refusal", lambda _right: _unchanged
-    ),
-    _bug(
-        "errors/a payload",
-        "store events in plain text",
-        Sealer,
-        "seal_event",
-        lambda _right: _unchanged,
-    ),
+    *(Planted("liveness/a run parks without a cause in the story", hang()) for hang in regressions.REGRESSIONS),
+    _bug("liveness/a run stays ", "report no child's end",
+         children, "report_end", _tell_no_parent, '"call",'),
+    _handling("liveness/update gets no response", "let an update outwait its run",
+              runs.Update, _outwait_the_run, "update"),
+    _bug("liveness/the schedule starts nothing", "take every schedule for busy",
+         schedules, "_is_busy", _returning(True), "overlap"),
+
+    _handling("accounting/pause has no effect", "ignore pause", runs.Pause, _ignore, '"pause"'),
+    _handling("accounting/a repeated retry gets another response", "ignore the generation of a retry",
+              runs.Retry, _with(generation=None), "twice"),
+    _handling("accounting/a dry run takes effect", "retry in a dry run", runs.Retry, _with(dry_run=False), "dry_run"),
+    _handling("accounting/a start ignores its policy", "join under every policy",
+              runs.Start, _with(policy="join"), "start_again reject"),
+    _handling("accounting/a callback that nothing waits for accepts a call", "accept every heartbeat",
+              runs.BeatCallback, _hide_refusals, 'callback race "beat"'),
+    _handling("accounting/set_queue has no effect", "ignore set_queue", cluster.PutQueue, _ignore, "hold"),
+    _handling("accounting/pause_schedule has no effect", "pause no schedule", PauseSchedule, _ignore, "pause_schedule"),
+    _handling("accounting/a started run is unknown", "lose failed runs", runs.Show, _responding(_lose_a_failed_run)),
+    _handling("accounting/a message is received twice", "deliver signals twice", runs.Signal, _deliver_twice, "signal"),
+    _bug("accounting/an update gets the response of another", "compare updates by id alone",
+         mail, "_payload_digests", _returning([b"same"]), "update"),
+    _bug("accounting/an unread signal is not shown", "delete unread signals at the end",
+         settling, "mark_ended", _delete_the_mail),
+    _bug("accounting/an update is refused without a cause", "refuse every update",
+         decisions, "_run_handler", _returning((False, ["No", "", {}])), "update"),
+    _bug("accounting/a race takes the younger signal", "ignore the order of arrival",
+         mail, "oldest_log_index", _forget_the_order, "either"),
+    _of_the_owner("accounting/a message is consumed and dropped", "take from two mailboxes at once", "either"),
+    _bug("liveness/a run parks without a cause in the story", "let handlers change state",
+         Snapshot, "revert", _returning(None), 'tally "crash"'),
+    _handling("accounting/a callback's history contradicts its response", "ignore fail_callback",
+              runs.FailCallback, _ignore, "callback reject"),
+    _bug("accounting/a started child does not exist", "start no detached child",
+         outbox, "post", _start_only_awaited, "abandon"),
+    _handling("accounting/a recorded step is done again", "retry from the start",
+              runs.Retry, _start_over, "work retry"),
+    _handling("accounting/work starts after terminate", "ignore terminate",
+              runs.Terminate, _ignore, 'work :"terminate"'),
+    _handling("accounting/a cancelled run continues as new", "ignore cancel", runs.Cancel, _ignore, '"do":"cancel"'),
+
+    _bug("resources/a lease stays open", "interrupt clean-up", Scheduler, "_defer_for_cleanup", _returning(False)),
+    _of_the_owner(LEFT_BOOKED, "cut off what may have worked", "book"),
+    _bug("resources/a booking is released twice", "compensate twice", Undo, "add", _compensate_twice, "book"),
+    _bug("resources/a child outlives its close policy", "close no child",
+         children, "close_all", _returning(None), "close work"),
+    _bug("resources/a permit of the queue of steps stays", "keep permits",
+         queues, "_store", _keep_permits, "step_queue"),
+
+    _bug("limits/a step has too many attempts", "attempt once more",
+         RetryPolicy, "repeats", _one_more_attempt, "work script tries"),
+    _bug("limits/failed attempts exceed their share of a history", "record every failed attempt",
+         decisions, "may_omit", _returning(False), "failures_recorded tries script"),
+    _bug("limits/a same part is repeated", "forget parts", Memory, "recall", _returning(None), "part same script"),
+    _bug("limits/steps exceed their concurrency", "ignore the concurrency of steps",
+         queues, "_next_call", _ignore_the_concurrency, "step_queue"),
+    _bug("limits/runs exceed their concurrency", "ignore the concurrency of runs",
+         queues, "_next_call", _ignore_the_concurrency, "run_queue"),
+    _bug("limits/runs of a schedule overlap", "take no schedule for busy",
+         schedules, "_is_busy", _returning(False), "overlap"),
+    _bug("limits/a timer is late", "fire timers late", decisions, "_settle_when_due", _fire_late, "nap"),
+    _bug("limits/work outlasts its timeout", "ignore timeouts",
+         Attempts, "_check_limits", _returning(None), "work hang timeout"),
+
+    _handling("agreement/count by status differs from list", "miss a row of a count",
+              runs.Count, _responding(lambda rows, _: rows[1:])),
+    _handling("agreement/attention differs from list", "need no attention",
+              runs.Attention, _responding(lambda view, _: replace(view, causes=[]))),
+    _handling("agreement/a search misses a run", "find no attributes",
+              runs.List, _responding(lambda views, op: [] if op.attributes else views), "cell deploy"),
+    _handling("agreement/list by time differs from list", "ignore the times of a list",
+              runs.List, _with(started_after=None, started_before=None), "survey"),
+    _handling("agreement/a local show differs from list", "show a stale copy",
+              runs.Show, _responding(lambda view, op: replace(view, events=view.events - op.local)), "survey"),
+    _handling("agreement/nodes differs from status", "list no node",
+              cluster.Nodes, _responding(lambda *_: []), "survey"),
+    _handling("agreement/a query differs from the history", "query no checkpoint",
+              runs.Query, _responding(lambda *_: {}), "query"),
+    _handling("agreement/a run takes a version without a share", "ignore the version of a start",
+              runs.Start, _with(version=None), "launch"),
+    _bug("agreement/a canary beyond its limit is not rolled back", "roll no canary back",
+         Canaries, "_check", _responding_with(None), 'canary "limit":true fail'),
+    _bug("agreement/follow differs from the history", "follow only the newest generation",
+         histories, "_page_from", _skip_to_the_newest),
+    _bug("agreement/run returns another result than show", "return no result",
+         RunCalls, "run", _return_no_result, '"run"'),
+    _handling("agreement/a schedule miscounts its runs", "count a run of a schedule twice",
+              ShowSchedule, _responding(lambda view, _: replace(view, fired=2 * view.fired)), "overlap"),
+    _handling("agreement/the replay of a completed run is completed", "fork from the start",
+              runs.Fork, _with(position=1)),
+    _handling("agreement/an exported history diverges", "export without the second event",
+              runs.History, _responding(lambda view, _: replace(view, events=[view.events[0], *view.events[2:]],
+                                                                times=view.times[: max(len(view.times) - 1, 1)])),
+              "retention"),
+
+    _bug("advice/retry is offered and refused", "offer every retry",
+         ForkService, "add_retry_refusal", _unchanged, "retry"),
+
+    _bug("errors/a payload is stored in plain text", "store events in plain text",
+         Sealer, "seal_event", _unchanged, "encrypted"),
+    _handling("errors/signal is unavailable in the calm", "take no signal",
+              runs.Signal, _raising(Unavailable), "signal"),
+    _handling("errors/cancel raises KeyError", "raise an undocumented error",
+              runs.Cancel, _raising(KeyError), "cancel"),
+    _handling("errors/an exception is logged", "log an exception", runs.Start, _responding(_log_an_exception)),
+    _handling("errors/an error escapes to the loop", "raise in a callback",
+              runs.Start, _responding(_raise_in_a_callback)),
 )
-
-
-def hunt(bug, first):
-    """Return the first seed from ``first`` on whose story breaks the law only with the bug, or None."""
-    deadline, seed = time.process_time() + HUNT_S, first
-    while time.process_time() < deadline:
-        story = generate(seed)
-        with planted(bug.mutant):
-            laws = {law for law in play(story).laws if law.startswith(bug.law)}
-        if laws and (caught := laws - {*play(story).laws}):
-            return seed, min(caught)
-        seed += 1
-    return None
-
-
-def hunt_all(name, first, say):
-    """Hunt the bugs whose names contain ``name``. Return whether all were caught."""
-    bugs, caught = [bug for bug in MUTANTS if name in bug.mutant.name], 0
-    for bug in bugs:
-        started = time.process_time()
-        found = hunt(bug, first)
-        caught += found is not None
-        how = "MISSED" if found is None else "seed {}, by {}".format(*found)
-        say(f"{time.process_time() - started:6.1f} s  {bug.mutant.name}: {how}")
-    say(f"{caught}/{len(bugs)} caught")
-    return caught == len(bugs)
+# fmt: on

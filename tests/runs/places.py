@@ -45,14 +45,16 @@ def on_cluster(story):
 
 def in_world(story):
     """Play a story in the test world, where a bug fails the test, and nothing is queued, scheduled or deleted."""
-    story = {key: story[key] for key in ("runs", "actions", "step_queue") if key in story}
+    kept = ("runs", "actions", "step_queue", "failures_recorded")
+    story = {key: story[key] for key in kept if key in story}
     story, actions, gap = _without_bugs(story), [], 0
     for run in story["runs"]:
         run.pop("queue", None)
     for action in story.get("actions", ()):
         gap += action.get("gap", 0)
         if action["do"] in world_stage.ACTIONS:
-            lacks = {"by", "timeout", "down", *["id"] * (action["do"] not in ("signal", "update"))}
+            lacks = {"by", "timeout", "down", "during"}
+            lacks |= {"id"} if action["do"] not in ("signal", "update") else set()
             actions.append({key: action[key] for key in action if key not in lacks} | {"gap": gap})
             gap = 0
     return _agreed(play({**story, "actions": actions}, WorldStage(), WorldPlayer))

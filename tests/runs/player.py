@@ -10,6 +10,7 @@ import traceback
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from pathlib import Path
+from unittest.mock import patch
 
 from raftoral import (
     NodeStopped,
@@ -20,10 +21,12 @@ from raftoral import (
     Unavailable,
     UnknownRun,
 )
+from raftoral.owner import capacity
 from raftoral.registry.definition import python_definition
 from raftoral.replay.history import decode
 from raftoral.security.keys import KeyRing, create_ring
 from tests.runs import actions, checks
+from tests.runs.archive import Archive
 from tests.runs.calm import calm
 from tests.runs.checks import agreement, errors
 from tests.runs.flows import FLOW, V1
@@ -34,13 +37,16 @@ from tests.runs.virtual_stage import VirtualStage
 STORY_MAX_S = 2000
 PATIENCE_S = 12
 """How long a patient action waits for a run that can take it."""
+CALL_POLLS, CALL_POLL_S = 20, 0.25
+"""How often, and at what interval, an action looks for the call that it is to interrupt."""
 
 
 def play(story, stage=None, player_class=None):
     """Play a story, by default on one node in virtual time, and return its `Record`."""
     stage = stage or VirtualStage()
     player = (player_class or Player)(story, stage)
-    with errors.logged(player.report):
+    failures = story.get("failures_recorded", capacity.FAILURE_EVENTS_MAX)
+    with errors.logged(player.report), patch.object(capacity, "FAILURE_EVENTS_MAX", failures):
         escaped = stage.run(player.main())
     for error in escaped:
         player.record.violations.append(Violation("errors/an error escapes to the loop", error))
@@ -71,6 +77,7 @@ class Player:
         }
         self.workflows = {1: V1}
         """The code that the node gets at its next start, by version."""
+        self.archive = Archive(self)
         self._crashes = 0
         self._payloads = 0
         self._tasks = []
@@ -108,6 +115,8 @@ class Player:
             await self.ask("start", f"r{number}", self.start_run(number))
         if "schedule" in self.story:
             await self.put_schedule()
+        if "retention" in self.story:
+            self.spawn(self.archive.keep_up())
         self.spawn(self.ask("follow", "r0", self._follow()))
         self.spawn(self.ask("watch", "r0", self._watch()))
         for action in self.story.get("actions", ()):
@@ -122,6 +131,7 @@ class Player:
 
     async def _act(self, action):
         perform, can_take = actions.ACTIONS[action["do"]]
+        calling = await self._await_call(action["during"]) if "during" in action else []
         if can_take is None:
             await perform(self, action)
             return
@@ -131,8 +141,18 @@ class Player:
             if targets or not action.get("patient") or all(view.ended for view in views):
                 break
             await asyncio.sleep(1)
+        targets = [run for run in targets if run in calling] or targets
         run = targets[action.get("who", 0) % len(targets)] if targets else "r0"
         await perform(self, action, run)
+
+    async def _await_call(self, service):
+        """Wait a while for a call of a service, and return the runs that have one in flight."""
+        for _ in range(CALL_POLLS):
+            calls = [each for each in self.services.calls if each.service == service]
+            if runs := [call.run for call in calls if call.ended is None]:
+                return runs
+            await asyncio.sleep(CALL_POLL_S)
+        return []
 
     async def _follow(self):
         async for steps in self.node.follow("r0"):
@@ -149,6 +169,7 @@ class Player:
                 record.views[view.id] = view
                 generations = range(view.generation + 1)
                 record.histories[view.id] = [await self.history(view.id, n) for n in generations]
+        self.archive.fill_in(record)
         record.ended_at = self.stage.now()
 
     # -------------------------------------------------------------- calls
@@ -201,6 +222,10 @@ class Player:
             view = await self.node.history(run, generation=generation)
         except (UnknownRun, ResultExpired):
             return EXPIRED
+        return self.decode(view)
+
+    def decode(self, view):
+        """Return the `History` in a `HistoryView`."""
         return History([*map(decode, view.events)], view.times)
 
     def input(self, number=0):

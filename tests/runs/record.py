@@ -94,7 +94,7 @@ class Record:
     calm_at: int = NEVER
     ended_at: int = NEVER
     views: dict[str, RunView] = field(default_factory=dict)
-    """The final state of each run that has not expired."""
+    """The final state of each run, also if it has expired since."""
     histories: dict[str, list[History]] = field(default_factory=dict)
     """The generations of each of these runs."""
     comparisons: Counter[str] = field(default_factory=Counter)

@@ -145,9 +145,9 @@ class RwfPlayer(Player):
         standing = [replace(each, path=python_path(each.path)) for each in view.standing]
         return replace(view, standing=standing)
 
-    async def history(self, run, generation=None):
+    def decode(self, view):
         """Return a generation, with Python's paths and payloads."""
-        events, times = await super().history(run, generation)
+        events, times = super().decode(view)
         return History([*map(_python_event, events)], times)
 
     async def _follow(self):

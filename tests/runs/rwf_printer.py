@@ -15,6 +15,7 @@ UNSAYABLE = {
     "bug": "no statement can park a run, so it is printed as the corrected code",
     "tally": "a response is a pure expression, so it is printed without the handler's state",
     "value": "the language has no random values, so it is printed with the current time",
+    "unattended": "it belongs to the declaration of a signal, not to one wait, so it is left out",
     "priority": "`limit` has no priority",
     "race.limit": "all arms of a `race` start together",
 }

@@ -167,13 +167,14 @@ class Services:
             case "unbook":
                 release = Release(call.run, call.key, self._now())
                 self.released[booking or call.options["of"]].append(release)
-            case "open" | "close":
-                lease = call.run, call.path.removesuffix(f"-{call.service}")
-                self.leases[lease] = call.service == "open"
+            case "open":
+                self.leases[call.run, call.path.removesuffix("-open")] = True
 
     def respond(self, call):
         """Return the result of a call, which is its key, or raise its error."""
         if call.behavior in ERRORS:
             raise ERRORS[call.behavior]("No")
         call.returned = True
+        if call.service == "close":  # An interrupted call closes nothing.
+            self.leases[call.run, call.path.removesuffix("-close")] = False
         return TOO_BIG if call.behavior == "big" and call.service == "work" else call.key

@@ -8,7 +8,8 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
 ``actions``
     What callers do, in order: ``do`` names the action, and ``gap`` is the delay before it in seconds. It aims
     at run number ``who`` among the runs that can take it, or among all if it is ``blind``. A ``patient`` action
-    waits for such a run. `tests.runs.actions` describes the other options.
+    waits for such a run, and one that is ``during`` a service waits for a call of it and aims at its run.
+    `tests.runs.actions` describes the other options.
 ``step_queue``, ``run_queue``
     The limits of the queues ``steps`` and ``runs``, as arguments of `Queue`.
 ``schedule``
@@ -16,6 +17,8 @@ A story is a dict. Every option of a story, run, tree or action is optional, so 
     every minute if it has a ``zone``.
 ``retention``, ``encrypted``
     Settings of the node.
+``failures_recorded``
+    How many failed attempts a history records, in place of the hundreds that no story reaches.
 
 A tree is ``[kind, name, options, *parts]``, where the parts are trees. `tests.runs.flows` executes it.
 """

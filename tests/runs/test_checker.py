@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
+import re
 from pathlib import Path
 
 import pytest
 
+from tests.runs import checks
 from tests.runs.fuzzing import play_seeds
+from tests.runs.mutants import MUTANTS
 from tests.runs.player import play
 from tests.runs.surface import surface
+from tests.sim.mutants import planted
 
 SEEDS = range(300)
+MORE_SEEDS = range(300, 700)
+"""Played only while a rare option is still unused, since any change of the generator changes all stories."""
 
 REGRESSIONS = [
     *map(json.loads, Path(__file__).with_name("regressions.jsonl").read_text().splitlines())
@@ -63,10 +71,12 @@ def _is_below(part, name):
 @on_fixed_seeds
 def test_stories_use_all_that_is_public(totals):
     """Every effect, call, optional parameter, literal value and kind of event succeeds in a story, or is exempt."""
-    unused = surface() - totals.used.keys()
-    assert (
-        sorted(each for each in unused if not any(_is_below(each, name) for name in EXEMPT)) == []
-    )
+    unused = {each for each in surface() if not any(_is_below(each, name) for name in EXEMPT)}
+    unused -= totals.used.keys()
+    for first in MORE_SEEDS[::20] if unused else ():
+        if not (unused := unused - play_seeds(range(first, first + 20)).used.keys()):
+            break
+    assert not unused, " ".join(sorted(unused))
 
 
 @on_fixed_seeds
@@ -87,3 +97,40 @@ def test_a_story_that_broke_a_law_keeps_all_laws(regression):
         assert regression["law"] in record.laws, "the fault is fixed: delete its `open`"
     else:
         assert record.violations == []
+
+
+def _law_patterns(function, constants):
+    """Yield a regular expression for each name of a law in the syntax tree of a function."""
+    for node in ast.walk(function):
+        parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+        if isinstance(node, ast.Name):
+            parts = [ast.Constant(constants.get(node.id))]
+        text = "".join(
+            re.escape(str(each.value)) if isinstance(each, ast.Constant) else ".*" for each in parts
+        )
+        if re.match(f"({'|'.join(checks.FAMILIES)})/.", text):
+            yield text
+
+
+def test_every_law_has_a_planted_bug():
+    """For each function that reports violations, `make mutants` plants a bug that one of them must catch."""
+    laws = {
+        f"{name}.{node.name}": "|".join(_law_patterns(node, vars(module)))
+        for name, module in inspect.getmembers(checks, inspect.ismodule)
+        for node in ast.walk(ast.parse(inspect.getsource(module)))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    }
+    assert laws["liveness.runs_end"]
+    assert [
+        name
+        for name, pattern in laws.items()
+        if pattern and not any(re.fullmatch(pattern, bug.law) for bug in MUTANTS)
+    ] == []
+
+
+def test_every_bug_can_be_planted():
+    """A renamed function would otherwise go unnoticed until `make mutants`."""
+    for _, mutant, _ in MUTANTS:
+        right = getattr(mutant.owner, mutant.attribute)
+        with planted(mutant):
+            assert getattr(mutant.owner, mutant.attribute) is not right

@@ -50,12 +50,12 @@ def check(record):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("place", SEEDS)
 def test_fixed_seeds_keep_the_laws_and_agree(place):
-    """Many comparisons reach the end of their runs, so the law of agreement has something to judge."""
+    """Most comparisons reach the end of their runs, so the law of agreement has something to judge."""
     ends = Counter()
     for seed in SEEDS[place]:
         check(record := PLACES[place](generate(seed)))
         ends += record.comparisons
-    assert ends["same"] > ends.total() / 4, ends
+    assert ends["same"] > ends.total() / 2, ends
 
 
 @pytest.mark.long

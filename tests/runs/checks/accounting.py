@@ -56,6 +56,12 @@ def check_repeat(player, first, again):
         player.report(law, f"{first.value!r}, then {again.value!r}")
 
 
+def check_dry_run(player, before, after):
+    """A dry run of a retry leaves a run that has ended as it is. Only a parent can revive it meanwhile."""
+    if after and before.ended and not before.parent and after.generation != before.generation:
+        player.report("accounting/a dry run takes effect", after.id)
+
+
 def check_policy(player, request):
     """A start with the id of an existing run is refused exactly under the policy ``reject``."""
     if request.before and not request.id and request.outcome != "unknown":
@@ -246,8 +252,6 @@ def callbacks_end_as_acknowledged(record):
 
 def children_exist(record):
     """A child that its parent has started and left running exists."""
-    if "retention" in record.story:
-        return
     for run, _ in _whole(record):
         for event in record.events(run, h.ChildRequested):
             own = event.id.startswith(f"{run}/")

@@ -8,9 +8,11 @@ from contextlib import aclosing
 from datetime import UTC, datetime
 from typing import get_args
 
-from raftoral import QueryFailed, RaftoralError
+from raftoral import QueryFailed, RaftoralError, ResultExpired, UnknownRun
+from raftoral.cli.compatibility import replay_by_shape
 from raftoral.replay import history as h
 from raftoral.runtime.views import Status
+from raftoral.runtime.visibility.lookup import is_unstarted
 from tests.runs.flows import FLOW
 from tests.runs.record import arguments, is_scheduled
 
@@ -60,7 +62,8 @@ async def _counts(player, views):
         if counts != Counter(getattr(view, by) for view in views):
             yield f"agreement/count by {by} differs from list", f"{counts} {[*map(_state, views)]}"
     steps = await node.count("step")
-    if sum(row.runs for row in steps) != sum(not view.ended for view in views):
+    missing = sum(not view.ended for view in views) - sum(row.runs for row in steps)
+    if missing < 0 or (missing and not (await node.attention()).silent):
         yield "agreement/count by step differs from list", f"{steps} {[*map(_state, views)]}"
     for status in dict.fromkeys(["running", *(view.status for view in views)]):
         if _ids(await node.list(status, limit=1000)) != _ids(
@@ -256,17 +259,24 @@ def results_agree(record):
 def schedule_counts_its_runs(record):
     """A schedule has fired as often as it has started runs."""
     manual = record.accepted(None, "trigger_schedule", "backfill_schedule")
-    if record.schedule and "retention" not in record.story and not manual:
+    if record.schedule and not manual:
         runs = [run for run in record.views if is_scheduled(run)]
         if len(runs) != record.schedule.fired:
             yield "agreement/a schedule miscounts its runs", f"{record.schedule} {runs}"
 
 
+def _check_exported(player, view):
+    """The history that was exported before its run expired replays on the code."""
+    if view.name == FLOW and view.version in player.workflows and not is_unstarted(view):
+        history = player.archive.exports[view.id, view.generation]
+        (shape,) = replay_by_shape([(history, 1)], player.code(player.workflows[view.version]))
+        if shape.divergence:
+            player.report("agreement/an exported history diverges", f"{view.id} {shape.divergence}")
+
+
 async def check_replay(player):
-    """A fork of all but the last event is a replay: it does no work, and ends as the run did."""
+    """A fork of all but the last event does no work, and ends as the run did. An expired history replays too."""
     record, calls = player.record, player.services.calls
-    if "retention" in record.story:
-        return
 
     def end(view):
         return view.status, view.result, view.error and view.error.name
@@ -282,6 +292,9 @@ async def check_replay(player):
         count = len(calls)
         try:
             copy = await player.node.fork(view.id, view.events - 1, new_id=f"copy{number}")
+        except (UnknownRun, ResultExpired):
+            _check_exported(player, view)
+            continue
         except RaftoralError:
             continue
         again = await player.node.wait(copy.id, 30, or_parked=True)

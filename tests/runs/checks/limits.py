@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from itertools import pairwise
 
+from raftoral.owner.capacity import FAILURE_EVENTS_MAX
 from raftoral.replay import history as h
 from tests.runs.record import NEVER, is_scheduled
 from tests.runs.story import trees
@@ -13,6 +14,8 @@ LATE_MS = 1500
 """How late a timer may fire in a run that nothing disturbs."""
 OVERRUN_MS = 500
 """How long an async attempt may outlast its limit."""
+NOT_FAILURES = ("Interrupted", "NotStarted")
+"""The errors with which a node gives up an attempt. No retry policy counts them."""
 
 
 def _steps(record):
@@ -56,6 +59,22 @@ def attempts_keep_their_policy(record):
                 yield "limits/an excluded error is retried", first.key
 
 
+def failures_keep_their_share(record):
+    """Failed attempts fill only a fixed share of a history, except for those that a replay needs."""
+    share = record.story.get("failures_recorded", FAILURE_EVENTS_MAX)
+    steps = {tree[1] for tree in trees(record.story) if tree[0] == "work"}
+    steps -= {tree[1] for tree in trees(record.story) if {"once", "part"} & {*tree[2]}}
+    for run, histories in record.histories.items():
+        for history in histories:
+            failures = [
+                each
+                for each in history.of(h.AttemptFailed)
+                if each.path.rpartition("/")[2] in steps and each.error[0] not in NOT_FAILURES
+            ]
+            if len(failures) > share:
+                yield "limits/failed attempts exceed their share of a history", f"{run} {failures}"
+
+
 def parts_run_once(record):
     """A remembered part runs again only after an outage or a retry."""
     calls = {(call.run, key): call for call, key in record.services.parts}
@@ -90,18 +109,23 @@ def queues_limit_steps(record):
     yield from _queue(record, "steps", record.story.get("step_queue", {}), spans)
 
 
+def _was_queued(request):
+    return not request.before or request.before.queue
+
+
 def queues_limit_runs(record):
     """Queued runs work within the concurrency of their queue, unless `resume` has started them."""
     spans = []
     for number, options in enumerate(record.story["runs"]):
         run = f"r{number}"
-        jumped = any(
-            not each.before or each.before.queue for each in record.accepted(run, "resume")
-        )
+        jumped = any(map(_was_queued, record.accepted(run, "resume")))
         if "queue" not in options or jumped:
             continue
         cuts = [each.calls_before for each in record.accepted(run, "retry", "start_again")]
-        for low, high in pairwise([0, *cuts, None]):
+        # A run that is cancelled in its queue cleans up without a permit.
+        cancels = [each for each in record.accepted(run, "cancel") if _was_queued(each)]
+        for low, cut in pairwise([0, *cuts, len(record.services.calls)]):
+            high = min([cut, *(each.calls_before for each in cancels if each.calls_before >= low)])
             starts = [call.started for call in record.services.calls[low:high] if call.run == run]
             if starts:
                 spans.append((starts[0], starts[-1], options["queue"]))
@@ -159,6 +183,7 @@ def attempts_keep_their_time(record):
 
 LAWS = (
     attempts_keep_their_policy,
+    failures_keep_their_share,
     parts_run_once,
     queues_limit_steps,
     queues_limit_runs,

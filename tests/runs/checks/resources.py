@@ -19,8 +19,8 @@ PERMIT_S = 15
 
 
 def _is_settled(record):
-    """Return whether all runs have ended, and none can have expired."""
-    return "retention" not in record.story and all(view.ended for view in record.views.values())
+    """Return whether all runs have ended."""
+    return all(view.ended for view in record.views.values())
 
 
 def _kept(record):

@@ -1,0 +1,55 @@
+"""Exports runs before their retention is over, so that the laws also judge those that have expired."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftoral import NodeStopped, ResultExpired, Unavailable, UnknownRun
+from tests.runs.record import EXPIRED
+
+EVERY_S = 1
+"""Half of the shortest retention in a story."""
+
+
+class Archive:
+    """The last state of each run that has ended, and each generation that is over."""
+
+    def __init__(self, player):
+        self._player = player
+        self._seen = {}
+        self._views = {}
+        self.exports = {}
+        """The `HistoryView` of each run and generation."""
+
+    async def keep_up(self):
+        """Export what is over, until cancelled."""
+        while True:
+            await asyncio.sleep(EVERY_S)
+            with suppress(NodeStopped, Unavailable):
+                for listed in await self._player.views():
+                    state = listed.generation, listed.ended_at
+                    if (listed.ended or listed.generation) and state != self._seen.get(listed.id):
+                        await self._export(listed.id)
+
+    async def _export(self, run):
+        player = self._player
+        if (view := await player.show(run)) is None:
+            return
+        for generation in range(view.generation + view.ended):
+            if (run, generation) not in self.exports:
+                with suppress(UnknownRun, ResultExpired):
+                    history = await player.node.history(run, generation=generation)
+                    self.exports[run, generation] = history
+        self._seen[run] = view.generation, view.ended_at
+        if view.ended:
+            self._views[run] = view
+
+    def fill_in(self, record):
+        """Add to a record the runs and generations that the node no longer has."""
+        for run, view in self._views.items():
+            record.views.setdefault(run, view)
+            record.histories.setdefault(run, [EXPIRED] * (view.generation + 1))
+        for (run, generation), export in self.exports.items():
+            if record.histories[run][generation] == EXPIRED:
+                record.histories[run][generation] = self._player.decode(export)
