@@ -58,12 +58,11 @@ def convert_arguments(
 ) -> Arguments:
     """Return the arguments of a call by name, with plain data converted. Raises `InvalidInput` for invalid data."""
     try:
-        names = converted_parameters(function)
-        if names:
-            signature_of(function).bind(*args, **kwargs)
-    except TypeError:  # An unhashable callable, or a decorator that supplies some arguments.
-        names = frozenset()
-    if not names:
+        hash(function)
+    except TypeError:  # A callable object, which has no annotations.
+        return tuple(args), dict(kwargs)
+    names = converted_parameters(function)
+    if not names or not _binds(function, args, kwargs):
         return tuple(args), dict(kwargs)
 
     def convert(value: Any, name: str) -> Any:
@@ -76,6 +75,15 @@ def convert_arguments(
         return value if holds_objects(stored) else read_argument(function, stored, name)
 
     return map_arguments(function, args, kwargs, convert)
+
+
+def _binds(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether the arguments match the annotated signature. They do not if a decorator supplies some."""
+    try:
+        signature_of(function).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 def read_argument(function: Callable[..., Any], stored: Any, name: str) -> Any:

@@ -31,6 +31,10 @@ T = TypeVar("T")
 UNIONS: Final = (typing.Union, types.UnionType)
 
 _LIBRARIES: Final = ("annotated_types", "pydantic", "msgspec")
+_NOT_VALIDATORS: Final = frozenset(
+    {"PlainSerializer", "WrapSerializer", "SerializeAsAny", "SkipValidation", "Discriminator", "Tag"}
+)  # fmt: skip
+"""Pydantic's metadata that hooks into its schemas, but neither checks nor converts a value."""
 _STRING_CONVERSIONS: Final = ("strip_whitespace", "to_lower", "to_upper")
 _PYDANTIC_ONLY: Final = ("pattern", "max_digits", "decimal_places", "allow_inf_nan")
 """The constraints whose meaning Pydantic defines. Its regular expressions, for example, are not Python's."""
@@ -84,7 +88,7 @@ def metadata_of(kind: Any) -> list[Any]:
 def is_validator(item: Any) -> bool:
     """Return whether an item of metadata makes Pydantic run code on a value, or convert it."""
     if hasattr(item, "__get_pydantic_core_schema__"):
-        return not type(item).__name__.endswith("Serializer")
+        return type(item).__name__ not in _NOT_VALIDATORS
     return _library_of(item) == "pydantic" and any(
         getattr(item, name, None) for name in _STRING_CONVERSIONS
     )
@@ -94,7 +98,7 @@ def _is_constraint(item: Any) -> bool:
     names = (*_TESTS, *_PYDANTIC_ONLY, "tz", "func")
     return (
         _library_of(item) in _LIBRARIES
-        and not type(item).__name__.endswith("Serializer")
+        and type(item).__name__ not in _NOT_VALIDATORS
         and any(getattr(item, name, None) is not None for name in names)
     )
 
@@ -108,10 +112,14 @@ def check_constraints(value: Any, metadata: Iterable[Any]) -> None:
     for item in metadata:
         if value is None or is_validator(item):
             continue
-        # A constraint on a union applies only to the members that it fits.
-        with suppress(TypeError):
-            if expected := _violation(value, item):
-                raise ValueMismatch(f"Expected {expected}")
+        try:
+            expected = _violation(value, item)
+        except TypeError:
+            continue  # A constraint on a union applies only to the members that it fits.
+        except (ArithmeticError, AttributeError, LookupError, ValueError) as error:
+            raise ValueMismatch(f"{type(error).__name__}: {error}") from None
+        if expected:
+            raise ValueMismatch(f"Expected {expected}")
 
 
 def _violation(value: Any, item: Any) -> str:
@@ -140,9 +148,10 @@ def adapter_of(kind: Any) -> Any:
     from pydantic import PydanticUserError, TypeAdapter
 
     try:
-        return TypeAdapter(kind)
-    except PydanticUserError:
+        adapter = TypeAdapter(kind)
+    except (PydanticUserError, NameError):
         return None
+    return adapter if getattr(adapter, "pydantic_complete", True) else None
 
 
 def validate_with_pydantic(value: Any, kind: Any, **options: Any) -> Any:

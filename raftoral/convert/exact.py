@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import inspect
 import typing
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from datetime import datetime, time
@@ -114,7 +114,11 @@ class Values:
         stored = self.encode(value, at)
         prepared = _with_input_errors(at, raw.prepare, stored, kind, _read_entering)
         validated = _with_input_errors(at, validators.validate_bare, prepared, kind)
-        return validated if validators.has_bare_validators(kind) else value
+        if not validators.has_bare_validators(kind):
+            return value
+        if type(value) is defaultdict and isinstance(validated, dict):
+            return defaultdict(value.default_factory, validated)
+        return validated
 
     def validate_annotated(
         self, value: object, function: Callable[..., Any], name: str, at: str = ""

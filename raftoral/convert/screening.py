@@ -197,7 +197,7 @@ def _check_attrs(value: Any) -> None:
 
 def _may_convert(item: Any) -> bool:
     """Return whether an item of metadata may change a value after its constraints were checked."""
-    if not is_validator(item) or type(item).__name__ in ("BeforeValidator", "Discriminator", "Tag"):
+    if not is_validator(item) or type(item).__name__ == "BeforeValidator":
         return False
     return type(item).__name__ != "AfterValidator" or not _returns_argument(item.func)
 

@@ -11,7 +11,7 @@ again, and must accept their own output.
 from __future__ import annotations
 
 import typing
-from collections import deque
+from collections import abc, deque
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -30,10 +30,10 @@ from raftoral.convert.constraints import (
     validate_with_pydantic,
 )
 from raftoral.convert.hints import WITH_METADATA, has_fields, type_text
-from raftoral.convert.layouts import is_root, layout_of
+from raftoral.convert.layouts import is_root, layout_of, map_leaf_types
 from raftoral.convert.places import ValueMismatch, path_segment
 from raftoral.convert.plain_encode import to_plain
-from raftoral.convert.raw import convert_plain, unwrap_alias
+from raftoral.convert.raw import convert_key, convert_plain, unwrap_alias
 from raftoral.errors import UsageError
 from raftoral.values import Money
 
@@ -49,12 +49,14 @@ def nested_types(kind: Any, *, in_records: bool) -> Iterator[Any]:
     for part in pending:
         yield part
         outer = typing.get_origin(part) or part
-        if (underlying := unwrap_alias(part)) is not part:
+        if hasattr(part, "__value__") and part.__module__.startswith("pydantic."):
+            inner = []  # `JsonValue`, which accepts all that can be stored as it is.
+        elif (underlying := unwrap_alias(part)) is not part:
             inner = [underlying]
         elif is_typed_dict(outer) or (in_records and layout_of(outer) is not None):
             inner = [*field_types(part).values()]
         else:
-            inner = [] if outer is typing.Literal else [*typing.get_args(part)]
+            inner = [] if outer in (typing.Literal, abc.Callable) else [*typing.get_args(part)]
         pending += [each for each in inner if each not in pending]
 
 
@@ -185,7 +187,27 @@ def _validate(value: Any, kind: Any, *, in_records: bool) -> Any:
         return _validate_fields(value, field_types(kind), validate)
     if layout_of(outer) is not None:
         return _validate_record(value, kind)
+    if (
+        isinstance(value, dict)
+        and len(parts) == 2
+        and outer is not tuple
+        and has_bare_checks(parts[0])
+    ):
+        value = _with_typed_keys(value, parts[0])
     return map_items(value, kind, validate)
+
+
+def _with_typed_keys(value: dict[Any, Any], kind: Any) -> dict[Any, Any]:
+    """Convert the keys of a JSON object, so that their constraints can be checked."""
+    plain = map_leaf_types(kind, lambda each: each)
+    if plain not in (int, float):
+        return value
+    items = {
+        convert_key(key, plain) if type(key) is str else key: item for key, item in value.items()
+    }
+    if len(items) < len(value):
+        raise ValueMismatch("two keys of this map become the same key")
+    return items
 
 
 def map_items(value: Any, kind: Any, change: Callable[[Any, Any], Any]) -> Any:

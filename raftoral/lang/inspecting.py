@@ -201,11 +201,9 @@ class Inspector:
                 )
         for diagnostic in diagnostics.all():
             if diagnostic.severity == "error":
-                return (
-                    f"{diagnostic.message}; {diagnostic.label}"
-                    if diagnostic.label.endswith("?")
-                    else diagnostic.message
-                )
+                is_advice = diagnostic.label.endswith("?") or diagnostic.code == "RWF0008"
+                advice = [diagnostic.label] if is_advice else diagnostic.help[:1]
+                return "; ".join([diagnostic.message, *advice])
         functions = self._program.functions
         numbers, called = link_functions(checker.calls, functions)
         decoded = [

@@ -171,6 +171,18 @@ def test_a_message_to_a_child_that_never_runs_is_an_error():
         run(billing.subscription, billing.Card("old"), **options)
 
 
+def test_a_timestamp_is_typed_and_recorded_as_a_literal():
+    """The error for a string shows the literal."""
+    Path("due.rwf").write_text(
+        "workflow due version 1 (at: timestamp) -> timestamp { return at + 1d }\n"
+    )
+    session = opened("due.rwf")
+    with pytest.raises(UsageError, match="without quotes: `2026-05-01T12:00:00Z`"):
+        typed(session, 'new due(at: "2026-05-01T12:00:00Z")')
+    text = typed(session, "new due(at: 2026-05-01T14:00+02:00)", 'record-test "t"')
+    assert "expect result == 2026-05-02T12:00:00Z" in text
+
+
 STEPS = {
     "steps.rwf": """
 activity a.step(n: int) -> int timeout 5s

@@ -1,6 +1,8 @@
 """Declared constraints, validators and classes hold for raw data, at any depth and on every way in."""
 
 import threading
+from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
@@ -127,6 +129,7 @@ CASES = [
     (Page[int], {"items": [0]}, Page([0]), {"items": []}, ".items"),
     (Converted, {"count": "5"}, Converted(5), {"count": "-5"}, ".count"),
     (Checked | Converted, {"count": "5"}, Converted(5), {"cents": 0}, ".cents"),
+    (dict[Positive, str], {"1": "a"}, {1: "a"}, {"0": "a"}, "[0]"),
     (Pair, [1], Pair(1), [0], "[0]"),
     (Wrapper, {"inner": {"cents": 5}}, Wrapper(Checked(5)), {"inner": {"cents": 0}}, ".inner.cents"),
 ]  # fmt: skip
@@ -174,6 +177,19 @@ def test_a_validator_outside_of_a_class_must_accept_its_own_output():
     assert received(list[Lower], ["Bo"]) == ["bo"]
     with pytest.raises(InvalidInput, match="move it to a field of a model"):
         received(Scaled, 5)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (pydantic.JsonValue, {"a": [1, 2.5, None]}),
+        (Annotated[int, "a note", []], -1),
+        (defaultdict[str, Lower], defaultdict(str, a="b")),
+    ],
+)
+def test_metadata_that_finds_no_fault_leaves_a_value_as_it_is(kind, value):
+    """Some metadata is recursive or unhashable."""
+    assert repr(received(kind, value)) == repr(value)
 
 
 def test_a_schema_has_the_limits_of_a_parameter():
@@ -242,7 +258,13 @@ class Seat(pydantic.BaseModel):
 
 
 @activity("shop.book")
-def book(seats: dict[str, tuple[Seat, ...]], plan: Plan | None, id: UUID, note: dict) -> bool:
+def book(
+    seats: dict[str, tuple[Seat, ...]],
+    plan: Plan | None,
+    id: UUID,
+    note: dict,
+    _hook: Callable[[int], int] | None = None,
+) -> bool:
     """Return whether each argument has its declared type."""
     return (seats, plan, id, note) == (
         {"a": (Seat(plan=Plan.PRO, count=1),)},
