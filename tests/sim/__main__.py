@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 from contextlib import ExitStack
+from math import inf
 from pathlib import Path
 
 from tests.sim import spread
@@ -14,8 +15,9 @@ from tests.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
 from tests.sim.stack.layer import GROUPS, ROUTINE, WORKFLOWS
 from tests.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
 from tests.sim.stack.operating import OPERATION_MUTANTS, OPERATIONS
+from tests.sim.stack.seated import SEAT_MUTANTS, SEATS
 
-LAYERS = {layer.name: layer for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE, OPERATIONS)}
+LAYERS = {layer.name: layer for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE, OPERATIONS, SEATS)}
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -23,6 +25,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__)
     parser.add_argument("--seed", type=int, help="the seed to run, or the first of many")
     parser.add_argument("--minutes", type=float, help="run seed after seed for so long")
+    parser.add_argument("--runs", type=int, default=inf, help="with --minutes: stop after so many")
     parser.add_argument("--seconds", type=float, default=60.0, help="how long the faults last")
     parser.add_argument("--nodes", type=int, help="how many nodes; else the seed chooses")
     parser.add_argument("--groups", type=int, help="how many groups; else the seed chooses")
@@ -32,7 +35,7 @@ def main(arguments: list[str] | None = None) -> int:
         choices=tuple(LAYERS),
         default=CONSENSUS.name,
         help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
-        "long activities under planned work; pauses, restored runs and keys",
+        "long activities under planned work; pauses, restored runs and keys; more nodes than replicas",
     )
     parser.add_argument(
         "--spread",
@@ -49,6 +52,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned += [(each, GROUPS) for each in MOVE_MUTANTS]
         planned += [(each, ROUTINE) for each in ROUTINE_MUTANTS]
         planned += [(each, OPERATIONS) for each in OPERATION_MUTANTS]
+        planned += [(each, SEATS) for each in SEAT_MUTANTS]
         return 0 if hunt_all(planned, 1 if asked.seed is None else seed, _say) else 1
     if asked.spread is not None:
         _say(f"seed {seed}")
@@ -62,16 +66,16 @@ def main(arguments: list[str] | None = None) -> int:
         options = Options(
             nodes=asked.nodes, groups=asked.groups, seconds=asked.seconds, trace=trace
         )
-        return _soak(Soak(options, _say, LAYERS[asked.layer]), seed, asked.minutes)
+        return _soak(Soak(options, _say, LAYERS[asked.layer]), seed, asked.minutes, asked.runs)
 
 
-def _soak(soak: Soak, seed: int, minutes: float | None) -> int:
+def _soak(soak: Soak, seed: int, minutes: float | None, runs: float) -> int:
     if minutes is None:
         _say(f"seed {seed}")
         soak.one(seed)
     else:
         _say(f"seeds from {seed} on")
-        soak.many(seed, minutes)
+        soak.many(seed, minutes, runs)
     return 1 if soak.totals.violations else 0
 
 

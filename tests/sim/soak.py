@@ -10,6 +10,7 @@ import logging
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from math import inf
 from random import SystemRandom
 from statistics import median
 from time import perf_counter, process_time
@@ -152,10 +153,10 @@ class Soak:
         self.finish()
         return report
 
-    def many(self, first: int, minutes: float) -> None:
-        """Run seed after seed for ``minutes`` of real time, or to the first violation."""
-        said, seed = 0.0, first
-        while perf_counter() - self._began < minutes * 60 and not self.totals.violations:
+    def many(self, first: int, minutes: float, runs: float = inf) -> None:
+        """Run seed after seed for ``minutes`` of real time, at most ``runs``, or to the first violation."""
+        said, seed, deadline = 0.0, first, self._began + minutes * 60
+        while perf_counter() < deadline and self.totals.runs < runs and not self.totals.violations:
             self._run(seed, lambda _seconds: None)
             seed += 1
             if self.totals.seconds - said >= 3_600:

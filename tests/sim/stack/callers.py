@@ -228,7 +228,7 @@ class Founder:
         nodes = [node for node in cluster.nodes.values() if cluster.engine_of(node) is not None]
         if nodes:
             cluster.run_on(cluster.random.choice(nodes), partial(self._add, self.next), self._added)
-        cluster.events.after(0.5, self.go_on)
+        cluster.events.after(cluster.join_every_s, self.go_on)
 
     async def _add(self, number: int, engine: Engine) -> object:
         nonce = "sim" if number == 1 else f"nonce-{number}"

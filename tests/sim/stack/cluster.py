@@ -42,6 +42,7 @@ class StackCluster(Cluster):
 
     execution: tuple[GroupId, ...] = EXECUTION
     stop_grace_s = STOP_GRACE_S
+    join_every_s = 0.5
 
     def __init__(self, seed: int, options: Options) -> None:
         self.journal = Journal()
@@ -66,10 +67,13 @@ class StackCluster(Cluster):
         self._found()
         self.events.after(0.0, Founder(self).go_on)
 
+    def management_members(self) -> ConfState:
+        """Return the first members of group 0."""
+        return ConfState(tuple(sorted(self.nodes)))
+
     def _found(self) -> None:
         """Put the beginning of every group on the disks of its first members."""
-        members = ConfState(tuple(sorted(self.nodes)))
-        meta = SnapshotMeta(START_TIME, Term(1), members)
+        meta = SnapshotMeta(START_TIME, Term(1), self.management_members())
         for node in self.nodes.values():
             node.groups.clear()
             store = NodeStore(node.disk)

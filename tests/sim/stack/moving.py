@@ -33,6 +33,7 @@ class MovingCluster(StackCluster):
 
     execution = tuple(map(GroupId, range(1, 6)))
     converge_elections = 100
+    moves_per_s = 0.5
 
     def __init__(self, seed: int, options: Options) -> None:
         self._counted = Index(0)
@@ -62,7 +63,7 @@ class MovingCluster(StackCluster):
         if not self.clients_go_on:
             return
         random = self.random
-        self.events.after(random.expovariate(0.5), self._disturb)
+        self.events.after(random.expovariate(self.moves_per_s), self._disturb)
         nodes = [node for node in self.nodes.values() if self.engine_of(node) is not None]
         if not nodes:
             return
@@ -85,7 +86,7 @@ class MovingCluster(StackCluster):
         plan = planner.next_move(state, self.nodes.keys())
         if plan.move is not None:
             return f"{plan.move} is to come: {plan.why}"
-        for group, members in management.groups(state).items():
+        for group, members in management.target_members(state).items():
             told = management.last_placement(state, group)
             if told is None or told[1] != sorted(members):
                 return f"group {group} is meant to be {members}, and told {told}"

@@ -35,10 +35,12 @@ RESIZES_S: Final = 60.0
 class ResizingCluster(MovingCluster):
     """Five or six nodes, five execution groups of three or five."""
 
+    resize_probability = 0.7
+
     def __init__(self, seed: int, options: Options) -> None:
         super().__init__(seed, options)
         self._lost: list[SimNode] = []
-        if self.random.random() < 0.7:
+        if self.random.random() < self.resize_probability:
             self.events.after(3.0, self._resize)
 
     def _resize(self) -> None:
