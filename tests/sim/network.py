@@ -88,6 +88,8 @@ class Network:
         self.wire = wire
         self.on_arrival: Callable[[NodeId, NodeId, Frame], None] = lambda _from, _to, _frame: None
         self.on_peer_error: Callable[[NodeId, PeerError], None] = lambda _node, _error: None
+        self.latency: dict[tuple[NodeId, NodeId], float] = {}
+        """Seconds that are added to the delay of frames in one direction."""
         self._transports: dict[NodeId, SimTransport] = {}
         self._powered_off: set[NodeId] = set()
         self._cut: set[tuple[NodeId, NodeId]] = set()
@@ -111,6 +113,7 @@ class Network:
         """Let every line work."""
         self._cut.clear()
         self._clogged.clear()
+        self.latency = {}
         self.faults = CALM
 
     def passes(self, sender: NodeId, to: NodeId) -> bool:
@@ -201,7 +204,7 @@ class Network:
         """Take what one process writes to one connection at once."""
         sender, to = link.near.local.node, link.peer
         faults, random = self.faults, self.random
-        departs = link.near.loop.time()
+        departs = link.near.loop.time() + self.latency.get((sender, to), 0.0)
         if not self.passes(sender, to):
             self.count["frames cut"] += len(frames)
             return

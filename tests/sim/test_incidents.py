@@ -1,0 +1,19 @@
+"""Faults that last, on whole simulated nodes: probes and `raftoral doctor` tell the truth."""
+
+import pytest
+
+from tests.sim.cluster import Options
+from tests.sim.soak import quiet
+from tests.sim.stack.incidents import CUT, FAULTS, Incident
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [each if each == CUT else pytest.param(each, marks=pytest.mark.long) for each in FAULTS],
+)
+def test_health_is_true(fault):
+    """Failed calls are explained, every node gives the same verdict, and all warnings go away afterwards."""
+    with quiet():
+        report = Incident(1, Options(), [fault]).run()
+    assert report.violation is None, report.violation
+    assert report.count[fault]
