@@ -1,4 +1,4 @@
-"""The cluster commands: `status`, `doctor`, `groups`, `replicas`, `upgrade` and `version`.
+"""The cluster commands: `status`, `doctor`, `groups`, `replicas`, `upgrade`, `set-time-back` and `version`.
 
 A *group* is a Raft group. Group 0 holds the cluster's metadata, and the others hold runs. A group's ``members`` are
 its current voters, and ``meant`` lists its planned voters. A ``term`` of 0 means that the responding node does not
@@ -222,6 +222,25 @@ def _print_releases(view: ClusterView, as_json: bool) -> None:
         [(str(n.id), n.name, "up" if n.alive else "unreachable", n.release) for n in view.nodes],
     )
     print(view.upgrade or "nothing to upgrade: all features of the nodes' release are enabled")
+
+
+def set_time_back(node: Url = DEFAULT_URL, as_json: AsJson = False) -> None:
+    """Set the cluster's time back to that of the clocks.
+
+    Use it when `raftoral doctor` reports that the time is ahead, and the nodes' clocks are right. Timers, deadlines
+    and callbacks keep their remaining time, and schedules are computed again.
+    """
+    with client(node) as http:
+        by_ms = http.set_time_back()
+    from raftoral.cli import render
+    from raftoral.runtime.explanations import duration_text
+
+    if as_json:
+        render.json({"by_ms": by_ms})
+    elif by_ms:
+        print(f"the time was set back by {duration_text(by_ms)}")
+    else:
+        print("nothing to do: no group is more than a minute ahead of the clocks")
 
 
 def _print_groups(views: Sequence[GroupView], *, show_all: bool = False) -> None:

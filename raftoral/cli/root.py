@@ -81,6 +81,10 @@ _COMMANDS_BY_TASK: Final = {
         "groups": ("cluster.groups", "Show which nodes have which groups, and why."),
         "replicas": ("cluster.replicas", "Show or change how many copies each group has: 3 or 5."),
         "upgrade": ("cluster.upgrade", "Show the release of each node, or finish an upgrade."),
+        "set-time-back": (
+            "cluster.set_time_back",
+            "Set the cluster's time back to that of the clocks.",
+        ),
         "backup": ("backup.backup", "Back up the running cluster to a new file."),
         "restore": ("backup.restore", "Create a new cluster from a backup."),
         "recover": ("backup.recover", "Recover from the loss of a majority of the nodes."),

@@ -197,6 +197,7 @@ class BlockingCalls(ABC):
     queues = blocking(Calls.queues)
     set_queue = blocking(Calls.set_queue)
     set_replicas = blocking(Calls.set_replicas)
+    set_time_back = blocking(Calls.set_time_back)
     finish_upgrade = blocking(Calls.finish_upgrade)
     create_token = blocking(Calls.create_token)
     add_token = blocking(Calls.add_token)

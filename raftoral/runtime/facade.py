@@ -812,6 +812,14 @@ class ClusterCalls(OperationCaller):
         """
         await self._perform(ops.cluster.SetReplicas(replicas))
 
+    async def set_time_back(self) -> int:
+        """Set the cluster's time back to that of the nodes' clocks, after a wrong clock has put it ahead.
+
+        Timers, deadlines and callbacks keep their remaining time, and schedules are computed again. Returns by how
+        many milliseconds, or 0 if no group was more than a minute ahead. Raises `UsageError` if the clocks disagree.
+        """
+        return await self._perform(ops.cluster.SetTimeBack())
+
     async def queues(self) -> list[QueueView]:
         """Return the cluster's queues, sorted by name, with the numbers of running and waiting calls."""
         return await self._perform(ops.cluster.Queues())

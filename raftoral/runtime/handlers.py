@@ -298,6 +298,7 @@ def _build_table(engine: Engine) -> dict[type, Any]:
         cluster.Nodes.handled_by(lambda op: engine.nodes()),
         cluster.RemoveNode.handled_by(partial(_remove_node, engine)),
         cluster.SetReplicas.handled_by(partial(_set_replicas, engine)),
+        cluster.SetTimeBack.handled_by(lambda op: services.times.set_back()),
         cluster.Queues.handled_by(lambda op: services.queues.all()),
         cluster.PutQueue.handled_by(
             lambda op: services.queues.set(Queue(op.queue, op.concurrency, op.rate, op.per, op.per_key), op.request)

@@ -30,6 +30,7 @@ EXEMPT = {
     "AccessCalls": "tokens and certificates decide who may call, and change no run; see tests/api",
     "ClusterCalls.remove_node": "needs several nodes; see `make soak LAYER=groups`",
     "ClusterCalls.set_replicas": "needs several nodes; see `make soak LAYER=groups`",
+    "ClusterCalls.set_time_back": "needs wrong clocks; see `make soak LAYER=health`",
     "ClusterCalls.finish_upgrade": "needs nodes of an earlier release; see tests/golden",
     "ClusterCalls.backup": "a restore loses acknowledged requests by design; see `make drill`",
     "ClusterCalls.amend(signature)": "decides who may deploy, and changes no run",

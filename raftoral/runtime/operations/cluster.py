@@ -84,6 +84,15 @@ class SetReplicas(Operation[None], route="PUT /v1/replicas", scope="admin"):
     replicas: Annotated[int, Kind(_check_replicas, int)]
 
 
+class SetTimeBack(
+    Operation[int], route="POST /v1/time/back", scope="admin", response=responses.TimeSetBack
+):
+    """Set the cluster's time back to that of the nodes' clocks, after a wrong clock has put it ahead.
+
+    Timers keep their remaining time, and schedules are computed again. Check the clocks first.
+    """
+
+
 class Queues(
     Operation[list[QueueView]], route="GET /v1/queues", scope="read", response=responses.Queues
 ):

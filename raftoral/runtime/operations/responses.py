@@ -116,6 +116,13 @@ class UpdateResult(SimpleNamespace):
 
 
 @_response
+class TimeSetBack(SimpleNamespace):
+    """By how many milliseconds the time was set back; 0 if no group was more than a minute ahead."""
+
+    by_ms: Public[int]
+
+
+@_response
 class Nodes(SimpleNamespace):
     """The nodes of the cluster."""
 

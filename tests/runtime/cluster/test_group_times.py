@@ -134,8 +134,8 @@ def test_whatever_waits_keeps_its_remaining_time(by):
             await asyncio.sleep(0.5)
             assert await codes(node) == ["time_ahead"]
             before = [await node.history(kind) for kind in KINDS]
-            assert abs(await node.engine.services.times.set_back() - by) < 2_000
-            assert await node.engine.services.times.set_back() == 0
+            assert abs(await node.set_time_back() - by) < 2_000
+            assert await node.set_time_back() == 0
             assert await codes(node) == []
             assert [await node.history(kind) for kind in KINDS] == before
             for kind in ("sleep", "retry"):
@@ -159,7 +159,7 @@ def test_later_waits_are_right_in_runs_of_any_age(age):
         async with node_that_was_ahead(YEAR, start if age == "from before" else None) as node:
             if age in ("from between", "restarted"):
                 await start(node)
-            await node.engine.services.times.set_back()
+            await node.set_time_back()
             if age == "new":
                 await start(node)
             for kind in KINDS * (2 if age == "restarted" else 1):
@@ -183,7 +183,7 @@ def test_a_fork_and_a_retry_keep_the_remaining_time_too():
             await node.start(waits, "sleep", id="source")
             await asyncio.sleep(0.5)
             await node.terminate("source")
-            await node.engine.services.times.set_back()
+            await node.set_time_back()
             await node.fork("source", 2, new_id="fork")
             await node.retry("source")
             await check_ends_in(node, 30, ["source", "fork"])
@@ -202,7 +202,7 @@ def test_schedules_are_computed_again_and_no_time_fires_twice():
     async def main():
         async with node_that_was_ahead(300_000, schedule) as node:
             early = await node.schedule("often")
-            await node.engine.services.times.set_back()
+            await node.set_time_back()
             await asyncio.sleep(0.5)
             assert (await node.schedule("often")).next_at <= node.clock.wall() + 20_000
             await asyncio.sleep((early.next_at - node.clock.wall()) / 1_000 - 1)
@@ -211,7 +211,7 @@ def test_schedules_are_computed_again_and_no_time_fires_twice():
             assert late.fired == len(runs) > early.fired
             assert late.left_out - early.left_out == 5
         async with node_that_was_ahead(YEAR, schedule) as node:
-            await node.engine.services.times.set_back()
+            await node.set_time_back()
             await asyncio.sleep(0.5)
             assert 0 < (await node.schedule("nightly")).next_at - node.clock.wall() <= 24 * HOUR
 
@@ -226,7 +226,7 @@ def test_tokens_expire_when_they_were_meant_to():
 
     async def main():
         async with node_that_was_ahead(YEAR, create) as node:
-            await node.engine.services.times.set_back()
+            await node.set_time_back()
             for token in await node.tokens():
                 assert token.state == "valid"
                 assert abs(token.expires_at - node.clock.wall() - 24 * HOUR) < 100_000
@@ -241,6 +241,6 @@ def test_the_time_is_not_set_back_while_the_clocks_disagree():
         async with node_that_was_ahead(YEAR) as node:
             node.engine.host.peer_clocks.record_wall(2, node.clock.wall() + HOUR)
             with pytest.raises(errors.UsageError, match="node 1 and node 2 differ by 3,600 s"):
-                await node.engine.services.times.set_back()
+                await node.set_time_back()
 
     run(main())
