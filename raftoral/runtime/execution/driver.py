@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import Future
+from collections import OrderedDict
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -162,6 +163,8 @@ class Driver:
         self._settlements = settlements
         self._refused_elsewhere = refused_elsewhere
         self._awaiting_catch_up: dict[RunId, None] = {}
+        self.queued: OrderedDict[RunId, None] = OrderedDict()
+        """The runs that have requested a permit lately, oldest first. `Eviction` removes them."""
         self._to_adopt: dict[RunId, Run] = {}
         """Ownerless runs that this node should try again to adopt."""
         self._closed = False
@@ -276,6 +279,8 @@ class Driver:
         except Unavailable:
             cached.core.step(PermitChanged(path, held=False))
             self._retry_soon(cached, path)
+        self.queued[cached.id] = None
+        self.queued.move_to_end(cached.id)
 
     def restore_permit(self, cached: CachedRun, path: str, permit: Permit) -> None:
         """Return to a run that was just loaded a permit that it requested before its eviction."""

@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 EVICTION_CHECKS_MAX: Final = 64
 """The maximum number of runs that are checked for eviction in one loop iteration."""
 
+QUEUED_SHARE: Final = 8
+SHORT_HISTORY: Final = 16
+"""Runs that wait for a permit get an eighth of the cache, unless they have more events and are costly to replay."""
+
 MARK_CHARACTERS_MAX: Final = 16_000
 """The total length of the run ids at which an entry of marks is full."""
 
@@ -95,15 +99,23 @@ class Eviction:
         self._unmarked: dict[RunId, tuple[int, int]] = {}
         """The length and the idle time of each run that was evicted since the last tick."""
 
-    def evict(self, limit: int) -> None:
-        """Evict waiting runs, least recently used first, while the cache has more than ``limit``."""
-        surplus = len(self._cached) - limit
-        for _ in range(min(2 * surplus, EVICTION_CHECKS_MAX)):
+    def evict(self, limit: int, queued: OrderedDict[RunId, None]) -> None:
+        """Evict waiting runs, least recently used first, while the cache has more than ``limit``.
+
+        ``queued`` has the runs that requested a permit lately. A backlog of them gets only a share of the cache.
+        """
+        while len(queued) > limit // QUEUED_SHARE:
+            cached = self._cached.get(queued.popitem(last=False)[0])
+            if (
+                cached
+                and cached.permits
+                and cached.core.run.length <= SHORT_HISTORY
+                and _may_evict(cached)
+            ):
+                self._evict(cached)
+        for _ in range(min(2 * (len(self._cached) - limit), EVICTION_CHECKS_MAX)):
             run_id, cached = next(iter(self._cached.items()))
-            is_busy = (cached.vault and cached.vault.busy) or (
-                cached.lost_attempt and cached.permits
-            )
-            if is_busy or not cached.core.is_evictable():
+            if not _may_evict(cached):
                 self._cached.move_to_end(run_id)
                 continue
             self._evict(cached)
@@ -176,6 +188,13 @@ class Eviction:
             batches[-1].times.append(until)
         for batch in batches if size else ():
             self._port.submit(batch.encode(), lambda _response: None, True)
+
+
+def _may_evict(cached: CachedRun) -> bool:
+    """Return whether evicting a run loses nothing: no decryption, no lost attempt, and no work of its owner."""
+    if (cached.vault and cached.vault.busy) or (cached.lost_attempt and cached.permits):
+        return False
+    return cached.core.is_evictable()
 
 
 def probe(port: Port, evicted: Container[RunId], run_id: RunId) -> tuple[int, bool]:

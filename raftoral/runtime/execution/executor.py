@@ -578,8 +578,8 @@ class Executor:
                 break
         if self._settlements:
             self._phases.do(self._driver.flush)
-        if len(self.cached) > self.cached_runs_max:
-            self._eviction.evict(self.cached_runs_max)
+        if len(self.cached) > self.cached_runs_max or self._driver.queued:
+            self._eviction.evict(self.cached_runs_max, self._driver.queued)
 
     def _work_soon(self) -> None:
         if not self._scheduled:

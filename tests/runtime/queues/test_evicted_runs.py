@@ -120,3 +120,16 @@ async def test_a_run_is_evicted_between_two_attempts():
         assert not node.executor.cached
         await node.reaches("a", "completed", 40)
         assert CALLS == ["a", "a"]
+
+
+@run
+async def test_a_backlog_gets_only_a_share_of_the_cache():
+    """The runs that were evicted early still go first."""
+    async with backlog(first="") as node:
+        node.executor.cached_runs_max = 16
+        for run_id in "abcdef":
+            await node.start_run(document, [""], id=run_id)
+            await asyncio.sleep(0.01)
+        assert [*node.executor.cached] == ["e", "f"]
+        await open_queue(node)
+        assert ["first", *"abcdef"] == CALLS
