@@ -597,7 +597,10 @@ class Host:
         if self._store.sync_seconds > self._slow_sync_above:
             self.slow_syncs += 1
             self.slow_sync_seconds += self._store.sync_seconds
-            log.warning("a sync took %.0f ms", self._store.sync_seconds * 1_000)
+            log.warning(
+                "a sync took %.0f ms: the disk is slow, or another thread held the GIL",
+                self._store.sync_seconds * 1_000,
+            )
             for gid, group in self.groups.items():
                 self._try_hand_over(gid, group)
 
