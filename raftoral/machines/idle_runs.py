@@ -1,4 +1,4 @@
-"""Records which live runs are idle, so that a node that starts or takes over can begin with the others.
+"""Records which live runs are idle, so that a node that starts or takes over loads the others first.
 
 Only a replay shows whether a run has work, so its owner reports that with `MarkIdle` when it evicts the run from its
 cache. Any new event or message clears the mark. A mark only decides the order in which runs are loaded: a wrong
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def mark(context: CommandContext, command: commands.MarkIdle) -> Result:
-    """Set `Run.idle_until` of the runs that have not changed since their owner looked at them."""
+    """Set `Run.idle_until` of the runs that have not changed since their owner evicted them."""
     if not len(command.run_ids) == len(command.lengths) == len(command.times):
         raise UsageError("each idle run has a length and a time")
     for run_id, length, until in zip(command.run_ids, command.lengths, command.times, strict=True):

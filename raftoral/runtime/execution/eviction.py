@@ -1,7 +1,7 @@
 """Evicts waiting runs from an executor's cache, and keeps the little that they still need.
 
 An evicted run keeps a summary for views, and its requests for *permits*, so that it stays in its queues. Its owner
-also tells the group until when it is idle (`raftoral.machines.idle_runs`).
+also reports to the group until when it is idle (`raftoral.machines.idle_runs`).
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Eviction:
     def evict(self, limit: int, queued: OrderedDict[RunId, None]) -> None:
         """Evict waiting runs, least recently used first, while the cache has more than ``limit``.
 
-        ``queued`` has the runs that requested a permit lately. A backlog of them gets only a share of the cache.
+        ``queued`` has the runs that requested a permit recently. A backlog of them gets only a share of the cache.
         """
         while len(queued) > limit // QUEUED_SHARE:
             cached = self._cached.get(queued.popitem(last=False)[0])
@@ -168,7 +168,7 @@ class Eviction:
 
     # -------------------------------------------------------------- idle runs
     def propose_marks(self) -> None:
-        """Tell the group until when the runs that were evicted lately are idle. A lost mark is not repeated."""
+        """Report until when the recently evicted runs are idle. A lost mark is not repeated."""
         if not self._unmarked:
             return
         unmarked, self._unmarked = self._unmarked, {}

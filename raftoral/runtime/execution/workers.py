@@ -173,7 +173,7 @@ class Workers:
 
     # -------------------------------------------------------------- called by workers
     def _assign(self) -> None:
-        """Give waiting jobs to idle workers, and start more workers if the pool has room."""
+        """Give waiting jobs to idle workers, and start more workers if the pool is not full."""
         while self._waiting and self._idle:
             job = self._waiting.popleft()
             # Prefer a worker that has the function's imports, then the one that was used last.

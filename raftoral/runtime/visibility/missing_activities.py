@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class MissingActivities:
-    """Asks the nodes which of them have an activity. Call all methods on the node's loop."""
+    """Finds the nodes that have an activity. Call all methods on the node's loop."""
 
     def __init__(self, routing: Routing, loader: Loader) -> None:
         self._routing = routing
