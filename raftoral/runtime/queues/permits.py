@@ -79,7 +79,7 @@ class Permit:
         self.token: Any = None
 
     def report_start(self) -> None:
-        """Tell the queue that the call's code has started, so that its rate counts it from now. Idempotent."""
+        """Report that the call's code has started, so that the queue's rate counts it from now. Idempotent."""
         if self.awaits_start:
             self.awaits_start = False
             self._session.report_start(self.number)
@@ -186,7 +186,7 @@ class _Session:
     """This process's requests and permits in the queues of one group.
 
     ``process`` is the prefix of all session names of this process. ``on_end`` is called when the session accepts no
-    more requests. ``lease_s`` is the lease to ask for, once the cluster's format allows that.
+    more requests. ``lease_s`` is the lease to request, once the cluster's format allows that.
     """
 
     def __init__(
