@@ -15,7 +15,7 @@ import os
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, cast, overload
 
 from raftoral.api.roles import Startup, choose_startup, is_setting_up_tests, options_for_tests
 from raftoral.api.workers import SharedNode
@@ -33,13 +33,14 @@ if TYPE_CHECKING:
     from starlette.applications import Starlette
 
     from raftoral.registry.app import Registry
-    from raftoral.replay.effects import Workflow
+    from raftoral.replay.effects import Flow, Workflow
     from raftoral.runtime.blocking import BlockingRun
     from raftoral.runtime.config import NodeConfig
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 
 
 class Node(SharedNode):  # noqa: D101
@@ -142,11 +143,13 @@ class BlockingNode(BlockingCalls):
     def start(self, workflow: None = None, /) -> Self: ...
     @overload
     def start(
-        self, workflow: Workflow[Any, R], /, *args: Any, **options: Any
+        self, workflow: Callable[[*Ts], Flow[R]], /, *args: *Ts, **options: Any
     ) -> BlockingRun[R]: ...
     @overload
+    def start(self, workflow: Workflow[Any, R], /, **options: Any) -> BlockingRun[R]: ...
+    @overload
     def start(self, workflow: str, /, *args: Any, **options: Any) -> BlockingRun[Any]: ...
-    def start(
+    def start(  # type: ignore[misc]
         self, workflow: str | Workflow[Any, Any] | None = None, /, *args: Any, **options: Any
     ) -> Self | BlockingRun[Any]:
         """Start the node, or a run of a workflow; see `Node.start`."""

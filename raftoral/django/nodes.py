@@ -68,7 +68,7 @@ class ProjectNode(BlockingNode):
                 vars(self).update(vars(BlockingNode()), node=inner, _deferred=True)
         return vars(self)[name]
 
-    def start(self, workflow: Any = None, /, *args: Any, **options: Any) -> Any:
+    def start(self, workflow: Any = None, /, *args: Any, **options: Any) -> Any:  # type: ignore[override]
         """Make this process a server or, if a workflow is given, start a run. See `Node.start`."""
         if workflow is None:
             return super().start() if self._is_server else self._become_server()

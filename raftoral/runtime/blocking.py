@@ -7,7 +7,16 @@ from __future__ import annotations
 
 import functools
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    TypeVar,
+    TypeVarTuple,
+    overload,
+)
 
 from raftoral.runtime.facade import Calls
 from raftoral.runtime.runs import Run
@@ -15,12 +24,13 @@ from raftoral.runtime.runs import Run
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 
-    from raftoral.replay.effects import Workflow
+    from raftoral.replay.effects import Flow, Workflow
     from raftoral.runtime.views import Policy, RunView, Steps
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 
 
 def with_arguments(doc: str | None, async_class: type) -> str | None:
@@ -108,9 +118,19 @@ class BlockingCalls(ABC):
     @overload
     def start(
         self,
+        workflow: Callable[[*Ts], Flow[R]],
+        /,
+        *args: *Ts,
+        id: str | None = None,
+        policy: Policy = "join",
+        request: str | None = None,
+    ) -> BlockingRun[R]: ...
+    @overload
+    def start(
+        self,
         workflow: Workflow[Any, R],
         /,
-        *args: Any,
+        *,
         id: str | None = None,
         policy: Policy = "join",
         request: str | None = None,
@@ -128,15 +148,24 @@ class BlockingCalls(ABC):
         request: str | None = None,
         **kwargs: Any,
     ) -> BlockingRun[Any]: ...
-    @functools.wraps(Calls.start)
+    @functools.wraps(Calls.start)  # type: ignore[misc]
     def start(self, workflow: Any, /, *args: Any, **kwargs: Any) -> BlockingRun[Any]:  # noqa: D102
         return BlockingRun(self, self._wait(Calls.start(self.node, workflow, *args, **kwargs)))
 
     @overload
     def run(
         self,
+        workflow: Callable[[*Ts], Flow[R]],
+        /,
+        *args: *Ts,
+        id: str | None = None,
+        timeout: float | None = None,
+    ) -> R: ...
+    @overload
+    def run(
+        self,
         workflow: Workflow[Any, R],
-        *args: Any,
+        *,
         id: str | None = None,
         timeout: float | None = None,
         **kwargs: Any,
@@ -151,7 +180,7 @@ class BlockingCalls(ABC):
         timeout: float | None = None,
         **kwargs: Any,
     ) -> Any: ...
-    @functools.wraps(Calls.run)
+    @functools.wraps(Calls.run)  # type: ignore[misc]
     def run(self, workflow: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: D102
         return self._wait(self.node.run(workflow, *args, **kwargs))
 

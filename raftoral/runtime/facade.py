@@ -17,14 +17,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple, overload
 from uuid import uuid4
 
 from raftoral.convert import result_as
 from raftoral.errors import Forbidden, InvalidInput, UnknownDefinition, UnknownRun
 from raftoral.registry.interceptors import Interceptor, Sending, enter_all, incoming
 from raftoral.registry.python import as_input
-from raftoral.replay.effects import Queue, Workflow
+from raftoral.replay.effects import Flow, Queue, Workflow
 from raftoral.replay.effects.queues import PRIORITY
 from raftoral.runtime import operations as ops
 from raftoral.runtime.operations.arguments import arguments_of, check_argument, instance_of, seconds
@@ -34,7 +34,7 @@ from raftoral.security.tokens import digest_of, new_token
 from raftoral.textfiles import NotText, read_text
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
     from datetime import datetime
 
     from raftoral.registry.definition import Definition
@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     )
 
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 
 PARAMETER_CACHE_S: Final = 60.0
 """How long the parameter names of a deployed workflow are cached."""
@@ -177,9 +178,19 @@ class RunCalls(OperationCaller):
     @overload
     async def start(
         self,
+        workflow: Callable[[*Ts], Flow[R]],
+        /,
+        *args: *Ts,
+        id: str | None = None,
+        policy: Policy = "join",
+        request: str | None = None,
+    ) -> Run[R]: ...
+    @overload
+    async def start(
+        self,
         workflow: Workflow[Any, R],
         /,
-        *args: Any,
+        *,
         id: str | None = None,
         policy: Policy = "join",
         request: str | None = None,
@@ -197,7 +208,7 @@ class RunCalls(OperationCaller):
         request: str | None = None,
         **kwargs: Any,
     ) -> Run[Any]: ...
-    async def start(
+    async def start(  # type: ignore[misc]
         self,
         workflow: str | Workflow[Any, Any],
         /,
@@ -259,8 +270,17 @@ class RunCalls(OperationCaller):
     @overload
     async def run(
         self,
+        workflow: Callable[[*Ts], Flow[R]],
+        /,
+        *args: *Ts,
+        id: str | None = None,
+        timeout: float | None = None,
+    ) -> R: ...
+    @overload
+    async def run(
+        self,
         workflow: Workflow[Any, R],
-        *args: Any,
+        *,
         id: str | None = None,
         timeout: float | None = None,
         **kwargs: Any,
@@ -275,7 +295,7 @@ class RunCalls(OperationCaller):
         timeout: float | None = None,
         **kwargs: Any,
     ) -> Any: ...
-    async def run(
+    async def run(  # type: ignore[misc]
         self,
         workflow: str | Workflow[Any, Any],
         *args: Any,

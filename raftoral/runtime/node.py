@@ -17,12 +17,23 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Literal,
+    Self,
+    TypeAlias,
+    TypeVar,
+    TypeVarTuple,
+    cast,
+    overload,
+)
 
 from raftoral.errors import NodeRemoved, NodeStopped, RaftoralError, Unavailable, UsageError
 from raftoral.registry.app import Registry
 from raftoral.registry.schemas import Schemas, schemas_of
-from raftoral.replay.effects import Workflow, as_span
+from raftoral.replay.effects import Flow, Workflow, as_span
 from raftoral.runtime.config import ID_RETENTION, RETENTION, NodeConfig, cpu_count
 from raftoral.runtime.engine import Engine
 from raftoral.runtime.execution.thread_bridge import Bridge
@@ -53,6 +64,7 @@ __all__ = ["HTTP", "LISTEN", "Node"]
 
 T = TypeVar("T")
 R = TypeVar("R")
+Ts = TypeVarTuple("Ts")
 
 log = logging.getLogger("raftoral.node")
 
@@ -201,10 +213,14 @@ class Node(Calls):
     @overload
     async def start(self, workflow: None = None, /) -> Self: ...
     @overload
-    async def start(self, workflow: Workflow[Any, R], /, *args: Any, **options: Any) -> Run[R]: ...
+    async def start(
+        self, workflow: Callable[[*Ts], Flow[R]], /, *args: *Ts, **options: Any
+    ) -> Run[R]: ...
+    @overload
+    async def start(self, workflow: Workflow[Any, R], /, **options: Any) -> Run[R]: ...
     @overload
     async def start(self, workflow: str, /, *args: Any, **options: Any) -> Run[Any]: ...
-    async def start(
+    async def start(  # type: ignore[misc]
         self, workflow: str | Workflow[Any, Any] | None = None, /, *args: Any, **options: Any
     ) -> Self | Run[Any]:
         """Start the node or, given a workflow and its arguments, start a run.
