@@ -84,7 +84,7 @@ COMPANIONS = {
 """The actions without which a feature does little."""
 
 SCRIPTS = (
-    *(["no"], ["busy"], ["lost"], ["hang"]),
+    *(["no"], ["limited"], ["lost"], ["hang"]),
     *(["big"], ["busy", "lost"], ["no"] * 2, ["busy"] * 9),
 )
 QUEUE_LIMITS = (

@@ -13,6 +13,7 @@ from raftoral import RaftoralError, RetryPolicy, RunEnded, Unavailable, UnknownR
 from raftoral.machines import children, keyspace, mail, outbox, queues, schedules, settling
 from raftoral.owner import decisions
 from raftoral.owner.snapshot import Snapshot
+from raftoral.replay import failures
 from raftoral.replay.effects.sagas import Undo
 from raftoral.replay.history import decode
 from raftoral.replay.remembered import Memory
@@ -280,6 +281,8 @@ MUTANTS = (
          RetryPolicy, "repeats", _one_more_attempt, "work script tries"),
     _bug("limits/failed attempts exceed their share of a history", "record every failed attempt",
          decisions, "may_omit", _returning(False), "failures_recorded tries script"),
+    _bug("limits/a retry delay is not kept", "ignore a retry delay",
+         failures, "requested_delay", _returning(0), "limited tries"),
     _bug("limits/a same part is repeated", "forget parts", Memory, "recall", _returning(None), "part same script"),
     _bug("limits/steps exceed their concurrency", "ignore the concurrency of steps",
          queues, "_next_call", _ignore_the_concurrency, "step_queue"),

@@ -5,7 +5,7 @@ The options of a step say how its service behaves:
 ``script``
     One word for each of the first calls of the step; later ones succeed. ``no`` refuses and ``busy`` is unreachable,
     both without doing the work. ``lost`` does it and loses the response, ``hang`` responds very late, and ``big``
-    returns more than can be stored.
+    returns more than can be stored. ``limited`` refuses and states a retry delay.
 ``takes``, ``beats``
     The duration in seconds, and whether the activity sends a heartbeat first.
 ``plain``, ``firm``
@@ -27,7 +27,21 @@ from raftoral import WorkflowFailed, activity, current_attempt, remember
 SERVICES = ("work", "book", "unbook", "open", "close")
 HANG_S = 12
 TOO_BIG = "x" * 300_000
-ERRORS = {"no": WorkflowFailed, "busy": ConnectionRefusedError, "lost": TimeoutError}
+RETRY_AFTER_S = 3
+
+
+class LimitedError(Exception):
+    """The refusal of a rate limit."""
+
+    retry_after = RETRY_AFTER_S
+
+
+ERRORS = {
+    "limited": LimitedError,
+    "no": WorkflowFailed,
+    "busy": ConnectionRefusedError,
+    "lost": TimeoutError,
+}
 
 
 @dataclass
@@ -140,7 +154,7 @@ class Services:
         self._counts[run, path] += 1
         behavior = [*options.get("script", [])[number:], "ok"][0]
         # A service does not refuse what it has done, and a fork may hold what its source has done.
-        if behavior in ("no", "busy") and (key in self.booked or run.startswith("f")):
+        if behavior in ("no", "busy", "limited") and (key in self.booked or run.startswith("f")):
             behavior = "ok"
         call = Call(
             service, run, path, key, attempt.attempt, options, number, behavior, self._now()
@@ -159,7 +173,7 @@ class Services:
         """Do the work of a call, unless it is refused."""
         if call.options.get("beats"):
             current_attempt().heartbeat(call.number)
-        if call.behavior in ("no", "busy"):
+        if call.behavior in ("no", "busy", "limited"):
             return
         match call.service:
             case "book":

@@ -8,6 +8,7 @@ from itertools import pairwise
 from raftoral.owner.capacity import FAILURE_EVENTS_MAX
 from raftoral.replay import history as h
 from tests.runs.record import NEVER, is_scheduled
+from tests.runs.services import RETRY_AFTER_S, LimitedError
 from tests.runs.story import trees
 
 LATE_MS = 1500
@@ -73,6 +74,23 @@ def failures_keep_their_share(record):
             ]
             if len(failures) > share:
                 yield "limits/failed attempts exceed their share of a history", f"{run} {failures}"
+
+
+def retry_delays_hold(record):
+    """The attempt after an error that states a retry delay starts no earlier, if that error was recorded."""
+    recorded = defaultdict(list)
+    for run, histories in record.histories.items():
+        for at, event in (each for history in histories for each in history.timed()):
+            if isinstance(event, h.AttemptFailed) and event.error[0] == LimitedError.__name__:
+                recorded[run, event.path, event.attempt].append(at)
+    for calls in _steps(record):
+        for one, other in pairwise(calls):
+            ended, times = one.ended or NEVER, recorded[one.run, one.path, one.attempt]
+            is_retry = other.attempt > one.attempt and any(
+                one.started <= at <= other.started for at in times
+            )
+            if is_retry and other.started + record.slack_ms < ended + RETRY_AFTER_S * 1000:
+                yield "limits/a retry delay is not kept", f"{one.key} {other.started - ended}"
 
 
 def parts_run_once(record):
@@ -184,6 +202,7 @@ def attempts_keep_their_time(record):
 LAWS = (
     attempts_keep_their_policy,
     failures_keep_their_share,
+    retry_delays_hold,
     parts_run_once,
     queues_limit_steps,
     queues_limit_runs,
