@@ -112,9 +112,9 @@ def test_migrate_moves_only_what_its_arguments_name(node, cli):
         ("other --from 1 --to 2 --run live", "live of claim@1 is running, and the command names"),
         ("claim --from 2 --to 3 --run live", "names claim@2"),
         ("claim --from 1 --to 2 --run live --run a", "`raftoral retry a --version 2`"),
-        ("claim --from 2 --to 9", "9"),
     ]:
         assert reason in cli(f"migrate {words}", 1)
+    assert "has no version 9" in cli("migrate claim --from 2 --to 9", 3)
     assert node.show("live").version == 1
     for _ in range(2):
         assert "1 runs continue with claim@2" in cli("migrate claim --from 1 --to 2 --run live")
