@@ -139,6 +139,15 @@ class Database:
                 self._connection.commit()
 
     @contextmanager
+    def autocommit(self) -> Iterator[None]:
+        with (
+            self._connected()
+            if self._connection.settings_dict["AUTOCOMMIT"]
+            else self.own_transaction()
+        ):
+            yield
+
+    @contextmanager
     def _connected(self) -> Iterator[None]:
         """Limit the connections that are opened beside those of activities, and close them."""
         connection = self._connection

@@ -40,15 +40,12 @@ def start_in_transaction(
     The start is a row of that transaction, which the cluster delivers, so neither a crash nor an outage loses it.
     ``input`` is the same as for `Node.start_run`, and is validated now. Needs ``"outbox"`` in ``RAFTORAL``.
     """
-    database = _with_outbox(using)
+    database, start = _with_outbox(using), recording.validate_start(workflow, input, id)
     if (recorded := recording.current_recording()) is not None:
-        start = recording.validate_start(workflow, input, id)
         _record(recorded, start, using)
-        return start.id
-    known = recording.registered(workflow, None) if isinstance(workflow, str) else None
-    message = outbox.start_message(workflow, input, id, known)
-    outbox.insert(database, message)
-    return message.run_id
+    else:
+        outbox.insert(database, outbox.start_message(workflow, input, start.id))
+    return start.id
 
 
 def signal_in_transaction(

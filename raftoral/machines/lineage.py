@@ -22,11 +22,18 @@ if TYPE_CHECKING:
     from raftoral.machines.runs import Run
 
 _PREFIX: Final = "~lineage:"
+_RESTORED: Final = "~restored"
 
 
-def as_request(lineage: str) -> str:
-    """Return the request id that gives a new run this lineage."""
-    return _PREFIX + lineage
+def as_request(lineage: str, *, restored: bool = False) -> str:
+    """Return the request id that gives a new run this lineage. With ``restored``, a lost cluster has started it."""
+    return _PREFIX + lineage + _RESTORED * restored
+
+
+def split_request(request: str) -> tuple[str, bool]:
+    """Return the id by which a start is deduplicated, and the ``restored`` of `as_request`."""
+    is_restored = request.startswith(_PREFIX) and request.endswith(_RESTORED)
+    return request.removesuffix(_RESTORED) if is_restored else request, is_restored
 
 
 def of_run(run: Run) -> str:

@@ -150,6 +150,14 @@ class Database:
             yield
 
     @contextmanager
+    def autocommit(self) -> Iterator[None]:
+        with self._connect() as connection:
+            if self.vendor in (POSTGRESQL, MYSQL):
+                connection.execution_options(isolation_level="AUTOCOMMIT")
+            with self._begin(connection):
+                yield
+
+    @contextmanager
     def _connect(self) -> Iterator[sa.Connection]:
         """Connect through the engine's pool, or beside it if that might have to wait."""
         pool = self.engine.pool

@@ -79,6 +79,9 @@ class Database(Protocol):
     def own_transaction(self) -> AbstractContextManager[None]:
         """Open a short transaction that does not wait for the turns or connections that activities hold."""
 
+    def autocommit(self) -> AbstractContextManager[None]:
+        """Like `own_transaction`, but each statement commits by itself, so that a frozen process holds no lock."""
+
     def execute(self, sql: str, /, **parameters: Any) -> Response:
         """Execute a statement in the open transaction. Raises `Duplicate` if it violates a constraint."""
 

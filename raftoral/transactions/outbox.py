@@ -40,22 +40,17 @@ class Message(NamedTuple):
     payload: bytes
 
 
-def start_message(
-    workflow: Any, input: Any, id: str | None, code: Workflow[Any, Any] | None = None
-) -> Message:
-    """Validate a start as far as possible without a node. ``code`` is the workflow of that name, if it is known."""
-    if isinstance(workflow, Workflow):
-        code = workflow
-    elif not isinstance(workflow, str):
-        raise UsageError(f"{workflow!r:.60} is neither a workflow nor the name of one")
-    name = check_key(workflow) if code is None else code.name
+def start_message(workflow: Any, input: Any, id: str | None) -> Message:
+    """Validate a start as far as possible without a node. For a name, the cluster chooses the version."""
     given = {} if input is None else input
-    stored = EXACT_VALUES.encode(given) if code is None else caller_input(code, given)
+    if isinstance(workflow, Workflow):
+        name, version, stored = workflow.name, workflow.version, caller_input(workflow, given)
+    elif isinstance(workflow, str):
+        name, version, stored = check_key(workflow), None, EXACT_VALUES.encode(given)
+    else:
+        raise UsageError(f"{workflow!r:.60} is neither a workflow nor the name of one")
     run_id = f"{name}-{os.urandom(12).hex()}" if id is None else check_text(id)
-    # An input with the defaults of one version would not fit the next.
-    return Message(
-        START, check_run_id(run_id), name, code.version if code else None, pack(stored, floats=True)
-    )
+    return Message(START, check_run_id(run_id), name, version, pack(stored, floats=True))
 
 
 def signal_message(run_id: str, name: str, payload: Any) -> Message:

@@ -42,7 +42,7 @@ def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -
         f"ORDER BY {{key}} {first_rows(database, BATCH)}"
     )
     while True:
-        with database.own_transaction():
+        with database.autocommit():
             found = database.execute(sql, created_at=before, key=after).rows
             rows = [
                 (str(key).replace("-", "").lower(), run_id, number) for key, run_id, number in found
@@ -58,7 +58,7 @@ def purge(database: Database, call_node: Callable[..., Any], older_than: Span) -
         ]
         if keys:
             among, values = listed("key", keys)
-            with database.own_transaction():
+            with database.autocommit():
                 delete = f"DELETE FROM {{results}} WHERE {{key}} IN {among}"
                 deleted += database.execute(delete, **values).changed
         after = rows[-1][0]
@@ -70,7 +70,7 @@ def _delete_messages(database: Database, before: int) -> bool:
         "SELECT id FROM {outbox} WHERE state = :state AND updated_at <= :updated_at "
         f"ORDER BY id {first_rows(database, BATCH)}"
     )
-    with database.own_transaction():
+    with database.autocommit():
         rows = database.execute(sql, state=outbox.DELIVERED, updated_at=before).rows
         if rows:
             among, values = listed("id", [id for (id,) in rows])

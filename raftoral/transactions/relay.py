@@ -170,11 +170,11 @@ class _Worker:
             return result
         return await asyncio.wrap_future(self._thread.submit(Context().run, call))
 
-    async def transact(self, work: Callable[..., T], *args: Any) -> T:
-        """Call ``work(database, *args)`` in a transaction."""
+    async def execute(self, work: Callable[..., T], *args: Any) -> T:
+        """Call ``work(database, *args)``, whose statements each commit by themselves."""
 
         def call(database: Database) -> T:
-            with database.own_transaction():
+            with database.autocommit():
                 return work(database, *args)
 
         return await self.run(call)
@@ -220,7 +220,7 @@ class _Relay:
         times = [at for sources in restores.values() for at in sources.values()]
         after = 0
         while times and (
-            rows := await self._worker.transact(
+            rows := await self._worker.execute(
                 outbox.delivered_elsewhere, self._cluster, min(times), after
             )
         ):
@@ -233,7 +233,7 @@ class _Relay:
                 if at >= restores[group].get(cluster, max(restores[group].values(), default=0))
             ]
             if lost:
-                await self._worker.transact(outbox.deliver_again, self._cluster, lost)
+                await self._worker.execute(outbox.deliver_again, self._cluster, lost)
             after = rows[-1][0]
 
     async def deliver_pending(self) -> float:
@@ -241,15 +241,13 @@ class _Relay:
 
         Rows that are inserted meanwhile are left to that pass. They may follow a row that this one has not seen.
         """
-        last = await self._worker.transact(outbox.last_pending)
+        last = await self._worker.execute(outbox.last_pending)
         if last is None:
             self._waits.clear()
             return POLL_S
         after, pages, has_progressed = 0, 0, False
         held_up: dict[str, bool] = {}
-        while after < last and (
-            entries := await self._worker.transact(outbox.pending, after, last)
-        ):
+        while after < last and (entries := await self._worker.execute(outbox.pending, after, last)):
             has_progressed |= await self._deliver_page(entries, held_up)
             after, pages = entries[-1].id, pages + 1
         return 0.0 if has_progressed else min(RETRY_S, pages * POLL_S)
@@ -271,7 +269,7 @@ class _Relay:
             for each in entries
             if each.id not in self._waits or self._waits[each.id].at <= now
         ]
-        contents = await self._worker.transact(outbox.contents, due) if due else {}
+        contents = await self._worker.execute(outbox.contents, due) if due else {}
         changes: dict[int, dict[str, Any]] = {}
 
         async def deliver_run(run_id: str) -> None:
@@ -286,13 +284,14 @@ class _Relay:
                     held_up[run_id] = wait.for_run
 
         def record(database: Database) -> None:
-            for id in sorted(changes):  # In one order on all nodes, so that they cannot deadlock.
-                if changes[id]:
-                    outbox.update(database, id, changes[id])
+            # In the order of delivery, so that a row is never recorded before one that it follows.
+            for id, values in changes.items():
+                if values:
+                    outbox.update(database, id, values)
 
         await asyncio.gather(*map(deliver_run, by_run))
         if any(changes.values()):
-            await self._worker.transact(record)
+            await self._worker.execute(record)
         return any(each.get("state", PENDING) != PENDING for each in changes.values())
 
     async def _deliver(self, entry: Entry, row: Contents) -> dict[str, Any]:
@@ -323,7 +322,9 @@ class _Relay:
         if entry.kind != START:
             await node.signal(entry.run_id, row.name, value, id=row.request)
             return
-        request = lineage.as_request(row.lineage or row.request)
+        request = lineage.as_request(
+            row.lineage or row.request, restored=entry.delivered_at is not None
+        )
         with suppress(
             ResultExpired
         ):  # The same start has been made, and its run has ended long ago.

@@ -171,8 +171,13 @@ class _Step:
             try:
                 return self._probe()
             except _OldTable:
-                if info.probe != ASK:
-                    raise UsageError("the table has no bars until it is migrated") from None
+                # A saga then repeats the step, as it did before there were bars.
+                if info.probe != ASK or info.once:
+                    refusal = UsageError(
+                        f"the table cannot be asked yet; {self._database.migration}"
+                    )
+                    _set_outcome(refusal, UNKNOWN if info.probe == ASK else FAILED)
+                    raise refusal from None
             except Exception as error:
                 if info.probe == ASK or not isinstance(error, UsageError):
                     _set_outcome(error, UNKNOWN)
@@ -276,7 +281,7 @@ class _Step:
         if not self.row.set_result(stored):
             raise ended_early_error(call.name)
         if self._results.age() > CONFIRM_AFTER_S:
-            with suppress(Unavailable):
+            with suppress(RaftoralError):  # Without a response, the row is the only fence.
                 database.wait(self._results.confirm())
         if context.cancelled and not self._results.is_awaited():
             raise Cancelled("the step ended before this attempt could commit")

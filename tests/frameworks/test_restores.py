@@ -25,7 +25,7 @@ from raftoral import (
 from raftoral.errors import InvalidInput, ResultExpired
 from raftoral.security.keys import create_ring
 from raftoral.sqlalchemy import Transactions
-from raftoral.transactions import relay
+from raftoral.transactions import outbox, relay
 from tests.frameworks.urls import new_url
 from tests.waiting import until
 
@@ -53,6 +53,12 @@ def account(transfers: int = 1) -> Flow[None]:
     for number in range(transfers):
         text = yield from ReceiveSignal("transfer", str)
         yield from CallWorkflow(f"transfer{number}", saga, text)
+
+
+@workflow("once", version=1)
+def once() -> Flow[None]:
+    """Write an entry in one attempt at most."""
+    yield from Compute("post", "post", "once").at_most_once()
 
 
 @workflow("saga", version=1)
@@ -104,7 +110,7 @@ class Shop:
         if backup is not None:
             assert cli.main(["restore", str(backup), "--data", str(data)], ends_process=False) == 0
         post = activity("post")(self.sql.transactional(self._post))
-        registry = Registry(workflows=[entry, account, saga], activities=[post])
+        registry = Registry(workflows=[entry, account, saga, once], activities=[post])
         with BlockingNode(registry, data=data, listen="127.0.0.1:0", groups=2, **options) as node:
             yield node
 
@@ -270,6 +276,37 @@ def test_only_a_restored_cluster_gets_rows_again_and_only_those_that_it_lacks(sh
             assert is_purged(node)
             shop.states()
     assert shop.entries() == ["new", "new", "old"]
+
+
+def test_a_run_that_is_delivered_again_parks_before_an_at_most_once_step(shop):
+    """Like every run that the lost cluster may have continued."""
+    with shop.node() as node:
+        backup = shop.backup(node)
+        with shop.engine.begin() as connection:
+            shop.sql.start(connection, once, id="a")
+        assert (ended(node, "a").status, shop.states()) == ("completed", ["delivered"])
+    with shop.node(backup) as node:
+        (parked,) = until(lambda: node.list(status="parked"))
+        assert "the cluster was restored" in parked.reason
+        node.resume("a")
+        assert node.wait("a").status == "completed"
+    assert shop.entries() == ["once"]
+
+
+@pytest.mark.parametrize("shop", ["postgres"], indirect=True)
+def test_a_node_that_freezes_while_it_records_a_delivery_holds_no_lock(shop, monkeypatch):
+    """Other nodes would wait for it at that row."""
+    update, states = outbox.update, []
+
+    def update_and_look(*args):
+        update(*args)
+        states.extend(shop.query("select state from raftoral_outbox for update nowait"))
+
+    monkeypatch.setattr(outbox, "update", update_and_look)
+    with shop.engine.begin() as connection:
+        shop.sql.start(connection, entry, ["x"])
+    with shop.node():
+        assert until(lambda: states) == ["delivered"]
 
 
 def test_a_row_that_joined_a_run_restores_that_runs_keys(shop):

@@ -462,18 +462,35 @@ def pay(total: Decimal) -> Receipt:
 def order() -> Flow[Receipt]:
     return (yield from Compute("pay", pay, Decimal("4111.10")).retry(2))
 
+@activity("decline", process=True)
+@sql.transactional
+def decline(connection: sa.Connection) -> None:
+    raise ValueError("4111")
+
+@activity("vary", process=True)
+def vary() -> None:
+    write(Decimal(current_attempt().attempt))
+    raise ValueError
+
+@workflow("other", version=1)
+def other(name: str) -> Flow[None]:
+    yield from Compute(name, name).retry(2, first="1ms")
+
 if __name__ == "__main__":
-    registry = Registry(workflows=[order], activities=[pay])
+    registry = Registry(workflows=[order, other], activities=[pay, decline, vary])
     with BlockingNode(registry, listen="127.0.0.1:0", groups=1, encryption="keys") as node:
         assert node.run(order) == Receipt(Decimal("4111.10"), 1)
+        assert node.wait(node.start(other, "decline").id).error.message == "4111"
+        assert node.wait(node.start(other, "vary").id, or_parked=True).status == "parked"
 """
 
 
 @pytest.mark.processes
 def test_a_worker_process_that_dies_after_its_commit(local, tmp_path):
-    """The next process gets the typed result, which its node decrypts."""
+    """The next process gets the typed result, which its node decrypts. Processes also bar, and compare calls."""
     create_ring(tmp_path / "keys")
     (tmp_path / "app.py").write_text(APP)
     subprocess.run([sys.executable, "app.py"], cwd=tmp_path, check=True)
-    assert contract.rows(local, "x") == 1
-    assert b"4111" not in local.query("select result from raftoral_results")[0][0]
+    assert contract.rows(local, "x") == 2
+    stored = local.query("select coalesce(result, failure) from raftoral_results")
+    assert [b"4111" in each for (each,) in stored] == [False] * 3

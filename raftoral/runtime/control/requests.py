@@ -29,7 +29,7 @@ from raftoral.errors import (
     UsageError,
 )
 from raftoral.ids import Epoch
-from raftoral.machines import deduplication, mail, management, runs
+from raftoral.machines import deduplication, lineage, mail, management, runs
 from raftoral.machines.callbacks import token_of
 from raftoral.machines.commands import (
     JOIN,
@@ -130,7 +130,7 @@ class Requests:
         """
         checked_id = runs.check_run_id(run_id if run_id is not None else f"{name}-{self._unique()}")
         self._routing.check_room(self._routing.group_of(checked_id))
-        request = request or self._unique()
+        request, restored = lineage.split_request(request or self._unique())
 
         if self._starts.rules() is EARLIER:
             self._starts.to_portable(given)
@@ -147,6 +147,8 @@ class Requests:
                 rules=rules,
                 screening=screening,
             )
+            if restored:
+                command = replace(command, restored=True)
             if place is not None:
                 queue, key, priority, _ = place
                 command = replace(command, queue=queue, key=key, priority=priority)
