@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(300)]
 
 BLOCKS = blocks_of(ROOT / "docs/django.md")
 FILES = [block for block in BLOCKS if block.title]
-FIRST_RUN, SCHEDULE, SERVE, RELEASE = (block.commands() for block in BLOCKS if not block.title)
+FIRST_RUN, SERVE, RELEASE = (block.commands() for block in BLOCKS if not block.title)
 
 URLS = """
 from shop.views import place
@@ -220,7 +220,7 @@ class Shop:
         site.run("python manage.py makemigrations shop && python manage.py migrate")
         site.serve(SERVE[0][0])
         self.node = Client(f"unix:{site.socket}", patience=60)
-        until(lambda: "sweep" in site.run(SCHEDULE[0][0], check=False) and self.node.schedules())
+        until(lambda: any(each.name == "checkout" for each in self.node.definitions()))
 
     def place(self, count, meanwhile):
         """Place orders from four threads, and call `meanwhile` once a tenth of them is in."""
@@ -250,9 +250,9 @@ class Shop:
         (self.site.folder / "kill").touch()
 
     def verdict(self):
-        """Repeat lost starts as the schedule does, wait for every run, and return the totals."""
+        """Wait for every start and every run, and return the totals."""
         until(lambda: not (self.site.folder / "kill").exists())
-        self.node.run("sweep")
+        until(lambda: not self.query("select 1 from raftoral_outbox where state = 'pending'"))
         orders = [pk for (pk,) in self.query("select id from shop_order")]
         self.runs = {pk: self.node.wait(f"order-{pk}", 120) for pk in orders}
         self.node.close()
@@ -301,9 +301,7 @@ def test_500_orders_are_paid_once_whatever_happens(site, postgres):
 
 def test_without_the_key_a_kill_pays_twice(site, postgres):
     """The control of the test above: each attempt gets a random key."""
-    no_key = (
-        "from raftoral import transactions\ntransactions.row_key = lambda *_: os.urandom(16).hex()"
-    )
+    no_key = "from raftoral.transactions import rows\nrows.key_of = lambda *_: os.urandom(16).hex()"
     shop = Shop(site, postgres, no_key)
     shop.place(40, shop.kill)
     print(shop.verdict())
