@@ -314,6 +314,7 @@ class Node(Calls):
                 task.cancel()  # Calls in flight would read the closed store.
 
         async with self._closing:
+            await self._stop_attached()
             engine, self._engine = self._engine, None
             if engine is not None:
                 await self._bridge.call(stop(engine))
@@ -385,12 +386,16 @@ class Node(Calls):
                 supervisor.cancel()
                 await asyncio.gather(supervisor, return_exceptions=True)
 
-    async def _close(self) -> None:
-        """Stop the servers, the engine and the node's thread, without waiting for activities."""
+    async def _stop_attached(self) -> None:
+        """Cancel the work on the application's databases, which belongs to one engine."""
         attached, self._attached = self._attached, []
         for task in attached:
             task.cancel()
         await asyncio.gather(*attached, return_exceptions=True)
+
+    async def _close(self) -> None:
+        """Stop the servers, the engine and the node's thread, without waiting for activities."""
+        await self._stop_attached()
         await self._stop_serving()
         engine, self._engine = self._engine, None
         if engine is not None:
