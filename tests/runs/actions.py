@@ -128,8 +128,9 @@ async def retry(player, action, run):
         options["generation"] = before.generation
     call = player.node.retry(run, **options)
     request = await player.ask("retry", run, call, action=action, before=before)
-    if "version" not in options:
-        advice.check_offer(player, request)
+    advice.check_offer(player, request)
+    if "version" in options:
+        accounting.check_version_of_retry(player, request, await player.show(run))
     if "generation" in options and request.outcome == "ok":
         again = await player.ask("retry_again", run, player.node.retry(run, **options))
         accounting.check_repeat(player, request, again)

@@ -240,6 +240,8 @@ MUTANTS = (
     _handling("accounting/a repeated retry gets another response", "ignore the generation of a retry",
               runs.Retry, _with(generation=None), "twice"),
     _handling("accounting/a dry run takes effect", "retry in a dry run", runs.Retry, _with(dry_run=False), "dry_run"),
+    _handling("accounting/a retry ignores its version", "retry on the run's own version",
+              runs.Retry, _with(version=None), '"retry" "version"'),
     _handling("accounting/a start ignores its policy", "join under every policy",
               runs.Start, _with(policy="join"), "start_again reject"),
     _handling("accounting/a callback that nothing waits for accepts a call", "accept every heartbeat",

@@ -62,6 +62,13 @@ def check_dry_run(player, before, after):
         player.report("accounting/a dry run takes effect", after.id)
 
 
+def check_version_of_retry(player, request, after):
+    """An accepted retry is on the version that it named, unless the run has started another generation since."""
+    is_same = request.outcome == "ok" and after and after.generation == request.value
+    if is_same and after.version != request.action["version"]:
+        player.report("accounting/a retry ignores its version", f"{after.id} {after.version}")
+
+
 def check_policy(player, request):
     """A start with the id of an existing run is refused exactly under the policy ``reject``."""
     if request.before and not request.id and request.outcome != "unknown":

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from shlex import quote
+
 from raftoral import RunConflict, RunEnded
 from raftoral.cli.runs import _suggested_commands
 
@@ -12,6 +14,9 @@ def check_offer(player, request):
         return
     if request.id and isinstance(request.value, RunConflict):
         return  # The id belongs to another request.
-    offered = any(f"raftoral {request.do} " in line for line in _suggested_commands(request.before))
+    command, version = f"`raftoral {request.do} {quote(request.run)}", request.action.get("version")
+    if request.do == "retry" and version not in (None, request.before.version):
+        command += f" --version {version}"
+    offered = any(f"{command}`" in line for line in _suggested_commands(request.before))
     if offered and not isinstance(request.value, RunEnded):
         player.report(f"advice/{request.do} is offered and refused", request.value)

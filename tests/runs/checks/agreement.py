@@ -77,6 +77,11 @@ async def _attention(player, views):
     for cause in causes:
         if not {*cause.examples} <= {*_ids(await player.node.list(where=cause.where, limit=1000))}:
             yield f"advice/the filter of attention misses a {cause.kind} run", cause
+    for run in (run for cause in causes if cause.kind == "waits" for run in cause.examples):
+        view = await player.show(run)
+        signals = [each for each in view.standing if each.kind == "signal"] if view else []
+        if signals and all(each.unattended for each in signals):
+            yield "agreement/attention lists an unattended wait", run
     listed = sum(cause.runs for cause in causes if cause.kind in ("failed", "parked"))
     if listed != sum(view.status in ("failed", "parked") for view in views):
         yield "agreement/attention differs from list", f"{causes} {[*map(_state, views)]}"
