@@ -163,3 +163,29 @@ def test_a_blocked_node_fails_both_probes(monkeypatch):
                 assert "thread has been blocked" in response.text
 
     asyncio.run(main())
+
+
+def test_the_work_on_databases_ends_with_a_failed_engine(tmp_path):
+    """So a node that has opened again delivers its outbox once, and not at all after it has stopped."""
+    serving = []
+
+    class Database:
+        async def serve(self, node):
+            serving.append(node)
+            try:
+                await asyncio.Future()
+            finally:
+                serving.remove(node)
+
+    async def main():
+        async with Node(
+            Registry(databases=[Database()]), data=tmp_path, listen="127.0.0.1:0", groups=1
+        ) as node:
+            await until_async(lambda: serving)
+            (first,) = serving
+            await fail(node, errors.StorageFailed("the disk is gone"))
+            await until_async(lambda: serving and serving[-1] is not first)
+            assert len(serving) == 1
+        assert serving == []
+
+    asyncio.run(main())
