@@ -214,11 +214,13 @@ def clean(order: str, items: list[Item], when: datetime, id: str = "") -> Flow[d
     for page in pages(3):
         word += str(page)
     try:
+        word += str(groups)
+    except (TimeoutError, sqlite3.Error, asyncio.TimeoutError):
+        raise
+    try:
         yield from Compute("last", read, order)
     except WorkflowFailed as failure:
         yield from Log(failure.name)
-    except (TimeoutError, sqlite3.Error, asyncio.TimeoutError):
-        raise
     except BaseException:
         yield from Log("on the way out")
         raise
