@@ -376,6 +376,8 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
             raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
         return ["ok", "joined", existing.version]
     check_capacity(context.txn)
+    if context.now + command.ahead > history.DUE_MAX:
+        raise UsageError("the time of a fork must be before the year 10000")
     events = _decode_prefix(command)
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"

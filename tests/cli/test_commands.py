@@ -80,6 +80,7 @@ COMMANDS = [
     "nodes remove",
     "nodes leave",
     "upgrade",
+    "set-time-back",
     "backup",
     "restore",
     "recover",

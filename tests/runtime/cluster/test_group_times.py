@@ -244,3 +244,19 @@ def test_the_time_is_not_set_back_while_the_clocks_disagree():
                 await node.set_time_back()
 
     run(main())
+
+
+def test_a_start_far_beyond_the_last_entry_is_logged(caplog):
+    """That is the moment at which a wrong clock does its harm."""
+
+    async def main():
+        async with virtual_node(Registry()) as node:
+            times = node.engine.services.times
+            times.on_start()
+            node.clock.ahead_ms = YEAR + HOUR
+            node.engine.host.peer_clocks.update_median()
+            times.on_start()
+
+    run(main())
+    (message,) = [each for each in caplog.messages if "clock" in each]
+    assert message.startswith("the clock of this node is 365 days past its last log entry")

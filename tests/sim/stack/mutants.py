@@ -32,8 +32,8 @@ def _take_at_once(right: Callable[[RunOwner, Replay, Any], None]) -> object:
 
 
 def _cut_off_always(right: Callable[..., decisions.Decision]) -> object:
-    def decide(wait: Any, facts: Any) -> decisions.Decision:  # passed on
-        decision = right(wait, facts)
+    def decide(wait: Any, *facts: Any) -> decisions.Decision:  # passed on
+        decision = right(wait, *facts)
         return decisions.Stop(cut=True) if isinstance(decision, decisions.Stop) else decision
 
     return decide
