@@ -403,7 +403,7 @@ def _child_lines(http: Client, run_id: str, depth: int) -> Iterator[str]:
 
 def _suggested_commands(view: RunView) -> list[str]:
     """Return suggested commands for a run that is failed, parked or paused."""
-    from raftoral.runtime.explanations import is_retry_promising, retry_command
+    from raftoral.runtime.explanations import cannot_clean_up, is_retry_promising, retry_command
 
     run_id = shlex.quote(view.id)
     if view.status == "failed":
@@ -421,8 +421,10 @@ def _suggested_commands(view: RunView) -> list[str]:
             f"`raftoral resume {run_id}` tries again",
             f"`raftoral cancel {run_id}` compensates its steps and ends it",
         ]
-    if view.status == "parked":
+    if cannot_clean_up(view):
         return [f"`raftoral terminate {run_id}` ends it without compensating its steps"]
+    if view.status == "parked":
+        return [f"`raftoral cancel {run_id}` compensates its steps and ends it"]
     if view.status == "paused" and not view.queue:
         return [f"`raftoral resume {run_id}` continues it"]
     return []

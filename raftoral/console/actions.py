@@ -11,7 +11,7 @@ from shlex import join
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
-from raftoral.runtime.explanations import is_retry_promising, plural
+from raftoral.runtime.explanations import cannot_clean_up, is_retry_promising, plural
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -139,7 +139,7 @@ def of_run(run: RunView) -> Iterator[Action]:
             action = _with_reason(run.id, "skip", effect, step.path)
             yield action._replace(label=f"Skip {step.path}", body={"step": step.path})
     effect = "The run stops at its current step, cleans up and runs its compensations."
-    if run.status == "parked" and not run.owner:
+    if cannot_clean_up(run):
         effect = "The run stays parked until a node can run its code. Then it cleans up and runs its compensations."
     # In a dialog, a plain "Cancel" would be mistaken for "close this dialog".
     yield _with_reason(run.id, "cancel", effect)._replace(label="Cancel the run")

@@ -38,6 +38,14 @@ _PROBLEMS: Final = {
 """The kinds of `CauseView` other than a wait, with their singular and plural verbs."""
 
 
+_CANCEL_WAITS: Final = (
+    " A cancellation also waits until then, since it must clean up. Terminating it does not."
+)
+
+_REFUSED_STEP: Final = re.compile(r"activity .+? \(step `(?!undo/)")
+"""Matches the start of `raftoral.registry.calls.refusal`, unless the step is a compensation."""
+
+
 class Why(NamedTuple):
     """An explanation of a run's state.
 
@@ -68,8 +76,8 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
             "parked",
             "No node can run it",
             run.reason,
-            "It continues automatically as soon as a node can. A cancellation also waits until then, because "
-            "cleaning up needs its code. Terminating it does not.",
+            "It continues automatically as soon as a node can."
+            + _CANCEL_WAITS * cannot_clean_up(run),
         )
     if run.status == "parked" and run.reason.startswith(restored_runs.REASON):
         then = "Check whether it was. If not, resume the run; if so, cancel or terminate it."
@@ -95,6 +103,11 @@ def why(run: RunView, now: int, notation: Notation = PYTHON) -> Why:
     if run.reason or not run.standing:
         return Why("running", "It is running", run.reason or run.waiting_for)
     return _explain_waiting(run.standing, now, notation)
+
+
+def cannot_clean_up(run: RunView) -> bool:
+    """Return whether a cancellation would leave a run parked, because no node can run its code or its compensation."""
+    return run.status == "parked" and not run.owner and not _REFUSED_STEP.match(run.reason)
 
 
 def waits_for(run: RunView, notation: Notation) -> str:

@@ -23,6 +23,7 @@ from dataclasses import replace
 from itertools import count, islice
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from raftoral.errors import RaftoralError
 from raftoral.ids import GroupId, Millis
@@ -103,6 +104,8 @@ class Permits:
 
         A pause of ``takeover_after_s``, which this node survives with its runs, must not cost it its permits.
         """
+        self._ending: WeakSet[_Session] = WeakSet()
+        """The sessions that accept no requests, but may still be proposing their last turn."""
         self._lease_s = max(LEASE_S, takeover_after_s + RENEW_S)
         self._routing = routing
         self._wall = wall
@@ -162,6 +165,7 @@ class Permits:
     def _on_end(self, session: _Session) -> None:
         if self._sessions.get(session.group) is session:
             del self._sessions[session.group]
+            self._ending.add(session)
 
     def tick(self) -> None:
         """Stop the calls whose lease has expired. Called several times a second."""
@@ -177,7 +181,7 @@ class Permits:
         """Cancel all sessions and pending declarations."""
         for task in self._declared.values():
             task.cancel()
-        for session in self._sessions.values():
+        for session in (*self._sessions.values(), *self._ending):
             session.close()
         self._sessions.clear()
 

@@ -327,5 +327,20 @@ async def test_a_run_without_an_owner_is_counted_and_says_how_it_can_be_ended():
             ("elsewhere", 1)
         ]
         assert _suggested_commands(view) == [
-            "`raftoral terminate r` ends it without compensating its steps"
+            "`raftoral cancel r` compensates its steps and ends it"
+        ]
+        await node.cancel("r")
+        await node.reaches("r", "cancelled")
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(
+                RunOwner, "begin", lambda core, *_: setattr(core, "stuck", "its code diverges")
+            )
+            await node.start(patient, id="stuck")
+            await node.cancel("stuck")
+            await asyncio.sleep(2)
+            view = await node.reaches("stuck", "parked")
+        assert "A cancellation also waits" in why(view, 0).then
+        assert _suggested_commands(view) == [
+            "`raftoral terminate stuck` ends it without compensating its steps"
         ]
