@@ -12,12 +12,16 @@ from tests.sim import spread
 from tests.sim.cluster import Options
 from tests.sim.mutants import MUTANTS
 from tests.sim.soak import CONSENSUS, Soak, any_seed, hunt_all
+from tests.sim.stack.incidents import HEALTH, HEALTH_MUTANTS
 from tests.sim.stack.layer import GROUPS, ROUTINE, WORKFLOWS
 from tests.sim.stack.mutants import MOVE_MUTANTS, OWNER_MUTANTS, ROUTINE_MUTANTS
 from tests.sim.stack.operating import OPERATION_MUTANTS, OPERATIONS
 from tests.sim.stack.seated import SEAT_MUTANTS, SEATS
 
-LAYERS = {layer.name: layer for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE, OPERATIONS, SEATS)}
+LAYERS = {
+    layer.name: layer
+    for layer in (CONSENSUS, WORKFLOWS, GROUPS, ROUTINE, OPERATIONS, HEALTH, SEATS)
+}
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -35,7 +39,8 @@ def main(arguments: list[str] | None = None) -> int:
         choices=tuple(LAYERS),
         default=CONSENSUS.name,
         help="what is simulated: Raft groups; whole nodes with workflows; the same, and groups that move; "
-        "long activities under planned work; pauses, restored runs and keys; more nodes than replicas",
+        "long activities under planned work; pauses, restored runs and keys; doctor under lasting faults; "
+        "more nodes than replicas",
     )
     parser.add_argument(
         "--spread",
@@ -52,6 +57,7 @@ def main(arguments: list[str] | None = None) -> int:
         planned += [(each, GROUPS) for each in MOVE_MUTANTS]
         planned += [(each, ROUTINE) for each in ROUTINE_MUTANTS]
         planned += [(each, OPERATIONS) for each in OPERATION_MUTANTS]
+        planned += [(each, HEALTH) for each in HEALTH_MUTANTS]
         planned += [(each, SEATS) for each in SEAT_MUTANTS]
         return 0 if hunt_all(planned, 1 if asked.seed is None else seed, _say) else 1
     if asked.spread is not None:
